@@ -4,6 +4,7 @@ from typing import Any
 
 from msgspec.structs import replace
 from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks.plan_supervisor import PlanSupervisor
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor, begin_rollback
 from swarmlet.control.updater import status_of_new_sidecar, with_new_spec
 from swarmlet.model.naming import STACK_LABEL
@@ -44,6 +45,7 @@ class StackWorld(World):
     def elect(self) -> None:
         """Simulate a new leader, which has only the store."""
         self.supervisor = DeploymentSupervisor(self.new_id)
+        self.plan_supervisor = PlanSupervisor(self.new_id)
 
     @property
     def history(self) -> tuple[Deployment, ...]:
@@ -119,6 +121,7 @@ class StackWorld(World):
             self.settle()
             self.obey()
             self.ok(*self.supervisor.decide(self.store, {"shop"}, self.now).commands)
+            self.ok(*self.plan_supervisor.decide(self.store, self.store.plans, self.now).commands)
             self.pass_time(1)
 
     def conclude(self) -> None:

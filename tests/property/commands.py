@@ -55,6 +55,7 @@ from swarmlet.model.specs import (
     Role,
     UpdateConfig,
 )
+from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepEffect, TakenStep
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
 from swarmlet.model.volumes.records import BackupRecord, VolumeGroup
@@ -67,6 +68,7 @@ from swarmlet.state.commands import (
     AttachContainer,
     BeginDeployment,
     BeginEpoch,
+    BeginPlan,
     ChangeImages,
     ChangeNodes,
     ChangeTasks,
@@ -82,7 +84,9 @@ from swarmlet.state.commands import (
     DeleteTasks,
     DeleteWebSessions,
     DetachContainers,
+    EndPlan,
     ImageChange,
+    JoinLine,
     NewTask,
     NodeChange,
     NoteClusterBackup,
@@ -115,6 +119,7 @@ from swarmlet.state.commands import (
     SetDeploymentState,
     SetStopped,
     SetUpdateStatus,
+    TakeSteps,
     TaskAnnotation,
     TaskChange,
     TaskReport,
@@ -364,6 +369,12 @@ _put_services = st.builds(
 #: The values of ``service_labels`` are also the names of stacks.
 _stacks = st.sampled_from(["1g", "2g"])
 _deployment_ids = st.sampled_from(["d0", "d1"])
+_plans = st.builds(
+    Plan,
+    id=_deployment_ids,
+    kind=st.sampled_from(PlanKind),
+    steps=st.just((PlanStep(service="a"),)),
+)
 _image_ids = st.sampled_from(["app@sha256:1", "app@sha256:2", "db@sha256:1"])
 _tags = st.sampled_from(["1", "latest"])
 _images = st.builds(
@@ -515,6 +526,17 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
             repository_id=st.sampled_from("ab"),
             progress=st.builds(BackupProgress, answered=expects, kept=_some(_backup_ids)),
         ),
+        st.builds(JoinLine, stack=_stacks, plan=_plans),
+        st.builds(BeginPlan, stack=_stacks, plan=_plans, replaced=_some(_deployment_ids)),
+        st.builds(
+            TakeSteps,
+            stack=_stacks,
+            id=_deployment_ids,
+            expect=st.integers(0, 1),
+            taken=st.just((TakenStep("a", StepEffect.STOPPED),)),
+            writes=_some(st.builds(SetStopped, id=service_ids, for_job=st.booleans())),
+        ),
+        st.builds(EndPlan, stack=_stacks, id=_deployment_ids, expect=st.sampled_from(PlanState)),
         st.just(RequestVolumeBackups()),
         st.builds(
             PutEncryptionChange,

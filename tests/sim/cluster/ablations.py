@@ -24,7 +24,7 @@ from swarmlet.control.problems import services as service_problems
 from swarmlet.control.releases.analysis import ReleaseAnalysis
 from swarmlet.control.schedules.runs import RunReconciler
 from swarmlet.control.sidecars import versions
-from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks import plan_steps, rollback, turns
 from swarmlet.control.volumes import checks, grouping, left_data, planner, protection
 from swarmlet.features.volumes.node import backups, damage, files, restic, server, storage, vacancy
 from swarmlet.manager.core import assignments
@@ -98,6 +98,10 @@ def _moved_when_node_is_down(with_first_use):
         )
 
     return decide
+
+
+def _but_for_waiting(next_spec):
+    return lambda view, plan, step, old: None if step.after else next_spec(view, plan, step, old)
 
 
 def _without_order(next_step):
@@ -185,6 +189,12 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "run-without-time-limit": [(RunReconciler, "_apply_time_limit", lambda _, run: run)],
     "waiting-run-keeps-its-spec": [(RunReconciler, "_is_outdated", lambda *_: False)],
     "return-to-interrupted-deployment": [(rollback, "version_before", lambda h: h[-1].number - 1)],
+    "plan-ignores-running-jobs": [
+        (module, "is_at_work", lambda *_: False) for module in (turns, plan_steps)
+    ],
+    "plan-skips-waiting-services": [
+        (plan_steps, "_next_spec", _but_for_waiting(plan_steps._next_spec))
+    ],
     "name-for-any-service": [(http_routes, "route_refusal", lambda *_: None)],
     "policy-without-address": [(allocator, "needs_address", lambda _: False)],
     "order-not-continued": [

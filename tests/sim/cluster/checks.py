@@ -27,10 +27,7 @@ from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.newcomer import SHARERS
 
 #: The numbers of the promises in docs/design/simulation.md.
-PROMISES = range(1, 30)
-
-#: Those that swarmlet is known to break. They fail only a run that asks for them.
-NOT_KEPT_YET = (29,)
+PROMISES = range(1, 31)
 
 #: Seconds after which a leader must have noticed that a voter has died.
 NOTICED_WITHIN = 2.0
@@ -92,7 +89,7 @@ class Checks:
     def __init__(self, world) -> None:
         self.world = world
         #: The promises that this run is held to.
-        self.promises = set(PROMISES) - set(NOT_KEPT_YET)
+        self.promises = set(PROMISES)
         self.failure: BrokenPromise | None = None
         self.histories: WeakKeyDictionary[Replica, History] = WeakKeyDictionary()
         #: The latest state of the one true cluster.

@@ -302,10 +302,14 @@ class MachineEngine(FakeEngine):
             self.machine.world.checks.on_container_stop(self.machine, container)
             if self.machine.world.groups:
                 self.machine.world.groups.on_stop(self.machine, container)
+            if self.machine.world.team:
+                self.machine.world.team.on_stop(container)
         super()._stopped(container, code)
 
     async def _work(self, container: dict) -> None:
         pid, kind = container["State"]["Pid"], behaviour_of(container)
+        if seconds := container["Config"]["Labels"].get("works-longer"):
+            await trio.sleep(float(seconds))
         while kind in {"crashes", "completes", "writes"}:
             await trio.sleep(1.0)
             if container["State"]["Pid"] != pid:

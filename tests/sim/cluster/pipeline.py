@@ -46,11 +46,22 @@ class Pipeline:
             if rng.random() < 0.2:
                 await self._runner.run("stack rollback --detach app")
             else:
-                await self.deploy(version, is_broken=rng.random() < 0.6, detach=rng.random() < 0.7)
+                await self.deploy(
+                    version,
+                    is_broken=rng.random() < 0.6,
+                    detach=rng.random() < 0.7,
+                    replaces=rng.random() < 0.5,
+                )
             await self.world.pause(6.0)
 
     async def deploy(
-        self, version: int, *, is_broken: bool, detach: bool = False, on_request=None
+        self,
+        version: int,
+        *,
+        is_broken: bool,
+        detach: bool = False,
+        replaces: bool = False,
+        on_request=None,
     ) -> bool:
         """Deploy a version; returns whether the command succeeded. Only 0 is not atomic."""
         line = "stack deploy -c compose.yml --timeout 60s app"
@@ -58,6 +69,8 @@ class Pipeline:
             line += " --atomic"
         if detach:
             line += " --detach"
+        if replaces:
+            line += " --replace"
         result = await self._runner.run(
             line,
             on_request=on_request,

@@ -435,15 +435,11 @@ def _traceback(fields: dict) -> str:
     )
 
 
-def simulate(seed: int, *, without=(), promises=(), kind=World, **options) -> World:
-    """Run a seed; ``checks.failure`` of the result is the promise that was broken, if any.
-
-    ``promises`` are those of ``NOT_KEPT_YET`` to which the run is held as well.
-    """
+def simulate(seed: int, *, without=(), kind=World, **options) -> World:
+    """Run a seed; ``checks.failure`` of the result is the promise that was broken, if any."""
     memory = Path("/dev/shm")
     with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as root:
         world = kind(seed, Path(root), **options)
-        world.checks.promises.update(promises)
         trio._core._run._r.seed(seed)
         with (
             replaced(without),

@@ -98,10 +98,11 @@ def test_a_rollback_keeps_the_versions_that_it_undoes(world, monkeypatch):
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_late_writes_of_a_deployment_are_refused_only_if_a_later_one_is_atomic(world, atomic):
+def test_late_writes_are_refused_if_a_later_one_is_atomic_or_has_their_service(world, atomic):
     earlier = world.begin("web")
     world.send(member("web", "app:3"), atomic=atomic)
-    assert (world.write(member("web", "app:2"), earlier) is not None) == atomic
+    assert world.write(member("web", "app:2"), earlier) is not None
+    assert (world.write(member("worker", "app:2"), earlier) is not None) == atomic
 
 
 def test_stack_history_is_limited_by_count_and_size_but_keeps_the_last_versions(world):

@@ -1,0 +1,373 @@
+"""The leader finishes a deployment, and a stack has one writer."""
+
+import pytest
+from swarmlet.model.access.roles import Caller, ClientRole
+
+from tests.commands.stacks.shop import Shop, error_of
+from tests.sim.cluster.laptop.connection import LOST
+
+FILE = """
+x-app: &app {image: "app:1", pull_policy: never, labels: {v: "${V:-0}"}}
+x-swarmlet: {atomic: "${ATOMIC:-false}"}
+services:
+  migrate: {<<: *app, image: "app:2"}
+  web:
+    <<: *app
+    restart: always
+    configs: [site]
+    depends_on: {migrate: {condition: service_completed_successfully}}
+    deploy: {replicas: "${REPLICAS:-1}"}
+  worker: {<<: *app, restart: always}
+configs: {site: {content: "site ${V:-0}"}}
+"""
+
+
+class Site(Shop):
+    """Runs version 1. Each later migration lasts until the test ends it."""
+
+    def __init__(self, cluster) -> None:
+        super().__init__(cluster)
+        self.write(FILE)
+        cluster.env["COMPOSE_PROJECT_NAME"] = "shop"
+        first = self.up(1)
+        self.end_migration()
+        assert cluster.finish(first).status == 0, first.err
+        self.take_events()
+
+    def up(self, version, *options, env=None, **how):
+        env = {"V": str(version), **(env or {})}
+        return self.cluster.start("compose", "up", "-d", *options, env=env, **how)
+
+    def migrating(self, version, **how):
+        """Start a deployment, and return its command once its migration and its worker run."""
+        command = self.up(version, **how)
+        self.until_runs(migrate=version, worker=version)
+        return command
+
+    def in_line(self, version, **how):
+        command = self.up(version, **how)
+        self.cluster.until(lambda: "waiting for" in command.err)
+        return command
+
+    def end_migration(self, code=0):
+        [job] = self.cluster.until(lambda: self.containers("migrate"))
+        for machine in self.cluster.machines.values():
+            if job["Id"] in machine.engine.containers:
+                machine.engine.end(job["Id"], code)
+
+    def versions(self):
+        """The version that runs of each service."""
+        return {n: int(self.containers(n)[0]["Config"]["Labels"]["v"]) for n in self.running()}
+
+    def until_runs(self, **versions):
+        self.cluster.until(lambda: versions.items() <= self.versions().items())
+
+    def status_of(self, command):
+        return self.cluster.finish(command).status
+
+    def write_as_docker(self, name, version):
+        service = self.service(name)
+        service["Spec"]["TaskTemplate"]["ContainerSpec"]["Labels"]["v"] = str(version)
+        path = f"/services/{service['ID']}/update?version={service['Version']['Index']}"
+        self.cluster.post(path, service["Spec"])
+
+    @property
+    def plan_path(self):
+        return f"/swarmlet/stacks/shop/plans/{self.cluster.world.view.plans['shop'][-1].id}"
+
+
+@pytest.fixture
+def site(cluster):
+    return Site(cluster)
+
+
+def is_handover(request):
+    return request.method == "POST" and request.path.split("/")[-2] == "plans"
+
+
+# --- the command does not matter ---
+
+
+def test_an_interrupted_deployment_goes_on_and_says_so(site):
+    command = site.migrating(2)
+    command.interrupt()
+    assert site.status_of(command) == 130
+    assert "goes on in the cluster; follow it: swarmlet work follow shop" in command.err
+    site.end_migration()
+    site.until_runs(web=2, worker=2)
+
+
+def test_a_new_leader_finishes_a_deployment(make_cluster):
+    site = Site(make_cluster(managers=3))
+    command = site.migrating(2, on="n2")
+    site.cluster.machines["n1"].stand_still()
+    site.cluster.until(
+        lambda: site.cluster.world.leader() not in {None, site.cluster.machines["n1"]}
+    )
+    site.cluster.machines["n1"].resume()
+    site.end_migration()
+    assert site.status_of(command) == 0, command.err
+    assert site.versions() == {"web": 2, "worker": 2}
+
+
+def test_a_handover_whose_answer_is_lost_is_repeated_without_a_second_effect(site):
+    answers = iter([LOST])
+    command = site.migrating(
+        2, on_request=lambda _, r: next(answers, None) if is_handover(r) else None
+    )
+    site.end_migration()
+    assert site.status_of(command) == 0, command.err
+    assert sum(map(is_handover, command.requests)) == 2
+    assert site.take_starts().count("migrate") == 1
+
+
+def test_a_service_that_the_cluster_refuses_keeps_all_others_unchanged(site):
+    site.write(FILE.replace("deploy: {", "deploy: {labels: {swarmlet.privileged: 'true'}, "))
+    assert site.status_of(site.up(2)) == 7
+    assert site.take_events() == []
+
+
+@pytest.mark.usefixtures("rare_polls")
+def test_a_migration_that_outlasts_the_default_timeout_still_gets_its_new_program(site):
+    command = site.migrating(2)
+    assert site.status_of(command) == 9
+    assert "the deployment goes on in the cluster" in error_of(command)
+    site.end_migration()
+    site.until_runs(web=2)
+
+
+def test_changes_that_do_not_fit_into_one_plan_are_written_by_the_command(site, monkeypatch):
+    monkeypatch.setattr("swarmlet.cli.stacks.handover.MAX_PLAN_BYTES", 100)
+    command = site.migrating(2)
+    site.end_migration()
+    assert site.status_of(command) == 0
+    assert "this command must run to its end" in command.err
+    assert site.versions() == {"web": 2, "worker": 2}
+
+
+# --- one writer ---
+
+
+def test_deployments_wait_in_view_and_run_in_the_order_of_their_commands(site):
+    commands = [site.migrating(2, caller=Caller(role=ClientRole.ADMIN, name="ann"))]
+    commands += [site.in_line(3), site.in_line(4)]
+    assert "shop: waiting for the deployment by ann" in commands[1].err
+    for version in (2, 3, 4):
+        site.until_runs(migrate=version)
+        site.end_migration()
+        site.until_runs(web=version, worker=version)
+    assert list(map(site.status_of, commands)) == [0, 0, 0]
+
+
+def test_a_repeated_command_does_not_run_the_migration_that_it_has_waited_for(site):
+    site.migrating(2).kill()
+    again = site.in_line(2)
+    site.end_migration()
+    assert site.status_of(again) == 0
+    assert site.take_starts().count("migrate") == 1
+
+
+def test_a_command_that_sleeps_in_line_loses_its_place_and_changes_nothing(site):
+    site.migrating(2)
+    sleeper = site.in_line(3)
+    sleeper.suspend()
+    last = site.in_line(4)
+    site.end_migration()
+    site.end_migration()
+    assert site.status_of(last) == 0
+    with site.unchanged():
+        sleeper.resume()
+        assert site.status_of(sleeper) == 9
+
+
+def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_one(site):
+    site.cluster.env["V"] = "2"
+    sleeper = site.hold_before_its_first_change("compose", "up", "-d")
+    site.cluster.sleep(6)
+    later = site.up(3)
+    site.end_migration()
+    assert site.status_of(later) == 0
+    sleeper.resume()
+    assert site.status_of(sleeper) == 1
+    assert "later than this command" in error_of(sleeper)
+    assert site.versions() == {"web": 3, "worker": 3}
+
+
+def test_replace_fails_the_first_command_and_spares_its_migration(site):
+    first = site.migrating(2)
+    second = site.up(3, "--replace")
+    assert site.status_of(first) == 9
+    site.cluster.sleep(3)
+    assert site.versions() == {"migrate": 2, "worker": 2}
+    assert "waiting for the end of shop_migrate" in second.err
+    site.end_migration()
+    site.end_migration()
+    assert site.status_of(second) == 0
+    assert site.versions() == {"web": 3, "worker": 3}
+
+
+def test_a_stuck_deployment_gives_way_to_its_correction(shop):
+    text = "services: {web: {image: 'app:1', deploy: {placement: {constraints: [node.role==%s]}}}}"
+    stuck = shop.start_deploying(text % "worker")
+    shop.cluster.until(shop.services)
+    shop.deploy(text % "manager", "--timeout=1m")
+    assert "no suitable node" in error_of(shop.cluster.finish(stuck))
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["compose restart worker", "restart -d shop_worker", "service update -d --force shop_worker"],
+)
+def test_a_restart_does_not_keep_a_failed_atomic_deployment_from_being_taken_back(site, line):
+    atomic = site.migrating(2, env={"ATOMIC": "true"})
+    restart = site.cluster.start(*line.split())
+    site.cluster.sleep(2)
+    site.end_migration(1)
+    assert "shop is back at version 1" in error_of(site.cluster.finish(atomic))
+    assert site.status_of(restart) == 0, restart.err
+    site.until_runs(web=1, worker=1)
+
+
+def test_a_restart_that_has_waited_keeps_the_version_that_it_finds_then(site):
+    site.migrating(2)
+    restart = site.cluster.start("compose", "restart", "web")
+    site.cluster.until(lambda: "waiting for" in restart.err)
+    site.end_migration()
+    assert site.status_of(restart) == 0
+    assert site.versions() == {"web": 2, "worker": 2}
+    assert site.take_starts().count("web") == 2
+
+
+def test_what_a_remaining_step_needs_cannot_be_removed(site):
+    before = site.names("configs")
+    site.write(
+        FILE.replace("configs: [site]", "configs: [site]\n    networks: [new]")
+        + "networks: {new: }"
+    )
+    site.migrating(2)
+    [new] = (name for name in site.names("configs") if "site" in name and name not in before)
+    assert "shop_web" in site.run(f"config rm {new}", 8).err
+    assert "shop_web" in site.run("network rm shop_new", 1).err
+
+
+def test_dockers_deployment_wins_whole_over_one_that_is_under_way(site):
+    command = site.migrating(2)
+    site.write_as_docker("web", 3)
+    site.write_as_docker("worker", 3)
+    site.end_migration()
+    assert site.status_of(command) == 9
+    site.until_runs(web=3, worker=3)
+
+
+def test_a_change_by_hand_of_one_service_does_not_keep_the_others_old(site):
+    command = site.migrating(2)
+    site.write_as_docker("worker", 3)
+    site.end_migration()
+    assert site.status_of(command) == 9
+    site.until_runs(web=2, worker=3)
+
+
+def test_an_older_command_is_refused_while_a_plan_has_steps_left(site):
+    site.migrating(2)
+    site.refuse_plans()
+    assert "is under way" in error_of(site.cluster.finish(site.up(3)))
+    assert site.versions() == {"migrate": 2, "worker": 2}
+
+
+def test_a_stop_of_the_whole_stack_ends_a_deployment_and_lasts(site):
+    command = site.migrating(2)
+    site.run("stop shop")
+    assert site.status_of(command) == 9
+    site.cluster.sleep(3)
+    assert site.running() == []
+
+
+def test_a_deployer_cannot_end_an_admins_deployment(site):
+    site.run("grant add shop --managers")
+    site.migrating(2)
+    bob = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("shop",))
+    refused = site.cluster.finish(site.up(3, "--replace", caller=bob))
+    assert (refused.status, "an admin's deployment" in refused.err) == (7, True)
+
+
+def test_a_grant_that_is_withdrawn_after_the_handover_fails_the_remaining_step(site):
+    site.run("grant add shop --managers --capability NET_ADMIN")
+    site.write(FILE.replace("configs: [site]", "configs: [site]\n    cap_add: [NET_ADMIN]"))
+    bob = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("shop",))
+    command = site.migrating(2, caller=bob)
+    site.run("grant rm shop --capability NET_ADMIN")
+    site.end_migration()
+    assert site.status_of(command) == 7
+    assert "CapabilityAdd" not in site.container("web")
+
+
+# --- migrations ---
+
+
+def test_a_service_stops_before_its_changed_migration_and_returns_if_that_fails(site):
+    command = site.migrating(2)
+    events = site.take_events()
+    assert events.index("stop web") < events.index("start migrate")
+    site.end_migration(1)
+    assert site.status_of(command) == 9
+    assert "service shop_web  stops before shop_migrate" in command.err
+    site.until_runs(web=1)
+
+
+def test_a_cancelled_deployment_starts_the_old_program_only_after_the_migration(site):
+    command = site.migrating(2)
+    site.cluster.post(f"{site.plan_path}/cancel")
+    assert "has cancelled it" in error_of(site.cluster.finish(command))
+    site.cluster.sleep(3)
+    assert site.versions() == {"migrate": 2, "worker": 2}
+    site.end_migration()
+    site.until_runs(web=1)
+
+
+def test_a_users_stop_outlasts_the_migration_that_had_stopped_the_service(site):
+    command = site.migrating(2)
+    site.run("stop shop_web")
+    site.end_migration()
+    assert "somebody has stopped it" in error_of(site.cluster.finish(command))
+    assert site.running() == ["worker"]
+
+
+def test_replicas_serve_throughout_a_migration(site):
+    command = site.migrating(2, env={"REPLICAS": "2"})
+    assert site.versions()["web"] == 1
+    assert "serves with its old version during shop_migrate: it has several" in command.err
+
+
+def test_a_migration_that_only_runs_again_stops_nobody(site):
+    site.migrating(1)
+    assert site.take_events() == ["start migrate"]
+
+
+# --- order and brevity ---
+
+
+@pytest.mark.usefixtures("running")
+def test_stop_start_and_restart_follow_depends_on_without_the_files_or_the_command(shop):
+    shop.engine.shutdown_seconds = (2, 2)
+    for verb in ("stop", "start", "restart"):
+        shop.run(f"{verb} --detach shop")
+        shop.cluster.until(lambda: not shop.cluster.world.view.plans["shop"][-1].is_open)
+    assert shop.take_events() == [
+        *("stop web", "stop db", "start db", "start web"),
+        *("stop db", "start db", "stop web", "start web"),
+    ]
+
+
+@pytest.mark.usefixtures("running")
+def test_an_up_that_changes_nothing_prints_at_most_three_lines(compose):
+    lines = compose("up -d").err.splitlines()
+    assert lines[-1] == "shop: 2 services unchanged"
+    assert len(lines) <= 3
+
+
+@pytest.mark.parametrize("image", ["unstartable:1", "missing:1"])
+def test_a_container_that_can_never_start_fails_the_command_before_its_timeout(
+    compose, shop, image
+):
+    shop.write({"services": {"web": {"image": image, "restart": "always"}}})
+    assert "within" not in error_of(compose("up -d --wait-timeout 30", 9))
