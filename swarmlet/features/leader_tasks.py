@@ -11,6 +11,7 @@ from swarmlet.features.placement.leader import UsageRecorder
 from swarmlet.features.recovery.leader import RecoveryLeader
 from swarmlet.features.releases.leader import ReleaseMonitor
 from swarmlet.features.schedules.leader import JobLogCollector
+from swarmlet.features.stacks.cleaner import StackCleaner
 from swarmlet.features.stacks.leader import deployment_loop, plan_loop
 from swarmlet.features.volumes.leader import VolumeController
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
@@ -31,5 +32,6 @@ def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]
         JobLogCollector(leader, node),
         deployment_loop(leader, node),
         plan_loop(leader, node),
+        StackCleaner(leader, node),
         VolumeController(leader, node, saver.permit_backup),
     ]

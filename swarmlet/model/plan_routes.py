@@ -9,7 +9,7 @@ from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.json_types import Json
 from swarmlet.model.notices import SpecNotice
-from swarmlet.model.stack_plans import Goal, PlanKind, StepAction
+from swarmlet.model.stack_plans import Cleanup, Goal, PlanKind, StepAction
 
 #: The largest request with a plan. Stored, the plan must fit into one entry of the Raft log.
 MAX_PLAN_BYTES: Final = 900 * 1024
@@ -66,6 +66,8 @@ class PlanRequest(ApiBody, frozen=True, kw_only=True):
     atomic: bool = False
     #: Services that are removed when the deployment has succeeded.
     obsolete: tuple[str, ...] = ()
+    #: Only for a removal.
+    cleanup: Cleanup | None = None
     #: Whether the history gets a version even if no service changes.
     is_always_recorded: bool = False
     #: It ends the plans that run or wait, in place of being refused for them.
@@ -114,6 +116,8 @@ class PlanProgress(PlanSummary, frozen=True, kw_only=True):
     failure: FailureReport | None = None
     unsettled: tuple[str, ...] = ()
     cleaned: tuple[str, ...] = ()
+    #: The number of tasks that are left of the services that it has removed.
+    stopping: int = 0
     #: The newest later deployment or rollback of the stack, if there is one.
     successor: PlanSummary | None = None
     #: The services of the stack, as from ``GET /services?health=true``.

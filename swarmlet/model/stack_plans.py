@@ -76,6 +76,8 @@ class FailureCause(enum.StrEnum):
     #: The cluster has refused a step.
     REFUSED = "refused"
     CANCELLED = "cancelled"
+    #: A removal may have left volumes on some nodes.
+    VOLUMES = "volumes"
     #: Somebody else has changed the stack, or has replaced the plan.
     OVERTAKEN = "overtaken"
 
@@ -124,6 +126,22 @@ class PlanFailure(_Record, frozen=True):
     code: str = ""
 
 
+class Cleanup(_Record, frozen=True, kw_only=True, rename="pascal"):
+    """What a removal takes away when the tasks of its services have ended."""
+
+    #: All services of the stack go, also those without a step; then history, files and networks.
+    is_whole: bool = False
+    kept_configs: tuple[str, ...] = ()
+    #: They go if the stack has created them, or if they were restored for it.
+    volumes: tuple[str, ...] = ()
+    #: So do all others that the stack has created.
+    all_volumes: bool = False
+
+    @property
+    def has_volumes(self) -> bool:
+        return self.all_volumes or bool(self.volumes)
+
+
 class Plan(_Record, frozen=True, kw_only=True):
     """If it makes a version of its stack, that :class:`.stacks.Deployment` has the same ``id``."""
 
@@ -149,8 +167,13 @@ class Plan(_Record, frozen=True, kw_only=True):
     failure: PlanFailure | None = None
     #: The services that had started when it succeeded, but did not serve.
     unsettled: tuple[str, ...] = ()
-    #: The unused files that it has removed at its end, such as ``secret shop_key.1a2b``.
+    #: What it has removed besides services, such as ``secret shop_key.1a2b``.
     cleaned: tuple[str, ...] = ()
+    #: Of a removal; and the managed volumes whose data it has begun to delete.
+    cleanup: Cleanup | None = None
+    begun_volumes: tuple[str, ...] = ()
+    #: Of a removal with volumes: the generation of its first leader (:mod:`.lineage`).
+    generation: int | None = None
 
     @property
     def is_open(self) -> bool:

@@ -625,6 +625,24 @@ class TakeSteps(Command, frozen=True, kw_only=True):
     writes: tuple[ServiceWrite, ...] = ()
 
 
+Leftover = DeleteDeployments | DeleteSecret | DeleteConfig | DeleteNetwork
+
+
+class CleanUp(Command, frozen=True, kw_only=True):
+    """Remove a leftover, and note progress, only while this removal runs. Since format 10.
+
+    An empty one proves that it runs. A repeated one finds nothing to remove.
+    """
+
+    stack: str
+    id: str
+    leftover: Leftover | None = None
+    cleaned: str = ""
+    begun_volume: str = ""
+    #: With this, it only notes the generation of the plan's first leader.
+    generation: int | None = None
+
+
 class EndPlan(Command, frozen=True, kw_only=True):
     """End a plan that has the state ``expect``; without a failure, it succeeds. Since format 10.
 

@@ -5,7 +5,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanKind, PlanState
+from swarmlet.model.stack_plans import (
+    FailureCause,
+    Plan,
+    PlanFailure,
+    PlanKind,
+    PlanState,
+    PlanStep,
+    StepAction,
+)
 from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
@@ -13,6 +21,7 @@ from swarmlet.state.commands import (
     STALE,
     BeginDeployment,
     BeginPlan,
+    CleanUp,
     Command,
     DeleteSecret,
     EndPlan,
@@ -23,7 +32,7 @@ from swarmlet.state.commands import (
     TakeSteps,
 )
 from swarmlet.state.plans import close_plan, find_plan, open_plans, running_plan, store_plan
-from swarmlet.state.stacks import latest, service_versions
+from swarmlet.state.stacks import latest, service_versions, stack_services
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 
 #: The most plans of one stack that run or wait.
@@ -62,10 +71,32 @@ def _begin_plan(store: Store, command: BeginPlan, _now: Instant) -> Outcome:
     for other in line:
         if other.id in command.replaced and other.id != plan.id:
             _replace_plan(store, stack, other, plan)
+    if plan.cleanup and plan.cleanup.is_whole:
+        plan = _with_all_services(store, stack, plan)
+        _supersede_version(store, stack)
     if command.deployment is not None:
         _apply(store, BeginDeployment(stack=stack, deployment=command.deployment))
     _add(store, stack, plan, PlanState.RUNNING)
     return None
+
+
+def _with_all_services(store: Store, stack: str, removal: Plan) -> Plan:
+    """The deployment that a removal replaces may have created services up to this moment."""
+    steps = {step.service: step for step in removal.steps}
+    for service in sorted(stack_services(store, stack), key=lambda each: each.spec.name):
+        name = service.spec.name
+        step = steps.get(name) or PlanStep(service=name, action=StepAction.REMOVE)
+        steps[name] = replace(step, service_id=service.id)
+    return replace(removal, steps=tuple(steps.values()))
+
+
+def _supersede_version(store: Store, stack: str) -> None:
+    """A rollback that went on would bring removed services back."""
+    last = latest(store, stack)
+    if last is not None and last.state is DeploymentState.APPLYING:
+        state = DeploymentState.SUPERSEDED
+        message = "somebody has removed the stack"
+        _apply(store, SetDeploymentState(stack=stack, id=last.id, state=state, message=message))
 
 
 def _is_outdated(store: Store, command: BeginPlan) -> bool:
@@ -118,13 +149,39 @@ def _take_steps(store: Store, command: TakeSteps, _now: Instant) -> Outcome:
 
 
 @applies
+def _clean_up(store: Store, command: CleanUp, _now: Instant) -> Outcome:
+    stack = command.stack
+    plan = running_plan(store, stack)
+    if plan is None or plan.id != command.id or plan.cleanup is None:
+        return STALE
+    if command.generation is not None:
+        if plan.generation is None:
+            store_plan(store, stack, replace(plan, generation=command.generation))
+        return None
+    if plan.cleanup.is_whole and any(stack_services(store, stack)):
+        # Docker's client waits for no plan. What is left of the stack is now its deployment's.
+        message = f"somebody has deployed {stack} again, so the rest of it stays"
+        return Refusal(FailedPrecondition.code, message)
+    if command.leftover is not None and (refusal := _apply(store, command.leftover)):
+        return refusal
+    noted = plan
+    if command.cleaned:
+        noted = replace(noted, cleaned=(*plan.cleaned, command.cleaned))
+    if command.begun_volume not in {"", *plan.begun_volumes}:
+        noted = replace(noted, begun_volumes=(*plan.begun_volumes, command.begun_volume))
+    if noted is not plan:
+        store_plan(store, stack, noted)
+    return None
+
+
+@applies
 def _end_plan(store: Store, command: EndPlan, _now: Instant) -> Outcome:
     plan = find_plan(store, command.stack, command.id)
     if plan is None or not plan.is_open or plan.state is not command.expect:
         return STALE
     if command.version_state is not None:
         _set_version_state(store, command.stack, plan, command.version_state, command.failure)
-    cleaned = []
+    cleaned = list(plan.cleaned)
     for removal in command.unused_files:
         is_secret = isinstance(removal, DeleteSecret)
         file = store.secrets.get(removal.id) if is_secret else store.configs.get(removal.id)

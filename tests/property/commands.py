@@ -72,6 +72,7 @@ from swarmlet.state.commands import (
     ChangeImages,
     ChangeNodes,
     ChangeTasks,
+    CleanUp,
     CreateTasks,
     DeleteConfig,
     DeleteDeployments,
@@ -538,6 +539,7 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
         ),
         st.builds(EndPlan, stack=_stacks, id=_deployment_ids, expect=st.sampled_from(PlanState)),
         st.just(RequestVolumeBackups()),
+        st.builds(CleanUp, stack=st.sampled_from("ab"), id=st.sampled_from("ab")),
         st.builds(
             PutEncryptionChange,
             change=st.sampled_from(

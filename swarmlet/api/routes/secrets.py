@@ -110,12 +110,18 @@ class FileObjectRoutes(Generic[_F]):
         warning = b""
         if isinstance(stored, Secret):
             warning = protection.secret_removal_warning(view, stored).encode()
-            require_unused_by_acme(view, stored)
-        _require_no_kept_task(view, stored)
+        require_unneeded(view, stored)
         await call.backend.propose(self.delete(stored.id))
         # Docker's API has no body here. swarmlet's clients print the first header.
         headers = [(b"Swarmlet-Error", warning), (b"Warning", b'299 swarmlet "%s"' % warning)]
         return ApiResponse(status=204, headers=headers if warning else [])
+
+
+def require_unneeded(view: StoreView, stored: Secret | Config) -> None:
+    """Refuse to remove a secret or config for the uses that no service's spec shows."""
+    if isinstance(stored, Secret):
+        require_unused_by_acme(view, stored)
+    _require_no_kept_task(view, stored)
 
 
 def _require_no_kept_task(view: StoreView, stored: Secret | Config) -> None:

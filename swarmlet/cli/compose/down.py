@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 import click
 
@@ -16,13 +17,15 @@ from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.cli.service.convergence import fetch_progress
-from swarmlet.cli.stacks import commands, networks, pulled_images, secrets
+from swarmlet.cli.stacks import pulled_images, secrets
 from swarmlet.cli.stacks.config import load_stack
 from swarmlet.cli.stacks.ordered import Waiting
+from swarmlet.cli.stacks.removal import Removal, remove
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import Mount
+from swarmlet.model.stack_plans import Cleanup
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.stack.compose.outline import ending_stages, with_dependents
 from swarmlet.stack.compose.paths import is_path_volume
@@ -75,29 +78,24 @@ def down(app: App, /, names: tuple[str, ...], **how: Json) -> None:
     The data stays, and the next up finds it. Services of other profiles go on running.
     """
     project = ComposeProject(app, names)
-    with_orphans = how["remove_orphans"] or project.is_set("COMPOSE_REMOVE_ORPHANS")
-    meant = _meant_services(project, with_orphans=with_orphans)
-    others = [name for name in project.deployed if name not in meant]
-    # What a one-off or a finished setup has left must not keep the project's networks for ever.
-    is_whole = not names and not any(_is_active(app, project, name) for name in others)
-    staying = [] if is_whole else others
-    leaving = [name for name in project.deployed if name not in staying]
-    volumes = _own_volumes(app, project, meant, staying) if how["volumes"] else []
-    if is_whole:
-        require_allowed(app, Stacks=[project.name], StackVolumes=[project.name] if volumes else [])
-    else:
-        require_allowed(app, Services=[project.deployed[name].details.id for name in leaving])
-    if volumes:
-        _confirm_removal(app, volumes, assume_yes=how["yes"])
-    forgets_images = is_whole and (how["volumes"] or how["rmi"] == "all")
-    _record_images(app, project, forgets=forgets_images)
-    _remove_services(app, project, leaving, is_whole=is_whole)
-    for volume in volumes:
-        commands.remove_volumes(app, project.name, None, only=volume)
-    for volume in sorted(_listed_volumes(app) & {*volumes}) if volumes else ():
+    choice = _choose(app, project, how)
+    if choice.volumes:
+        _confirm_removal(app, choice.volumes, assume_yes=how["yes"])
+
+    def look_again() -> Removal:
+        nonlocal choice
+        project.read_again()
+        new = _choose(app, project, how)
+        # A volume that another deployment has added since was not in the question.
+        choice = new._replace(volumes=[name for name in new.volumes if name in choice.volumes])
+        return _prepare(app, project, choice)
+
+    remove(app, project.name, _prepare(app, project, choice), Waiting(), look_again)
+    for volume in sorted(_listed_volumes(app) & {*choice.volumes}) if choice.volumes else ():
         app.warn(f"volume {volume} stays, since {project.name} did not create it")
     if how["volumes"]:
-        _name_kept_folders(app, [project.deployed[name].spec_json for name in leaving])
+        _name_kept_folders(app, [project.deployed[name].spec_json for name in choice.leaving])
+    staying = [name for name in project.deployed if name not in choice.leaving]
     if staying and not names:
         app.note(f"still deployed: {', '.join(staying)}; add --profile, or --remove-orphans")
 
@@ -110,11 +108,46 @@ def down(app: App, /, names: tuple[str, ...], **how: Json) -> None:
 def rm(app: App, names: tuple[str, ...], *, stops: bool) -> None:
     """Remove services that are stopped or have ended. All their volumes stay."""
     project = ComposeProject(app, names)
-    deployed = [name for name in project.named or project.enabled if name in project.deployed]
-    leaving = [name for name in deployed if stops or not _is_active(app, project, name)]
-    require_allowed(app, Services=[project.deployed[name].details.id for name in leaving])
-    _record_images(app, project, forgets=False)
-    _remove_services(app, project, leaving, is_whole=False)
+
+    def look() -> Removal:
+        deployed = [name for name in project.named or project.enabled if name in project.deployed]
+        leaving = [name for name in deployed if stops or not _is_active(app, project, name)]
+        require_allowed(app, Services=[project.deployed[name].details.id for name in leaving])
+        return _prepare(app, project, _Choice(leaving))
+
+    def look_again() -> Removal:
+        project.read_again()
+        return look()
+
+    remove(app, project.name, look(), Waiting(), look_again)
+
+
+class _Choice(NamedTuple):
+    """What goes. With the whole project, that is also its history, files and networks."""
+
+    leaving: Sequence[str]
+    volumes: Sequence[str] = ()
+    is_whole: bool = False
+    forgets_images: bool = False
+
+
+def _choose(app: App, project: ComposeProject, how: Json) -> _Choice:
+    """What ``down`` removes. Raises RemoteError if the caller may not remove all of it."""
+    with_orphans = how["remove_orphans"] or project.is_set("COMPOSE_REMOVE_ORPHANS")
+    meant = _meant_services(project, with_orphans=with_orphans)
+    others = [name for name in project.deployed if name not in meant]
+    # What a one-off or a finished setup has left must not keep the project's networks for ever.
+    is_whole = not project.named and not any(_is_active(app, project, name) for name in others)
+    staying = [] if is_whole else others
+    leaving = [name for name in project.deployed if name not in staying]
+    volumes = _own_volumes(app, project, meant, staying) if how["volumes"] else []
+    if is_whole:
+        require_allowed(app, Stacks=[project.name], StackVolumes=[project.name] if volumes else [])
+    else:
+        ids = [project.deployed[name].details.id for name in leaving]
+        require_allowed(app, Services=ids, Volumes=volumes)
+    forgets_images = is_whole and (how["volumes"] or how["rmi"] == "all")
+    return _Choice(leaving, volumes, is_whole, forgets_images)
 
 
 def _meant_services(project: ComposeProject, *, with_orphans: bool) -> set[str]:
@@ -127,11 +160,8 @@ def _is_active(app: App, project: ComposeProject, name: str) -> bool:
     return not status.has_ended
 
 
-def _record_images(app: App, project: ComposeProject, *, forgets: bool) -> None:
+def _record_images(app: App, project: ComposeProject) -> None:
     """Without their digests, the next ``up`` would upgrade the services that are removed."""
-    if forgets:
-        pulled_images.write_pulled(app, project.name, {})
-        return
     services = project.deployed.values()
     pulled = pulled_images.read_pulled(app, project.name)
     pushed = pulled_images.pushed_tags(app)
@@ -141,27 +171,22 @@ def _record_images(app: App, project: ComposeProject, *, forgets: bool) -> None:
         pulled_images.write_pulled(app, project.name, record)
 
 
-def _remove_services(
-    app: App, project: ComposeProject, names: Collection[str], *, is_whole: bool
-) -> None:
-    """Remove services; with the whole project also its history, files and networks."""
+def _prepare(app: App, project: ComposeProject, choice: _Choice) -> Removal:
+    """Record what the next ``up`` needs, and warn of what else ends with these services."""
     stack = project.name
-    record = pulled_images.record_name(stack)
-    stored = secrets.list_stack_files(app, stack) if is_whole else []
-    files = [file for file in stored if not file.is_memory and file.name != record]
-    secrets.warn_of_backup_secrets(app, files, [each.details for each in project.deployed.values()])
-    if not names:
+    kept = () if choice.forgets_images else (pulled_images.record_name(stack),)
+    if kept:
+        _record_images(app, project)
+    details = {name: service.details for name, service in project.deployed.items()}
+    files = secrets.list_stack_files(app, stack) if choice.is_whole else []
+    secrets.warn_of_backup_secrets(app, files, [*details.values()])
+    if not choice.leaving:
         app.note(f"{stack}: no service to remove")
-    leaving = [project.deployed[name].details.spec for name in names]
+    leaving = [details[name].spec for name in choice.leaving]
     warn_of_loosened_guards(app, leaving, [], when="after this removal, ")
-    for stage in ending_stages(project.outline, names):
-        members = [project.deployed[name].details for name in stage]
-        commands.remove_services(app, members)
-        commands.wait_for_removal(app, [member.id for member in members], stack, None)
-    if is_whole:
-        commands.remove_history(app, stack)
-        secrets.remove_files(app, files)
-        networks.remove_networks(app, networks.list_stack_networks(app, stack))
+    stages = ending_stages(project.outline, choice.leaving)
+    cleanup = Cleanup(is_whole=choice.is_whole, kept_configs=kept, volumes=tuple(choice.volumes))
+    return Removal([[details[name] for name in stage] for stage in stages], cleanup)
 
 
 # --- volumes ------------------------------------------------------------------------------------

@@ -78,6 +78,9 @@ class ComposeProject:
             self._deployed = {self.short_name(name): each for name, each in members.items()}
         return self._deployed
 
+    def read_again(self) -> None:
+        self._deployed = None
+
     @property
     def existing(self) -> dict[str, EditableService]:
         """The same by their full names, as a deployment takes them."""

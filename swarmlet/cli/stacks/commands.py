@@ -1,13 +1,12 @@
 """``stack ls``, ``ps``, ``services`` and ``rm``. A stack is the services that carry its label."""
 
-from collections.abc import Iterable, Sequence
 from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
-from swarmlet.cli.common import polling, tasks
 from swarmlet.cli.common import services as listing
+from swarmlet.cli.common import tasks
 from swarmlet.cli.common.api_objects import ApiObject, ApiService, EditableService, decode
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
@@ -16,11 +15,13 @@ from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
-from swarmlet.cli.stacks import data, idempotent, networks, secrets
-from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.stacks import data, networks, removal, secrets
+from swarmlet.cli.stacks.ordered import Waiting
+from swarmlet.client.api import encode_filters
 from swarmlet.model.json_types import Json
-from swarmlet.model.volumes.reports import DataKind, StackData, VolumeRemoval
+from swarmlet.model.stack_plans import Cleanup
+from swarmlet.model.volumes.reports import DataKind
 
 COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
 _STATE: Final = Column("STATE", "State")
@@ -111,7 +112,6 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
     def remove_stack(name: str) -> None:
         nets = networks.list_stack_networks(app, name)
         files = secrets.list_stack_files(app, name)
-        memory = [file for file in files if file.is_memory]
         files = [file for file in files if not file.is_memory]
         # After an interrupted removal, a stack has no services but still has other objects.
         may_have_leftovers = nets or files or how["volumes"]
@@ -126,88 +126,14 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
         app.confirm(question, assume_yes=how["yes"])
         # Only the services say which volumes are the stack's own, and which are external.
         had = data.list_data(app, name) if how["volumes"] else []
-        remove_services(app, stack_services)
-        if how["wait"] or how["volumes"]:
-            wait_for_removal(app, [service.id for service in stack_services], name, limit)
-        remove_history(app, name)
-        secrets.remove_files(app, files)
-        networks.remove_networks(app, nets)
+        restored = sorted({each.name for each in had if each.kind is DataKind.RESTORED})
+        cleanup = Cleanup(is_whole=True, volumes=tuple(restored), all_volumes=how["volumes"])
+        asked = removal.Removal([stack_services], cleanup, has_leftovers=bool(nets or files))
+        waiting = Waiting(detach=not (how["wait"] or how["volumes"]), timeout=limit)
+        removal.remove(app, name, asked, waiting, lambda: asked)
         if how["volumes"]:
-            _remove_data(app, name, limit, had)
-            secrets.remove_files(app, memory)
+            data.name_what_stays(app, had, data.list_data(app, name))
         app.out(name)
 
     require_allowed(app, Stacks=stack, StackVolumes=stack if how["volumes"] else ())
     for_each_name(app, stack, remove_stack)
-
-
-def remove_services(app: App, members: Iterable[ApiObject | ApiService]) -> None:
-    for service in members:
-        if idempotent.remove_if_present(app.client, f"/services/{quote_segment(service.id)}"):
-            app.note(f"Removing service {service.spec.name}")
-
-
-def remove_history(app: App, stack: str) -> None:
-    idempotent.remove_if_present(app.client, f"/swarmlet/stacks/{quote_segment(stack)}/deployments")
-
-
-def wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
-    """Wait until the tasks of removed services have ended, except on nodes that are down."""
-    polling.wait_until_gone(
-        app,
-        lambda: polling.count_unended(app.client, ids),
-        describe=lambda remaining: f"stack {name}: {count_of(remaining, 'task')} still stopping",
-        late=lambda remaining: DidNotConverge(
-            f"{name} still has {remaining} tasks", advice="swarmlet task ls"
-        ),
-        limit=limit,
-    )
-
-
-#: The default timeout in seconds for nodes to remove the last containers that use a volume.
-VOLUME_REMOVAL_TIMEOUT: Final = 60.0
-
-#: Seconds between two tries.
-_POLL: Final = 0.5
-
-
-def _remove_data(app: App, stack: str, limit: float | None, had: Sequence[StackData]) -> None:
-    """Remove a stack's volumes, and name what stays of the data that it ``had``."""
-    restored = sorted({each.name for each in had if each.kind is DataKind.RESTORED})
-    remove_volumes(app, stack, limit, restored=restored)
-    data.name_what_stays(app, had, data.list_data(app, stack))
-
-
-def remove_volumes(
-    app: App, stack: str, limit: float | None, *, only: str = "", restored: Sequence[str] = ()
-) -> None:
-    """Remove a stack's volumes, or ``only`` one, on all nodes. Raises PartialFailure."""
-    client = app.client_with_timeout(timeout=VOLUME_REMOVAL_TIMEOUT)
-    path = f"/swarmlet/stacks/{quote_segment(stack)}/volumes"
-    again = f"repeat: swarmlet stack rm --yes --volumes {stack}"
-    if only:
-        path += f"/{quote_segment(only)}"
-        again = "repeat the command"
-    query = {"restored": ",".join(restored)} if restored else None
-    deadline = app.monotonic() + (VOLUME_REMOVAL_TIMEOUT if limit is None else limit)
-    while True:
-        failed = []
-        for outcome in decode(client.delete(path, query), list[VolumeRemoval]):
-            if outcome.error:
-                failed.append(outcome)
-            else:
-                app.note(f"Removing volume {outcome.name} on {outcome.node}")
-        # A volume becomes free when its last container is gone. A silent node is not waited for.
-        may_become_free = any(outcome.name for outcome in failed)
-        if not may_become_free or app.monotonic() > deadline:
-            break
-        app.sleep(_POLL)
-    if failed:
-        first = failed[0]
-        subject = f"volume {first.name} on {first.node}" if first.name else first.node
-        nodes = count_of(len({outcome.node for outcome in failed}), "node")
-        raise PartialFailure(
-            f"volumes of {stack} may be left on {nodes}",
-            why=f"{subject}: {first.error}",
-            advice=f"solve that, then {again}",
-        )

@@ -1,4 +1,4 @@
-"""Has the leader stop, start, restart or remove services of a stack, in their order."""
+"""Has the leader stop, start or restart services of a stack, in their order."""
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from graphlib import CycleError
@@ -26,7 +26,6 @@ _DONE: Final = {
     PlanKind.RESTART: "restarted",
     PlanKind.START: "started",
     PlanKind.STOP: "stopped",
-    PlanKind.REMOVAL: "removed",
 }
 
 
@@ -84,9 +83,9 @@ def restarting_steps(
 def ends_all(app: App, turn: Turn, names: Container[str]) -> bool:
     """Whether others change the stack, and nothing of it would run after these services end.
 
-    Such a stop or removal does not wait. One of a part does, or it would leave half a deployment.
+    Such a stop does not wait. One of a part does, or it would leave half a deployment.
     """
-    if not turn.ahead:
+    if not turn.ahead or turn.follows_removal:
         return False
     members = decode(list_stack_services(app, turn.stack), list[ApiService])
     return all(s.spec.name in names or s.stopped or is_sidecar(s.spec) for s in members)

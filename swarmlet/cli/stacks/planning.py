@@ -67,7 +67,13 @@ class Planner:
 
     def read_again(self) -> None:
         """Read the stack's services, which somebody may have changed. Raises SwarmletError."""
+        before = self._desired(self._loaded.stack.services)
         self._existing = editable_services(self._app, self._name)
+        for name, service in before.items():
+            # A service that was removed meanwhile must not come back with a newer image unasked.
+            if name not in self._existing and service.existing and service.has_same_image:
+                own = changes.pinned_image(service.existing.spec_json)
+                self.images.answers.setdefault(name, own)
         require_workable(self._app, self._loaded, self._name, self._existing, self._options)
 
     def work_out(self, *, stores_needs: bool, jobs_run: Collection[str] = ()) -> StackChange:

@@ -100,6 +100,11 @@ class Turn:
             client.timeout = usual
 
     @property
+    def follows_removal(self) -> bool:
+        """A stop or a removal in the place of that one would keep what it was asked to remove."""
+        return any(other.kind == PlanKind.REMOVAL for other in self.ahead)
+
+    @property
     def ways_on(self) -> str:
         stack = self.stack
         return f"follow it: swarmlet work follow {stack}; cancel it: swarmlet work cancel {stack}"

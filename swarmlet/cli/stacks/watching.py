@@ -73,21 +73,13 @@ class PlanWatcher:
     def watch(self, first: PlanProgress) -> Outcome:
         """Follow the plan from the answer to its handover to its end. Raises SwarmletError."""
         app = self._app
-        goes_on = f"the {self._turn.kind} goes on in the cluster"
-        try:
-            with _interrupted_by_sigterm():
-                last = self._follow(first)
-        except KeyboardInterrupt:
-            app.warn(f"{goes_on}; {self._turn.ways_on}")
-            raise
-        except SwarmletError as error:
-            error.outcome = f"the outcome is not known; {self._turn.ways_on}"
-            raise
+        with going_on_alone(app, self._turn):
+            last = self._follow(first)
         if last.state == PlanState.RUNNING:
             late = self._timeout_error("")
             if not late.service:
                 late.message = f"the {self._turn.kind} of {self._turn.stack} did not end in time"
-            late.outcome = goes_on
+            late.outcome = f"the {self._turn.kind} goes on in the cluster"
             late.advice = self._turn.ways_on
             raise late
         if last.failure is not None:
@@ -231,6 +223,20 @@ class PlanWatcher:
             effect = "depends on it and was" if len(waiting) == 1 else "depend on it and were"
             error.message += f"; {', '.join(sorted(waiting))} {effect} not changed"
             error.advice += "; then repeat the command, which continues from there"
+
+
+@contextmanager
+def going_on_alone(app: App, turn: Turn) -> Generator[None]:
+    """If the block that watches a plan breaks off, say that the plan does not."""
+    try:
+        with _interrupted_by_sigterm():
+            yield
+    except KeyboardInterrupt:
+        app.warn(f"the {turn.kind} goes on in the cluster; {turn.ways_on}")
+        raise
+    except SwarmletError as error:
+        error.outcome = f"the outcome is not known; {turn.ways_on}"
+        raise
 
 
 @contextmanager

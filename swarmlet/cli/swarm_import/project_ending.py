@@ -5,7 +5,7 @@ from contextlib import suppress
 from swarmlet.cli.common.services import set_stopped
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.service.edit import image_of
-from swarmlet.cli.stacks import commands, networks, secrets
+from swarmlet.cli.stacks import commands, networks, older_removal, secrets
 from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import ending
 from swarmlet.cli.swarm_import.copying import copy_all
@@ -115,9 +115,11 @@ class ProjectWayBack(ending.DataWayBack[ProjectSides]):
     def _remove_stack(self) -> None:
         app, name = self._app, self._sides.name
         members = [service.details for service in commands.editable_services(app, name).values()]
-        commands.remove_services(app, members)
-        commands.wait_for_removal(app, [member.id for member in members], name, self._sides.limit)
-        commands.remove_history(app, name)
+        older_removal.remove_services(app, members)
+        older_removal.wait_for_removal(
+            app, [member.id for member in members], name, self._sides.limit
+        )
+        older_removal.remove_history(app, name)
         # What is left of these must not keep the project from starting.
         try:
             files = secrets.list_stack_files(app, name)

@@ -9,7 +9,7 @@ from typing import Final
 
 from swarmlet.control.releases.status import awaits_promotion
 from swarmlet.control.sidecars.versions import release_owner
-from swarmlet.control.stacks import conditions, turns
+from swarmlet.control.stacks import cleanup, conditions, turns
 from swarmlet.control.stacks.files import unused_files
 from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
 from swarmlet.control.stacks.plan_verdict import PlanJudge
@@ -80,6 +80,8 @@ class PlanRunner:
     def decide(self, new_id: Callable[[], str]) -> AnyCommand | None:
         if ending := self._reason_to_end():
             return ending
+        if cleanup.is_due(self._view, self._plan):
+            return None  # that needs calls to the nodes, so another task of the leader ends it
         if not self._judge.pending:
             return self._await_goal()
         if jobs := turns.awaited_jobs(self._view, self._stack, self._plan):

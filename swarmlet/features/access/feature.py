@@ -180,13 +180,16 @@ def _planned(view: StoreView, spec: ServiceSpec) -> Service:
 
 async def check_changes(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/changes/check``: refuse what a deployer may not change, without a write."""
-    body = await call.body(ChangesBody)
+    await require_changes_allowed(call, await call.body(ChangesBody))
+    return ApiResponse(status=204)
+
+
+async def require_changes_allowed(call: ApiCall, body: ChangesBody) -> None:
     try:
         await _require_allowed(call, body)
     except (NotAllowed, NotFound) as exc:
         message = f"{exc.message}; nothing was changed"
         raise type(exc)(message, advice=exc.advice, about=exc.about) from exc
-    return ApiResponse(status=204)
 
 
 async def _require_allowed(call: ApiCall, body: ChangesBody) -> None:

@@ -65,6 +65,7 @@ async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
         timeout=request.timeout,
         is_default_timeout=request.is_default_timeout,
         steps=tuple(steps),
+        cleanup=request.cleanup,
     )
     return AdmittedPlan(plan, _version_of(call.backend.view(), request, plan), warnings)
 

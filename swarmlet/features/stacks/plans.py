@@ -14,6 +14,7 @@ from swarmlet.api.routes import admission, service_history, services
 from swarmlet.api.routing import typed_route
 from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.stacks import turns
+from swarmlet.control.stacks.cleanup import stopping_tasks
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.errors import (
@@ -25,6 +26,7 @@ from swarmlet.errors import (
     OutOfSequence,
 )
 from swarmlet.features.stacks.handover import admit_plan
+from swarmlet.features.stacks.removals import admit_cleanup, require_replaceable
 from swarmlet.model import plan_routes
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.plan_routes import (
@@ -99,6 +101,7 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
     if request.seen is not None and request.seen != service_versions(view, stack):
         raise OutOfSequence(f"stack {stack}")
     last = latest(view, stack)
+    removals = await admit_cleanup(call, request)
     admitted = await admit_plan(call, request)
     later = turns.later_deployment(call.unfiltered.view(), stack, admitted.plan, call.backend.now())
     if later is not None and not request.replaces:
@@ -116,6 +119,8 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
         replaced=replaced,
     )
     await call.backend.propose(command)
+    for action, name in removals:
+        call.record_step(action, name)
     with trio.move_on_after(_FIRST_LOOK), call.backend.changes() as next_change:
         while _find(call).is_open:
             await next_change()
@@ -133,6 +138,7 @@ def _replaced_plans(call: ApiCall, view: StoreView, request: PlanRequest) -> tup
     others = [plan for plan in open_plans(view, stack) if plan.id != ident]
     for plan in others:
         _require_may_end(call, plan)
+        require_replaceable(call, plan)
     return tuple(plan.id for plan in others)
 
 
@@ -229,6 +235,7 @@ async def _progress(call: ApiCall, *, known: int) -> PlanProgress:
         failure=plan.failure and _failure_report(plan.failure),
         unsettled=plan.unsettled,
         cleaned=plan.cleaned,
+        stopping=stopping_tasks(view, plan),
         successor=_successor(view, stack, plan),
     )
     entries = services.list_entries(view, stack_services(view, stack), with_health=True)

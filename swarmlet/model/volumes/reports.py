@@ -1,6 +1,8 @@
 """What the API reports about volumes, for the commands that decide by it."""
 
 import enum
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
@@ -27,6 +29,19 @@ class VolumeRemoval(msgspec.Struct, frozen=True, rename="pascal"):
     node: str
     name: str
     error: str = ""
+
+
+#: The default timeout in seconds for nodes to remove the last containers that use a volume.
+VOLUME_REMOVAL_TIMEOUT: Final = 60.0
+
+
+def describe_left(stack: str, failed: Sequence[VolumeRemoval]) -> tuple[str, str]:
+    """Say that volumes of a stack could not be removed, and why."""
+    first = failed[0]
+    subject = f"volume {first.name} on {first.node}" if first.name else first.node
+    count = len({outcome.node for outcome in failed})
+    nodes = "1 node" if count == 1 else f"{count} nodes"
+    return f"volumes of {stack} may be left on {nodes}", f"{subject}: {first.error}"
 
 
 class DataKind(enum.StrEnum):

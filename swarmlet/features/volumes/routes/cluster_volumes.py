@@ -14,7 +14,6 @@ from swarmlet.control.access.ownership import Owners
 from swarmlet.control.volumes import (
     default_policy,
     grouping,
-    left_data,
     notes,
     operations,
     protection,
@@ -22,8 +21,9 @@ from swarmlet.control.volumes import (
     sources,
     user_requests,
 )
-from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound, SwarmletError
+from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
+from swarmlet.features.volumes.removal import LIST_WITHIN, remove_from, remove_managed
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.compose_projects import IMPORTED_SUFFIX
 from swarmlet.model.json_types import Json
@@ -37,21 +37,13 @@ from swarmlet.model.volumes.requests import (
     UNKNOWN_STAMP,
     VERIFY_LABEL,
     NodeVolume,
-    RemoveVolumes,
 )
-from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import is_unneeded
-
-#: Attempts at a change, since the leader updates a volume group several times per operation.
-TRIES: Final = 10
-
-#: Seconds in which nodes must list their volumes, so that none holds up ``doctor`` or a removal.
-_LIST_WITHIN: Final = 3.0
 
 _LIST_ALL: Final = "swarmlet volume ls lists all volumes"
 
@@ -364,7 +356,7 @@ async def list_protection(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volume-protection``: the copies, backups and problems of managed volumes."""
     survey = VolumeSurvey({}, {})
     if (await fresh_view(call)).volumes:
-        survey = await VolumeClient(call.backend.nodes()).survey(seconds=_LIST_WITHIN)
+        survey = await VolumeClient(call.backend.nodes()).survey(seconds=LIST_WITHIN)
     view = call.backend.view()
     now = call.backend.now()
     entries = (
@@ -423,12 +415,12 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
                 f"the copies of volume {name} on other nodes would be removed too",
                 advice="leave out --node if you want that; swarmlet volume move keeps the data",
             )
-        await remove_managed(call, group, name, force=call.flag("force"))
+        await remove_managed(call.backend, group, name, force=call.flag("force"))
         return ApiResponse(status=204)
     holder = await _only_holder(call, name, chosen)
     # The cluster would go on counting a copy that is gone.
     user_requests.require_unrelated(call.backend.view(), name, holder)
-    await _remove_from(call, holder, name)
+    await remove_from(call.backend, holder, name)
     if group and holder in group.candidates:
         # Without its record, the leader looks for the volume again, and may find only one.
         await call.backend.propose(ReplaceVolumeGroups(expect={name: group.version}, groups=()))
@@ -464,67 +456,3 @@ async def _only_holder(call: ApiCall, name: str, chosen: str) -> str:
             advice=f"try again later, or add --node {holder}",
         )
     return holders[0]
-
-
-async def remove_managed(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
-    """Remove a managed volume and its copies; with ``force``, despite services and lost nodes."""
-    for _ in range(TRIES - 1):
-        try:
-            return await _remove_group_data(call, group, name, force=force)
-        except FailedPrecondition:
-            # On the nodes, an operation that the leader has begun meanwhile supersedes the removal.
-            current = (await fresh_view(call)).volumes.get(name)
-            if not current or current.version == group.version or current.primary != group.primary:
-                raise
-            group = current
-    return await _remove_group_data(call, group, name, force=force)
-
-
-async def _remove_group_data(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
-    backend = call.backend
-    view = backend.view()
-    user_requests.require_unused(view, name, force=force)
-    others = {copy.node_id for copy in group.copies} | {stale.node_id for stale in group.stale}
-    # Copies that the cluster has forgotten hold the data too, and nothing would remove them later.
-    survey = await VolumeClient(backend.nodes()).survey(name, seconds=_LIST_WITHIN)
-    others.update(n for n, listed in survey.listings.items() if any(v.is_snapshot for v in listed))
-    # The primary first: if it refuses, the volume must still have its copies.
-    nodes = [group.primary, *sorted(others - {group.primary})]
-    lost = [node_id for node_id in nodes if settings.is_lost(view, node_id)]
-    if lost and not force:
-        raise FailedPrecondition(
-            f"node {node_name(view, lost[0])} has data of volume {name} and is away",
-            advice="wait for it, or use --force: its data stays there, and tasks start empty",
-        )
-    for node_id in nodes:
-        if node_id not in lost:
-            # On another node, a volume of this name has other data, which nobody asked to remove.
-            await _remove_from(call, node_id, name, snapshots_only=node_id != group.primary)
-
-    async def drop_from_state() -> None:
-        if commands := user_requests.forget(await fresh_view(call), name, backend.new_id):
-            await backend.propose(*commands)
-
-    # Last, so that a removal that fails halfway can be repeated, and still knows its nodes.
-    await retry_on_conflict(drop_from_state, tries=TRIES)
-
-
-async def _remove_from(
-    call: ApiCall, node_id: str, name: str, *, snapshots_only: bool = False
-) -> None:
-    client = VolumeClient(call.backend.nodes())
-    view = call.backend.view()
-    request = RemoveVolumes(names=(name,), attempt=view.index, snapshots_only=snapshots_only)
-    node = node_name(view, node_id)
-    try:
-        await client.call(node_id, request)
-    except SwarmletError as exc:
-        raise FailedPrecondition(f"volume {name} stays on node {node}: {exc.message}") from exc
-    if not snapshots_only:
-        await forget_uses(call, node_id, name)
-
-
-async def forget_uses(call: ApiCall, node_id: str, name: str) -> None:
-    """Record that a node's volume was removed, so that it no longer counts as left behind."""
-    if command := left_data.note_removed(call.backend.view(), name, node_id):
-        await call.backend.propose(command)

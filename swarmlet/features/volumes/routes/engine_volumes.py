@@ -8,16 +8,15 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
 import msgspec
 
 from swarmlet.agent.volumes.ledger import INCOMPLETE
 from swarmlet.agent.volumes.stamps import may_have_stamp
-from swarmlet.api.access import ownership
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.pruning import Pruner
-from swarmlet.control.volumes.stack_data import is_restored_for, stack_data
+from swarmlet.control.volumes.stack_data import stack_data
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import (
     Concealed,
@@ -25,19 +24,13 @@ from swarmlet.errors import (
     NotAllowed,
     NotFound,
     NotSupported,
-    SwarmletError,
     Unavailable,
 )
+from swarmlet.features.volumes import removal
 from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.features.volumes.routes import cluster_volumes
-from swarmlet.model.access.grants import VOLUME
-from swarmlet.model.ids import ENGINE_ID, is_service_name
-from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import Node, NodeState
-from swarmlet.model.volumes.reports import VolumeRemoval
+from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.volumes.requests import ASIDE_LABEL
-from swarmlet.rpc.nodes import for_each_node
-from swarmlet.runtime.clock import Seconds
 
 #: From this API version on, a prune spares named volumes unless the filter ``all`` is set.
 _SPARES_NAMED: Final = (1, 42)
@@ -47,23 +40,6 @@ _FILTERS: Final = frozenset({"label", "label!", "all"})
 
 class _CreateVolumeBody(msgspec.Struct, rename="pascal"):
     cluster_volume_spec: Any = None
-
-
-class _Usage(msgspec.Struct, rename="pascal"):
-    size: int = 0
-    ref_count: int = 0
-
-
-class _Volume(msgspec.Struct, rename="pascal"):
-    name: str
-    labels: dict[str, str] | None = None
-    driver: str = "local"
-    options: dict[str, str] | None = None
-    usage_data: _Usage | None = None
-
-
-class _Volumes(msgspec.Struct, rename="pascal"):
-    volumes: list[_Volume] | None = None
 
 
 async def create_volume(call: ApiCall) -> ApiResponse | None:
@@ -129,7 +105,7 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
     answer = await call.request_engine("GET", "/system/df")
     removed = []
     reclaimed = 0
-    for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ():
+    for volume in msgspec.json.decode(answer.body, type=removal.EngineVolumes).volumes or ():
         is_anonymous = ENGINE_ID.fullmatch(volume.name)
         if not (includes_named or is_anonymous):
             continue
@@ -152,9 +128,6 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
 
 # --- volumes of a stack -------------------------------------------------------------------------
 
-#: Timeout in seconds for an engine to list or remove volumes. Disks can be slow.
-_ENGINE_TIMEOUT: Final = Seconds(30.0)
-
 
 async def list_stack_data(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/stacks/{name}/volumes``: a stack's volumes, copies, folders and backups."""
@@ -170,84 +143,40 @@ async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
     Those that a restore has made lack its label, and go only if ``restored`` names them.
     """
     restored = set(filter(None, call.query.get("restored", "").split(",")))
-    return await _remove_on_all_nodes(call, call.params["name"], restored, only="")
+    return await _remove_on_all_nodes(call, call.params["name"], restored, takes_all=True)
 
 
 async def remove_of_stack(call: ApiCall) -> ApiResponse:
     """``DELETE /swarmlet/stacks/{name}/volumes/{volume}``: remove one of them on all nodes."""
     name = call.params["volume"]
-    return await _remove_on_all_nodes(call, call.params["name"], [name], only=name)
+    return await _remove_on_all_nodes(call, call.params["name"], [name], takes_all=False)
 
 
 async def _remove_on_all_nodes(
-    call: ApiCall, stack: str, restored: Collection[str], *, only: str
+    call: ApiCall, stack: str, names: Collection[str], *, takes_all: bool
 ) -> ApiResponse:
-    view = await fresh_view(call)
-    outcomes: list[VolumeRemoval] = []
+    async def engine_of(node_id: str) -> EngineHttpClient:
+        is_local = node_id == call.backend.local_state().node_id
+        return call.engine if is_local else await call.backend.engine_of(node_id)
 
-    async def clear(node: Node) -> None:
-        outcomes.extend(await _remove_on_node(call, node, stack, restored, only))
-
-    if is_service_name(stack):
-        await for_each_node(list(view.nodes()), clear)
-    outcomes.sort(key=lambda outcome: (outcome.node, outcome.name))
-    return ApiResponse(msgspec.to_builtins(outcomes))
-
-
-async def _volumes_to_remove(
-    call: ApiCall, engine: EngineHttpClient, stack: str, restored: Collection[str]
-) -> dict[str, str]:
-    """The names of a stack's volumes on one engine, each with the stack in its label, if any."""
-
-    async def listed(**filters: list[str]) -> list[_Volume]:
-        query = urlencode({"filters": msgspec.json.encode(filters)})
-        answer = await engine.request("GET", f"/volumes?{query}", seconds=_ENGINE_TIMEOUT)
-        return msgspec.json.decode(answer.body, type=_Volumes).volumes or []
-
-    found = {volume.name: stack for volume in await listed(label=[f"{STACK_LABEL}={stack}"])}
-    for volume in await listed() if restored else ():
-        view = call.unfiltered.view()
-        if volume.name in restored and is_restored_for(
-            view, stack, volume.name, volume.labels or {}
-        ):
-            found[volume.name] = ""
-    return found
-
-
-async def _remove_on_node(
-    call: ApiCall, node: Node, stack: str, restored: Collection[str], only: str
-) -> list[VolumeRemoval]:
-    name = node.description.hostname if node.description else node.id
-    if node.status.state is not NodeState.READY:
-        return [VolumeRemoval(name, "", f"the node is {node.status.state.value}")]
-    try:
-        engine = call.engine
-        if node.id != call.backend.local_state().node_id:
-            engine = await call.backend.engine_of(node.id)
-        found = await _volumes_to_remove(call, engine, stack, restored)
-    except SwarmletError as exc:
-        return [VolumeRemoval(name, "", exc.message)]
-    outcomes = []
-    for volume, label in found.items():
-        if only and volume != only:
-            continue
-        group = call.backend.view().volumes.get(volume)
+    async def permit(volume: str, label: str) -> None:
         try:
-            if not call.caller.is_admin:
-                ownership.require_own_volume(call.unfiltered.view(), call.caller, volume, label)
-                ownership.require_unshared(call.unfiltered.view(), call.caller, VOLUME, volume)
-            if group and group.primary == node.id:
-                # Through the cluster: else its copies would stay, and the record would be wrong.
-                await cluster_volumes.remove_managed(call, group, volume, force=False)
-            else:
-                path = f"/volumes/{quote(volume, safe='')}"
-                await engine.request("DELETE", path, seconds=_ENGINE_TIMEOUT)
-                await cluster_volumes.forget_uses(call, node.id, volume)
-        except SwarmletError as exc:
-            outcomes.append(VolumeRemoval(name, volume, exc.message))
-            if isinstance(exc, NotAllowed | Concealed):
-                call.record_step("volume.remove", volume, refused=True)
-        else:
-            call.record_step("volume.remove", volume)
-            outcomes.append(VolumeRemoval(name, volume))
-    return outcomes
+            removal.require_own(call.unfiltered.view(), call.caller, volume, label)
+        except (NotAllowed, Concealed):
+            call.record_step("volume.remove", volume, refused=True)
+            raise
+
+    await fresh_view(call)
+    volumes = removal.StackVolumes(
+        stack,
+        names,
+        takes_all=takes_all,
+        view=call.unfiltered.view,
+        engine_of=engine_of,
+        permit=permit,
+    )
+    outcomes = await removal.remove_of_stack(call.backend, volumes)
+    for outcome in outcomes:
+        if not outcome.error:
+            call.record_step("volume.remove", outcome.name)
+    return ApiResponse(msgspec.to_builtins(outcomes))

@@ -39,8 +39,8 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.features.volumes.client import VolumeClient
+from swarmlet.features.volumes.removal import TRIES
 from swarmlet.features.volumes.routes.cluster_volumes import (
-    TRIES,
     no_such_volume,
     survey_volumes,
     volume_name,

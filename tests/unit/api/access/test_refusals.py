@@ -40,6 +40,7 @@ from tests.unit.api.access.test_routes import (
 from tests.unit.api.http_client import ask, ask_as, connected
 
 DEPLOY_ONLY = replace(DEPLOYER, deploy_only=True)
+PLAN = "/swarmlet/stacks/shop/plans/p1"
 CHANGES = "/swarmlet/changes/check"
 
 
@@ -155,6 +156,7 @@ async def test_a_refused_stack_check_is_audited_with_the_denied_fields(api, ende
         ("DELETE", "/swarmlet/volumes/shop_data", None),
         ("DELETE", "/swarmlet/stacks/shop/volumes", None),
         ("POST", CHANGES, {"Stacks": ["shop"], "StackVolumes": ["shop"]}),
+        ("POST", PLAN, {"Kind": "removal", "Steps": [], "Cleanup": {"Volumes": ["shop_data"]}}),
         ("POST", "/swarmlet/volumes/shop_data/restore", {}),
         ("POST", "/swarmlet/volumes/shop_data/restore", {"Repository": "shop_other"}),
         ("POST", "/swarmlet/volumes/shop_data/restore", {"Name": "shop_other", "Replace": True}),

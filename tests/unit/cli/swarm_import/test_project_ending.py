@@ -89,6 +89,7 @@ def sides(monkeypatch):
 
     commands = Mock(editable_services=listed, remove_services=lambda *_: sides.stack.clear())
     monkeypatch.setattr(project_ending, "commands", commands)
+    monkeypatch.setattr(project_ending, "older_removal", commands)
     monkeypatch.setattr(project_ending, "set_stopped", set_stopped)
     monkeypatch.setattr(project_ending, "secrets", Mock(**{"list_stack_files.return_value": []}))
     monkeypatch.setattr(project_ending, "networks", Mock())

@@ -1,14 +1,13 @@
 """The removal of a volume, while the leader works on it."""
 
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.routes.cluster_volumes import remove_managed
+from swarmlet.features.volumes.removal import remove_managed
 from swarmlet.model.volumes.requests import ListVolumes, VolumeReply
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.pacing import RoundGate
 
 from tests.fakes.nodes import NodeNetwork
 from tests.fakes.volumes import with_volumes
@@ -41,9 +40,7 @@ async def remove(world, call_node):
         propose=AsyncMock(side_effect=world.ok),
         new_id=world.new_id,
     )
-    await remove_managed(
-        Mock(backend=backend, gate=RoundGate(1)), world.group(), "data", force=True
-    )
+    await remove_managed(backend, world.group(), "data", force=True)
 
 
 async def test_a_volume_is_removed_even_if_a_scheduled_copy_starts_meanwhile(world):

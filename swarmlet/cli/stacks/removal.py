@@ -1,0 +1,107 @@
+"""Has the leader remove services of a stack and what they leave behind, and prints what goes."""
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiService
+from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.polling import poll
+from swarmlet.cli.errors import DidNotConverge, PartialFailure
+from swarmlet.cli.stacks import older_removal
+from swarmlet.cli.stacks.ordered import Waiting, ending_steps
+from swarmlet.cli.stacks.turn import Turn, describe
+from swarmlet.cli.stacks.watching import going_on_alone
+from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
+from swarmlet.model import plan_routes
+from swarmlet.model.plan_routes import FailureReport, PlanProgress, PlanRequest, ProgressQuery
+from swarmlet.model.quantities import NANOS
+from swarmlet.model.stack_plans import (
+    Cleanup,
+    FailureCause,
+    PlanKind,
+    PlanState,
+    StepAction,
+    StepEffect,
+)
+
+
+class Removal(NamedTuple):
+    """The services that go, each stage after the one before it, and what goes after them."""
+
+    stages: Sequence[Sequence[ApiService]]
+    cleanup: Cleanup
+    #: Even with ``--detach``, the exit status says whether networks and files could be removed.
+    has_leftovers: bool = True
+
+
+def remove(
+    app: App, stack: str, asked: Removal, waiting: Waiting, look_again: Callable[[], Removal]
+) -> None:
+    """``look_again`` says what goes after others have had their turn. Raises SwarmletError."""
+    turn = Turn.ask_for(app, stack, PlanKind.REMOVAL)
+    if turn is None:
+        older_removal.remove(app, stack, asked.stages, asked.cleanup, waiting)
+        return
+    # The removal of a part waits, or it would leave half a deployment.
+    replaces = asked.cleanup.is_whole and bool(turn.ahead) and not turn.follows_removal
+
+    def work_out() -> PlanRequest:
+        stages, cleanup, _ = look_again() if turn.has_waited and not replaces else asked
+        names = [[service.spec.name for service in stage] for stage in stages]
+        timeout = 0 if waiting.detach else int((waiting.timeout or 0) * NANOS)
+        return PlanRequest(
+            kind=PlanKind.REMOVAL,
+            steps=tuple(ending_steps(names, StepAction.REMOVE)),
+            cleanup=cleanup,
+            timeout=timeout,
+            is_default_timeout=not timeout,
+            replaces=replaces,
+        )
+
+    first = turn.hand_over(work_out, replaces=replaces, timeout=waiting.timeout)
+    for other in turn.ahead if replaces else ():
+        app.warn(f"this ends {describe(other)}")
+    with going_on_alone(app, turn):
+        last = _follow(app, turn, first, asked, detach=waiting.detach)
+    if last.failure is not None:
+        raise _error_of(stack, asked.cleanup, last.failure, last.stopping)
+
+
+def _follow(
+    app: App, turn: Turn, progress: PlanProgress, asked: Removal, *, detach: bool
+) -> PlanProgress:
+    reports = poll(app, lambda: turn.ask(plan_routes.PROGRESS, ProgressQuery()))
+    steps_shown = 0
+    cleaned_shown = 0
+    stopping = 0
+    while True:
+        for step in progress.taken[steps_shown:]:
+            if step.effect == StepEffect.REMOVED:
+                app.note(f"Removing service {step.service}")
+        if progress.stopping not in {0, stopping} and not detach:
+            app.note(f"stack {turn.stack}: {count_of(progress.stopping, 'task')} still stopping")
+        for line in progress.cleaned[cleaned_shown:]:
+            app.note(f"Removing {line}")
+        may_leave = detach and not (progress.pending or asked.has_leftovers)
+        if progress.state != PlanState.RUNNING or may_leave:
+            return progress
+        steps_shown = len(progress.taken)
+        cleaned_shown = len(progress.cleaned)
+        stopping = progress.stopping
+        progress = next(reports)
+
+
+def _error_of(stack: str, cleanup: Cleanup, failure: FailureReport, stopping: int) -> SwarmletError:
+    if failure.cause == FailureCause.REFUSED:
+        return REFUSALS.get(failure.code, FailedPrecondition)(failure.message)
+    if failure.cause == FailureCause.VOLUMES:
+        message, _, why = failure.message.partition(": ")
+        advice = older_removal.volume_advice(stack, is_all=cleanup.all_volumes)
+        return PartialFailure(message, why=why, advice=advice)
+    if failure.cause == FailureCause.TIMEOUT and stopping:
+        return DidNotConverge(f"{stack} still has {stopping} tasks", advice="swarmlet task ls")
+    return DidNotConverge(
+        f"this removal of {stack} did not run to its end: {failure.message}",
+        advice=f"swarmlet stack services {stack} shows what is left",
+    )
