@@ -243,6 +243,8 @@ ROOT: Final[CommandTree] = {
             "stop": _entry("compose.down:stop", "Stop services until you start them"),
             "start": _entry("compose.start:start", "Start stopped services"),
             "rm": _entry("compose.down:rm", "Remove stopped services, and keep their data"),
+            "history": _entry("compose.versions:history", "Show the project's deployments"),
+            "rollback": _entry("compose.versions:rollback", "Return to an earlier version"),
             "pull": _entry("compose.images:pull", "Let the next up take the newest images"),
             "build": _entry("compose.images:build", "Build images, and push them to the cluster"),
             "config": _entry("compose.config:config", "Check the files, and show them merged"),

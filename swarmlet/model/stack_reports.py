@@ -49,6 +49,8 @@ class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
     in_release: bool = False
     #: It waits only for the start of a stopped service.
     awaits_start: bool = False
+    #: What keeps a rollback from writing its next service.
+    next_waits_for: str = ""
 
 
 class DroppedGuard(_Report, frozen=True):

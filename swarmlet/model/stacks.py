@@ -49,10 +49,12 @@ class Action(enum.StrEnum):
     REMOVE = "remove"
     #: It has the earlier spec already.
     KEEP = "keep"
-    #: It is a job, and the earlier spec would run it again.
+    #: It is a job, and is left as it is.
     SKIP_JOB = "skip-job"
     #: It is a job that has not completed, or has a schedule now: it starts no further task.
     STOP_JOB = "stop-job"
+    #: It is a job that starts no task anyway, and gets the earlier spec for its next run.
+    RESTORE_JOB = "restore-job"
 
 
 class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

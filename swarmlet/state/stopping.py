@@ -5,6 +5,7 @@ what a rollback returns to, nor any history, and an unfinished update goes on af
 """
 
 from swarmlet.model.objects import Service
+from swarmlet.model.stacks import stack_of
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 
@@ -26,6 +27,12 @@ def is_stopped_since_loss(view: StoreView, service: Service) -> bool:
     """Whether a service has yet to start in a recovered cluster, whoever has stopped it."""
     stopped_at = view.stopped.get(service.id)
     return bool(view.recovery and stopped_at is not None and stopped_at <= view.recovery.began_at)
+
+
+def held_for_job(view: StoreView, stack: str) -> list[Service]:
+    """The services that a plan has stopped for a job. After a recovery, they lack their data."""
+    services = filter(None, map(view.service, sorted(view.held_for_jobs)))
+    return [s for s in services if stack_of(s.spec) == stack and not is_stopped_since_loss(view, s)]
 
 
 def held_services(view: StoreView) -> list[Service]:

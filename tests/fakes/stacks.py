@@ -5,6 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.plan_supervisor import PlanSupervisor
+from swarmlet.control.stacks.rollback_target import default_target
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor, begin_rollback
 from swarmlet.control.updater import status_of_new_sidecar, with_new_spec
 from swarmlet.model.naming import STACK_LABEL
@@ -106,7 +107,7 @@ class StackWorld(World):
 
     def start_rollback(self, target: int | None = None) -> None:
         """Request a rollback as the API does."""
-        target = target or rollback.default_target("shop", self.history)
+        target = target or default_target(self.store, "shop")
         steps = rollback.plan(self.store, "shop", self.history, target, automatic=False)
         self.ok(
             begin_rollback("shop", self.history, target, steps, ident=self.new_id(), author=ANN)

@@ -85,7 +85,7 @@ def choose_images(
         for name, spec in specs.items()
         if pulled_images.tag_of(spec) not in pushed and not _is_pulled(project, name, choice)
     ]
-    pulled = pulled_images.read_pulled(app, project.name)
+    pulled = pulled_images.read_pulled(app, project.name, project.deployed.values())
     known = pulled_images.known_images(settled, project.existing, pulled)
     to_build = []
     for name, spec in specs.items():

@@ -163,7 +163,7 @@ def _is_active(app: App, project: ComposeProject, name: str) -> bool:
 def _record_images(app: App, project: ComposeProject) -> None:
     """Without their digests, the next ``up`` would upgrade the services that are removed."""
     services = project.deployed.values()
-    pulled = pulled_images.read_pulled(app, project.name)
+    pulled = pulled_images.read_pulled(app, project.name, project.deployed.values())
     pushed = pulled_images.pushed_tags(app)
     present = pulled_images.present_images(services, pulled)
     fetched = {tag: image for tag, image in present.items() if tag not in pushed}

@@ -40,7 +40,7 @@ def pull(app: App, /, names: tuple[str, ...], **how: Json) -> None:
     """
     project = ComposeProject(app, names)
     loaded = _load(app, project, with_deps=how["include_deps"])
-    pulled = pulled_images.read_pulled(app, project.name)
+    pulled = pulled_images.read_pulled(app, project.name, project.deployed.values())
     services = project.deployed.values()
     present = pulled_images.present_images(services, pulled)
     specs = [

@@ -134,6 +134,17 @@ class ComposeProject:
         )
 
 
+def project_name(app: App) -> str:
+    """Only the name, so that a mistake among the project's services stops no rollback."""
+    try:
+        return find(click.get_current_context()).name
+    except StackError:
+        from swarmlet.cli.stacks import config  # noqa: PLC0415 - ps needs no schema
+
+        with config.report_stack_errors(app, after="nothing was done"):
+            raise
+
+
 def find(context: click.Context) -> FoundProject:
     """Find the project by the options of a command's group. Raises UsageError or StackError."""
     given = context.parent.params if context.parent else {}

@@ -60,6 +60,10 @@ def history(app: App, stack: str | None, diff: str | None) -> None:
 
     The latest is first. swarmlet stores the last 20 until the stack is removed.
     """
+    show_history(app, stack, diff)
+
+
+def show_history(app: App, stack: str | None, diff: str | None) -> None:
     view = HistoryView("stack", COLUMNS, _fetch, _row, _print_details, "lists the versions")
     stack, count = view.show(app, stack, diff)
     if not count:

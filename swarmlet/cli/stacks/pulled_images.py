@@ -6,21 +6,27 @@ and those of services that ``down`` has removed.
 """
 
 import base64
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from itertools import pairwise
 
 import msgspec
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import EditableService
+from swarmlet.cli.common.api_objects import EditableService, decode
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.secret import create_body
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks import changes, idempotent
+from swarmlet.cli.stacks.history import stack_path
 from swarmlet.client.api import quote_segment
+from swarmlet.display.changes import parse_fields
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.stack_reports import HistoryEntry
+from swarmlet.model.stacks import DeploymentState
 from swarmlet.stack.references import CONFIG
 
 
@@ -116,20 +122,41 @@ def _path(stack: str) -> str:
     return f"{CONFIG.path}/{quote_segment(record_name(stack))}"
 
 
-def read_pulled(app: App, stack: str) -> PulledTags:
-    """Raises CliError."""
+def read_pulled(app: App, stack: str, services: Iterable[EditableService]) -> PulledTags:
+    """The record, without the pulls that a user has rolled back. Raises CliError."""
     stored = app.client.find(_path(stack))
     if stored is None:
         return {}
     try:
         data = base64.b64decode(stored["Spec"].get("Data") or "")
-        return msgspec.json.decode(data, type=dict[str, PulledTag])
+        pulled = msgspec.json.decode(data, type=dict[str, PulledTag])
     except (msgspec.MsgspecError, ValueError) as error:
         raise CliError(
             f"the config {record_name(stack)} does not tell which images were pulled",
             why=str(error),
             advice=f"remove it, and pull again: swarmlet config rm {record_name(stack)}",
         ) from error
+    if not any(_would_change(service, pulled) for service in services):
+        return pulled
+    undone = set(_undone_images(app, stack, since=datetime.fromisoformat(stored["CreatedAt"])))
+    return {tag: each for tag, each in pulled.items() if each.image not in undone}
+
+
+def _would_change(service: EditableService, pulled: PulledTags) -> bool:
+    successor = _successor(service, pulled)
+    return successor is not None and successor.image != image_of(service.spec_json)
+
+
+def _undone_images(app: App, stack: str, since: datetime) -> Iterator[str]:
+    history = decode(app.client.find(stack_path(stack, "deployments")) or [], list[HistoryEntry])
+    for entry, before in pairwise(history):
+        if not entry.started_at or datetime.fromisoformat(entry.started_at) < since:
+            return
+        # Who corrects a failed atomic deployment still expects the image that was pulled.
+        is_automatic = before.atomic and before.state == DeploymentState.FAILED
+        if entry.returns_to and not is_automatic:
+            fields = (field for each in entry.changes for field in parse_fields(each.differences))
+            yield from (str(field.before) for field in fields if field.path.endswith(".Image"))
 
 
 def write_pulled(app: App, stack: str, pulled: PulledTags) -> None:

@@ -1,5 +1,6 @@
 """``stack rollback``: asks the cluster to return a stack to an earlier version, and follows it."""
 
+from collections.abc import Mapping
 from typing import Final
 
 import click
@@ -7,7 +8,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.diff import show_fields
-from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT
+from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT, F
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
@@ -16,7 +17,12 @@ from swarmlet.client.api import if_route_is_unknown
 from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.model.stack_reports import DeploymentProgress, DeploymentReport, RollbackPlan
+from swarmlet.model.stack_reports import (
+    DeploymentProgress,
+    DeploymentReport,
+    RollbackPlan,
+    ServiceStep,
+)
 from swarmlet.model.stacks import Action, DeploymentState
 
 LIMITS: Final = "data and finished jobs are never rolled back"
@@ -29,6 +35,26 @@ _ACTIONS: Final[dict[str, str]] = {
     Action.STOP_JOB: "kept from starting further tasks",
 }
 
+_OPTIONS: Final = (
+    click.option(
+        "--to",
+        type=click.IntRange(min=1),
+        metavar="VERSION",
+        help="Version to return to, from the history. Default: the last good one that differs.",
+    ),
+    click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing."),
+    click.option("--diff", is_flag=True, help="Like --dry-run, with each field that would change."),
+    HUSH,
+    DETACH,
+    TIMEOUT,
+)
+
+
+def rollback_options(command: F) -> F:
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
 
 @click.command(
     epilog=example(
@@ -37,21 +63,18 @@ _ACTIONS: Final[dict[str, str]] = {
     )
 )
 @click.argument("stack", type=STACK)
-@click.option(
-    "--to", type=click.IntRange(min=1), metavar="VERSION",
-    help="Version to return to, from stack history. Default: the last earlier one that succeeded.",
-)  # fmt: skip
-@click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
-@click.option("--diff", is_flag=True, help="Like --dry-run, with each field that would change.")
-@HUSH
-@DETACH
-@TIMEOUT
+@rollback_options
 @pass_app
 def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool) -> None:
     """Return all services of STACK to an earlier version, with its images, secrets and configs.
 
     The data in volumes and the work of jobs are not undone.
     """
+    roll_back(app, stack, to, timeout, how)
+
+
+def roll_back(app: App, stack: str, to: int | None, timeout: str, how: Mapping[str, bool]) -> None:
+    """Carry out a command with :func:`rollback_options`. Raises SwarmletError."""
     limit = parse_timeout(timeout)
     dry = how["dry_run"] or how["diff"]
     with if_route_is_unknown(no_history()):
@@ -61,7 +84,7 @@ def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool)
         app.warn(warning)
     _warn_of_other_meaning(app, stack, plan)
     limits = describe_jobs(plan) or LIMITS
-    if not plan.services(*_ACTIONS):
+    if not plan.id and not any(map(_effect_of, plan.steps)):
         app.note(f"{stack}: its services are as in version {target} already; {limits}")
         app.note(f"for other versions: swarmlet stack history {stack}")
         return
@@ -121,12 +144,19 @@ def describe_jobs(plan: RollbackPlan) -> str:
     return f"{LIMITS}, so the work of {', '.join(jobs)} stays" if jobs else ""
 
 
+def _effect_of(step: ServiceStep) -> str:
+    """What happens to a service; "" if nothing does."""
+    if step.action == Action.SKIP_JOB and step.differences:
+        return "rolled back without a run"
+    return _ACTIONS.get(step.action, "")
+
+
 def _print_steps(app: App, plan: RollbackPlan, *, dry: bool, fields: bool) -> None:
     for step in plan.steps:
-        if step.action not in _ACTIONS:
+        effect = _effect_of(step)
+        if not effect:
             continue
         differences = parse_fields(step.differences)
-        effect = _ACTIONS[step.action]
         if summary := summarize_fields(differences):
             effect += f": {summary}"
         if dry:
@@ -160,15 +190,15 @@ def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -
         if timeout is not None and app.monotonic() - start > timeout:
             raise DidNotConverge(
                 f"the rollback of {stack} did not end within {timeout:.0f} s",
-                why=record.waits_for,
-                advice=f"the cluster goes on with it; see swarmlet stack history {stack}",
+                why=record.next_waits_for or record.waits_for,
+                advice=f"the cluster goes on with it: swarmlet work follow {stack}",
             )
         return None
 
     try:
         return next(poll(app, ended))
     except KeyboardInterrupt:
-        app.note(f"the rollback continues; follow it with: swarmlet stack history {stack}")
+        app.note(f"the rollback continues; follow it with: swarmlet work follow {stack}")
         raise
 
 
@@ -183,7 +213,7 @@ def _outcome_without_record(app: App, stack: str) -> DeploymentReport:
 def _progress_line(record: DeploymentProgress) -> str:
     if record.state == DeploymentState.APPLYING:
         # Services that are not written yet would be shown with the failure that is being undone.
-        return ""
+        return record.next_waits_for
     if record.state == DeploymentState.MONITORING and not record.waits_for:
         return "checking that the tasks keep running"
     return record.waits_for

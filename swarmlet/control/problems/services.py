@@ -684,8 +684,19 @@ def _paused_update(
     if status and service.is_paused:
         reason = _with_failure(failure_texts.of_update(view, status), health)
         problem = service_problem(ProblemKind.UPDATE_PAUSED, service, reason, service.updated_at)
-        undo = f"swarmlet service rollback {problem.object}"
-        yield replace(problem, advice=undo) if status.state is UpdateState.PAUSED else problem
+        if status.state is UpdateState.PAUSED:
+            problem = replace(problem, advice=_way_out_of_pause(view, service))
+        yield problem
+
+
+def _way_out_of_pause(view: StoreView, service: Service) -> str:
+    name = service.spec.name
+    stack = stack_of(service.spec)
+    writers = [d for d in view.deployments.get(stack, ()) if name in d.changes]
+    if writers and writers[-1].returns_to:
+        # A rollback of the service would bring back the version that was undone.
+        return f"swarmlet stack rollback --to {writers[-1].returns_to} {stack}"
+    return f"swarmlet service rollback {name}"
 
 
 def _with_failure(reason: str, health: ServiceHealth) -> str:

@@ -9,12 +9,11 @@ from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.plan_runner import PlanRunner, PlanTimers
 from swarmlet.model.objects import Service
 from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanState
-from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, EndPlan, SetStopped
 from swarmlet.state.plans import open_plans, running_plan
 from swarmlet.state.stacks import stack_services
-from swarmlet.state.stopping import is_stopped_since_loss
+from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The interval at which an open plan is checked. Each level of ``depends_on`` may wait this long.
@@ -47,7 +46,7 @@ class PlanSupervisor:
         commands: list[AnyCommand | None] = []
         wakeups: dict[DirtyKey, Instant] = {}
         for stack in sorted(stacks):
-            held = _held_services(view, stack)
+            held = held_for_job(view, stack)
             if held and _may_start_again(view, stack):
                 commands += (SetStopped(id=s.id, is_stopped=False, for_job=True) for s in held)
             line = open_plans(view, stack)
@@ -80,12 +79,6 @@ def _end_if_gone(
         return None
     failure = PlanFailure(FailureCause.CANCELLED, "its command did not answer when its turn came")
     return EndPlan(stack=stack, id=first.id, expect=PlanState.WAITING, failure=failure)
-
-
-def _held_services(view: StoreView, stack: str) -> list[Service]:
-    """The services that a plan has stopped for a job. After a recovery, they lack their data."""
-    services = filter(None, map(view.service, sorted(view.held_for_jobs)))
-    return [s for s in services if stack_of(s.spec) == stack and not is_stopped_since_loss(view, s)]
 
 
 def _may_start_again(view: StoreView, stack: str) -> bool:

@@ -14,7 +14,7 @@ from swarmlet.control.access.denials import Denial
 from swarmlet.control.autoscaling.edits import initial_spec, keep_replicas
 from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.images.logins import login_for
-from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import update_policy
@@ -44,6 +44,7 @@ from swarmlet.state import allocator
 from swarmlet.state.access import grants_of
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService
 from swarmlet.state.https.routes import is_leftover
+from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
 from swarmlet.state.task_claims import has_completed
@@ -54,8 +55,9 @@ _T = TypeVar("_T")
 ESTABLISHED_AFTER: Final = 300 * SECOND
 
 
-#: The actions that write a service.
-WRITES: Final = frozenset({Action.UPDATE, Action.CREATE, Action.STOP_JOB})
+#: The actions that write a job without running it, and all that write a service.
+JOB_WRITES: Final = frozenset({Action.STOP_JOB, Action.RESTORE_JOB})
+WRITES: Final = JOB_WRITES | {Action.UPDATE, Action.CREATE}
 
 
 class Step(NamedTuple):
@@ -69,28 +71,13 @@ class Step(NamedTuple):
 
     @property
     def restored(self) -> ServiceSpec | None:
-        """The earlier spec that the service will run; None if the step starts no tasks."""
+        """The earlier spec that the service gets; None if it keeps its own, or is removed."""
+        if self.action in JOB_WRITES and self.service and self.spec != self.service.spec:
+            return self.spec
         return self.spec if self.action in {Action.UPDATE, Action.CREATE} else None
 
 
 # --- which version ------------------------------------------------------------------------------
-
-
-def default_target(stack: str, history: Sequence[Deployment]) -> int:
-    """The newest earlier version that worked. Raises FailedPrecondition."""
-    earlier = history[:-1]
-    for states in (
-        {DeploymentState.SUCCEEDED, DeploymentState.UNRECORDED},
-        {DeploymentState.SUPERSEDED},
-    ):
-        if numbers := [deployment.number for deployment in earlier if deployment.state in states]:
-            return numbers[-1]
-    raise FailedPrecondition(
-        f"stack {stack} has no earlier version{' that succeeded' if earlier else ''}",
-        advice=f"choose one with --to from swarmlet stack history {stack}"
-        if earlier
-        else f"to remove the stack: swarmlet stack rm {stack}",
-    )
 
 
 def require_version(stack: str, history: Sequence[Deployment], number: int) -> None:
@@ -131,7 +118,7 @@ def _has_release_steps(deployment: Deployment) -> bool:
 def plan(
     view: StoreView, stack: str, history: Sequence[Deployment], target: int, *, automatic: bool
 ) -> list[Step]:
-    """A step for each service that the deployments after ``target`` wrote.
+    """A step for each service that the deployments after ``target`` wrote, or stopped for a job.
 
     Specs whose own update never ended are skipped: tasks of a still earlier spec serve there, and
     must not be replaced by tasks that fail. Only a user who names the version that wrote such a
@@ -153,7 +140,19 @@ def plan(
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)
-    return steps
+    written = {step.name for step in steps}
+    held = (service for service in held_for_job(view, stack) if service.spec.name not in written)
+    return steps + [Step(service.spec.name, Action.KEEP, service, service.spec) for service in held]
+
+
+def remaining_steps(view: StoreView, stack: str) -> list[Step]:
+    """The steps that the newest deployment of a stack has yet to take, if it is a rollback."""
+    *earlier, last = view.deployments[stack]
+    if last.returns_to is None:
+        return []
+    steps = plan(view, stack, earlier, last.returns_to, automatic=last.author == THE_CLUSTER)
+    steps = [step for step in steps if step.name not in last.changes]
+    return confined(view, steps, by_deployer=last.by_deployer)
 
 
 def _never_worked(deployment: Deployment, change: ServiceChange, later: ServiceChange) -> bool:
@@ -170,7 +169,7 @@ def _undoing_step(
     if service is not None and spec is None and stack_of(service.spec) != stack:
         return Step(name, Action.KEEP, None)
     if _runs_once(spec or (service.spec if service else None)):
-        return _job_step(view, name, service, spec)
+        return _job_step(view, name, service, first, last)
     if spec is None:
         return Step(name, Action.REMOVE if service else Action.KEEP, service)
     spec = _with_present_networks(view, with_present_files(view, spec), first.networks)
@@ -183,6 +182,8 @@ def _undoing_step(
 
 def _with_spec(step: Step, spec: ServiceSpec) -> Step:
     """A copy of a step with this target spec; a no-op if the service has that spec already."""
+    if step.action in JOB_WRITES:
+        return step._replace(spec=spec)
     is_done = step.service and spec == step.service.spec and not step.service.is_paused
     return step._replace(spec=spec, action=Action.KEEP if is_done else step.action)
 
@@ -197,14 +198,31 @@ def _runs_once(spec: ServiceSpec | None) -> bool:
     return spec is not None and spec.is_job and not has_schedule(spec.labels)
 
 
-def _job_step(view: StoreView, name: str, job: Service | None, spec: ServiceSpec | None) -> Step:
+def _job_step(
+    view: StoreView, name: str, job: Service | None, first: ServiceChange, last: ServiceChange
+) -> Step:
+    """A job does not run, but gets its earlier spec: a start would else run the undone one."""
     if job is None or not job.spec.is_job:
         return Step(name, Action.SKIP_JOB, job)
-    if spec is not None and has_schedule(job.spec.labels):
-        return Step(name, Action.STOP_JOB, job, replace(job.spec, labels=spec.labels))
-    if job.is_stopped or job.spec == spec or has_completed(view, job):
+    spec = job.spec
+    auth = job.registry_auth
+    if earlier := decode_spec(first.before):
+        earlier = _with_present_networks(view, with_present_files(view, earlier), first.networks)
+        earlier = _with_adjustments(earlier, decode_spec(last.after), job)
+        if earlier == job.spec:
+            return Step(name, Action.SKIP_JOB, job)
+        # What only a job lacks must not keep the services that serve from going back.
+        if not any(_spec_obstacles(view, stack_of(earlier), earlier, job)):
+            spec = earlier
+            auth = login_for(job, earlier, first.registry_auth)
+        elif has_schedule(job.spec.labels):
+            spec = replace(job.spec, labels=earlier.labels)
+    is_idle = job.is_stopped or has_completed(view, replace(job, spec=spec))
+    if has_schedule(job.spec.labels) or not is_idle:
+        return Step(name, Action.STOP_JOB, job, spec, auth)
+    if spec == job.spec:
         return Step(name, Action.SKIP_JOB, job)
-    return Step(name, Action.STOP_JOB, job, job.spec)
+    return Step(name, Action.RESTORE_JOB, job, spec, auth)
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
@@ -401,9 +419,11 @@ def command(
     reason = f"the stack was rolled back to version {rollback.returns_to}"
     if old is None:
         new = Service(id=new_id, spec=spec, registry_auth=step.registry_auth)
-    elif step.action is Action.STOP_JOB:
+    elif step.action in JOB_WRITES:
         assert old.job_status is not None
-        new = replace(old, spec=spec, job_status=replace(old.job_status, is_stopped=True))
+        new = replace(old, spec=spec, registry_auth=step.registry_auth)
+        if step.action is Action.STOP_JOB:
+            new = replace(new, job_status=replace(old.job_status, is_stopped=True))
     elif spec.rollback_config is not None or old.release or stays_sidecar(step):
         new = updater.with_previous_spec(old, now, spec, reason)
         new = fallback.with_fallback(view, old, new, now)
@@ -430,6 +450,6 @@ def command(
         author=rollback.author,
         reason=reason,
         deployment=rollback.id,
-        keeps_execution=step.action is Action.STOP_JOB,
+        keeps_execution=step.action in JOB_WRITES,
         grants_version=grants_of(view, stack_of(spec)).version if rollback.by_deployer else None,
     )

@@ -4,7 +4,7 @@ So an atomic deployment is rolled back, and a rollback is completed, even if its
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from swarmlet.control import restart
@@ -13,6 +13,8 @@ from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_d
 from swarmlet.control.sidecars.versions import is_broken
 from swarmlet.control.stacks import rollback, verdict
 from swarmlet.control.stacks.rollback import Step
+from swarmlet.control.stacks.rollback_order import RollbackOrder
+from swarmlet.control.stacks.rollback_target import history_as_reported
 from swarmlet.control.stacks.verdict import MONITOR, Readiness, Verdict
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
@@ -25,9 +27,11 @@ from swarmlet.state.commands import (
     BeginDeployment,
     DeleteDeployments,
     SetDeploymentState,
+    SetStopped,
 )
 from swarmlet.state.plans import running_plan
 from swarmlet.state.stacks import SAME_DEPLOYMENT, is_removed, latest
+from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The interval at which an open deployment is checked.
@@ -39,6 +43,10 @@ CRASH_LOOP_GRACE: Final = 30 * SECOND
 #: A failure that began in a version's first minute may take this long to become certain: by further
 #: crashes, or by the time that a task has to serve. After that, a deployment's success is final.
 FINAL_AFTER: Final = 600 * SECOND
+#: A rollback goes on without a dependency that is stuck, or that only does not come up, after these
+#: times. To give up instead would leave a mix of versions.
+STUCK_DEPENDENCY: Final = 30 * SECOND
+SLOW_DEPENDENCY: Final = 300 * SECOND
 
 
 @dataclass
@@ -51,6 +59,8 @@ class _Timers:
     version: int = 0
     running_since: Instant | None = None
     settled_since: Instant | None = None
+    #: Since when a rollback has waited for each dependency, by name.
+    awaited_since: dict[str, Instant] = field(default_factory=dict[str, Instant])
 
 
 def begin_rollback(  # noqa: PLR0913 - the fields of the new deployment
@@ -126,7 +136,7 @@ class DeploymentSupervisor:
     def _begin_automatic_rollback(
         self, view: StoreView, stack: str, history: Sequence[Deployment]
     ) -> AnyCommand:
-        target = rollback.version_before(history)
+        target = rollback.version_before(history_as_reported(view, stack))
         steps = rollback.plan(view, stack, history, target, automatic=True)
         return begin_rollback(
             stack,
@@ -228,7 +238,8 @@ class _OpenDeployment:
         return self._remove(self._obsolete_removals()) or self._set_state(DeploymentState.SUCCEEDED)
 
     def _rollback_removals(self) -> "list[Step]":
-        return [step for step in self._remaining_steps() if step.action is Action.REMOVE]
+        steps = rollback.remaining_steps(self._view, self._stack)
+        return [step for step in steps if step.action is Action.REMOVE]
 
     def _obsolete_removals(self) -> "list[Step]":
         last = self._deployment
@@ -269,48 +280,84 @@ class _OpenDeployment:
     def _roll_back(self) -> list[AnyCommand]:
         """Roll back the next service; one at a time, for small log entries and to free ports."""
         view = self._view
-        steps = self._remaining_steps()
+        steps = rollback.remaining_steps(view, self._stack)
         writes = [step for step in steps if step.action in rollback.WRITES]
-        # Sidecars go first, or new main tasks would start beside the version that is undone.
-        writes.sort(key=rollback.stays_sidecar, reverse=True)
-        if not writes:
-            return self._set_state(DeploymentState.CONVERGING)
-        if failure := self._fail_if_denied(steps):
+        if writes and (failure := self._fail_if_impossible(steps)):
             return failure
 
+        # Jobs go first, or they would start further tasks. Then sidecars, or new main tasks would
+        # start beside the version that is undone.
+        writes.sort(
+            key=lambda s: (s.action not in rollback.JOB_WRITES, not rollback.stays_sidecar(s))
+        )
+        order = RollbackOrder(view, self._stack, steps)
+        if due := [step for step in writes if self._is_due(order, step)]:
+            return self._write_next(order, due, steps)
+
+        held = held_for_job(view, self._stack)
+        if startable := [s for s in held if self._may_start(order, s.spec.name)]:
+            return [SetStopped(id=s.id, is_stopped=False, for_job=True) for s in startable]
+        removed = (step.name for step in steps if step.action is Action.REMOVE)
+        if writes or held or any(map(order.awaited_job, removed)):
+            return self._wait_in_order()
+        return self._set_state(DeploymentState.CONVERGING)
+
+    def _fail_if_impossible(self, steps: Sequence[Step]) -> list[AnyCommand]:
+        if failure := self._fail_if_denied(steps):
+            return failure
         # A rollback that cannot be completed must not begin: it would leave a mix of versions.
         has_begun = bool(self._deployment.changes)
         if not has_begun:
-            obstacle = next(rollback.obstacles(view, self._stack, steps, self._now), None)
+            obstacle = next(rollback.obstacles(self._view, self._stack, steps, self._now), None)
             if obstacle:
                 return self._fail(_failure(obstacle.reason).of(obstacle.service))
+        return []
 
-        # A service may need a port that a later write frees, so take the first that fits now.
-        for step in writes:
+    def _is_due(self, order: RollbackOrder, step: Step) -> bool:
+        if step.action in rollback.JOB_WRITES:
+            return True
+        if rollback.stays_sidecar(step):
+            return not order.awaited_job(step.name)
+        return self._may_start(order, step.name)
+
+    def _may_start(self, order: RollbackOrder, name: str) -> bool:
+        if order.awaited_job(name) or order.follows_another(name):
+            return False
+        # A list, so that the times of all dependencies run side by side.
+        awaited = list(filter(self._is_worth_waiting_for, order.starting_dependencies(name)))
+        return not awaited
+
+    def _is_worth_waiting_for(self, dependency: Verdict) -> bool:
+        since = self._timers.awaited_since.setdefault(dependency.service, self._now)
+        return self._now - since < (STUCK_DEPENDENCY if dependency.is_stuck else SLOW_DEPENDENCY)
+
+    def _wait_in_order(self) -> list[AnyCommand]:
+        """Begin the timeout anew, or a long migration would use up the time of the services."""
+        self._timers.started = self._now
+        return []
+
+    def _write_next(
+        self, order: RollbackOrder, due: Sequence[Step], steps: Sequence[Step]
+    ) -> list[AnyCommand]:
+        """Write the first due service that fits, or else free the ports that they need."""
+        view = self._view
+        holders = set[str]().union(*(rollback.port_holders(view, step) for step in due))
+        in_the_way = [s for s in steps if s.name in holders and not order.awaited_job(s.name)]
+        for step in due:
             if not rollback.allocation_problem(view, step, steps, self._now):
                 # Without the timeout, a write that is always refused would be proposed for ever.
                 timed_out = self._time_out(_failure("not written").of(step.name))
                 return timed_out or [self._command(step)]
 
         # No write fits. Services are otherwise removed last, but these hold the ports in question.
-        holders = set[str]().union(*(rollback.port_holders(view, step) for step in writes))
-        removals = [s for s in steps if s.action is Action.REMOVE and s.name in holders]
-        if removals:
+        if removals := [step for step in in_the_way if step.action is Action.REMOVE]:
             return list(map(self._command, removals))
-        problem = rollback.allocation_problem(view, writes[0], steps, self._now)
-        return self._fail(_failure(problem).of(writes[0].name))
-
-    def _remaining_steps(self) -> "list[Step]":
-        """The steps of a rollback that have not been taken."""
-        *earlier, last = self._view.deployments[self._stack]
-        if last.returns_to is None:
-            return []
-        automatic = last.author == THE_CLUSTER
-        steps = rollback.plan(
-            self._view, self._stack, earlier, last.returns_to, automatic=automatic
-        )
-        steps = [step for step in steps if step.name not in last.changes]
-        return rollback.confined(self._view, steps, by_deployer=last.by_deployer)
+        if any(map(order.awaited_job, holders)):
+            return self._wait_in_order()
+        if further := [s for s in in_the_way if s.action in rollback.WRITES and s not in due]:
+            return self._write_next(order, [*due, *further], steps)
+        problem = rollback.allocation_problem(view, due[0], steps, self._now)
+        return self._fail(_failure(problem).of(due[0].name))
 
     def _command(self, step: "Step") -> AnyCommand:
         return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)

@@ -18,6 +18,8 @@ from swarmlet.control.loosening import loosened_in
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.files import needed_files
 from swarmlet.control.stacks.rollback import Step
+from swarmlet.control.stacks.rollback_order import RollbackOrder
+from swarmlet.control.stacks.rollback_target import default_target
 from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import (
     Readiness,
@@ -51,6 +53,7 @@ from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
 from swarmlet.state.stacks import earlier_specs, is_removed, stack_services
+from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import policy_of
 
@@ -77,7 +80,7 @@ class ProgressBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class RollbackBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A rollback request. ``to`` defaults to the newest earlier version that succeeded."""
+    """A rollback request. ``to`` defaults to the last good version that was different."""
 
     to: int | None = None
     dry_run: bool = False
@@ -199,6 +202,9 @@ async def inspect_deployment(call: ApiCall) -> ApiResponse:
         in_release=verdict.progress is Readiness.IN_RELEASE,
         awaits_start=verdict.progress is Readiness.STOPPED,
     )
+    if deployment.state is DeploymentState.APPLYING and deployment.returns_to is not None:
+        order = RollbackOrder(view, stack, rollback.remaining_steps(view, stack))
+        progress = replace(progress, next_waits_for=order.describe_wait())
     return ApiResponse(progress)
 
 
@@ -254,7 +260,7 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
     body, stack = await call.body(RollbackBody), call.params["name"]
     view = await fresh_view(call)
     history = _history(view, call)
-    target = rollback.default_target(stack, history) if body.to is None else body.to
+    target = default_target(view, stack) if body.to is None else body.to
     if target or not body.dry_run:
         rollback.require_version(stack, history, target)
     steps = rollback.plan(view, stack, history, target, automatic=False)
@@ -278,7 +284,7 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
     )
     if body.dry_run and denials:
         call.record_step("stack.check", stack, refused=True, details=(d.path for d in denials))
-    if body.dry_run or all(step.action in _UNCHANGED for step in steps):
+    if body.dry_run or not _has_work(view, stack, target, steps):
         return ApiResponse(response)
     policy.refuse(call, f"return stack {stack} to version {target}", denials)
     _require_possible(view, stack, target, steps, obstacles)
@@ -288,6 +294,15 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
     )
     await call.backend.propose(command)
     return ApiResponse(replace(response, id=ident))
+
+
+def _has_work(view: StoreView, stack: str, target: int, steps: Sequence[Step]) -> bool:
+    last = view.deployments[stack][-1]
+    # Else the command would report the earlier version while the next one is being written.
+    is_leaving = last.state is DeploymentState.APPLYING and last.number != target
+    is_returning = last.state.is_open and last.returns_to == target
+    changes = any(step.action not in _UNCHANGED for step in steps)
+    return changes or is_leaving or is_returning or bool(held_for_job(view, stack))
 
 
 async def _admit(call: ApiCall, steps: Sequence[Step]) -> tuple[list[str], list[str]]:
@@ -325,9 +340,11 @@ def _require_possible(
 
 
 def _describe_step(step: Step) -> ServiceStep:
-    if step.action is Action.UPDATE and step.service and step.spec:
-        return ServiceStep(step.name, step.action, _differences(step.service.spec, step.spec))
-    return ServiceStep(step.name, step.action)
+    # Commands up to 0.5 know a job whose work stays only by this action.
+    action = Action.SKIP_JOB if step.action is Action.RESTORE_JOB else step.action
+    if step.service and step.restored:
+        return ServiceStep(step.name, action, _differences(step.service.spec, step.restored))
+    return ServiceStep(step.name, action)
 
 
 def _dropped_guards(view: StoreView, steps: Sequence[Step]) -> tuple[DroppedGuard, ...]:

@@ -32,7 +32,7 @@ def test_failed_deploy_names_the_updated_services_and_a_working_rollback_command
     undone = shop.run(f"stack {command[1]}")
     assert "service shop_worker  is rolled back: image app:2 → app:1" in undone.err
     assert "never rolled back, so the work of shop_migrate stays" in undone.err
-    images = {"migrate": "completes:2", "web": "app:1", "worker": "app:1"}
+    images = {"migrate": "completes:1", "web": "app:1", "worker": "app:1"}
     assert shop.images() == images
 
 

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from swarmlet.api.core.shapes import service_to_json
 from swarmlet.control.autoscaling.autoscaler import trial_reason, wake_command
 from swarmlet.control.placement.preferences import PolicyIndex
-from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks.rollback_target import default_target
 from swarmlet.control.traffic import TrafficTable
 from swarmlet.control.updater import with_new_spec
 from swarmlet.model.objects import TaskState, UpdateState
@@ -241,7 +241,7 @@ def test_a_deployment_fails_after_a_later_one_which_stays(world):
     world.deploy(web(NEW), member("api"))
     end_task(world)
     assert world.states() == ["succeeded", "failed", "succeeded"]
-    assert rollback.default_target("shop", world.history) == 1
+    assert default_target(world.store, "shop") == 1
     assert "api" in world.images()
 
 

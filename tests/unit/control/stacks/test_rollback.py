@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.images.store import image_users
 from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks.rollback_target import default_target
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Placement, Platform, PortConfig, UpdateConfig
@@ -45,17 +46,17 @@ def test_a_stack_rollback_restores_the_services_of_any_earlier_version(world):
 def test_the_default_rollback_target_is_the_last_earlier_version_that_succeeded(world):
     world.deploy(member("web"))
     with pytest.raises(FailedPrecondition, match="no earlier version"):
-        rollback.default_target("shop", world.history)
+        default_target(world.store, "shop")
     world.deploy(member("web", "bad"))
     world.deploy(member("web", "worse"))
-    assert rollback.default_target("shop", world.history) == 1
+    assert default_target(world.store, "shop") == 1
 
 
 def test_after_an_automatic_rollback_the_default_target_is_the_restored_version(world):
     world.deploy(member("web"))
     world.deploy(member("web", "app:2"))
     world.deploy(member("web", "bad"), atomic=True)
-    assert rollback.default_target("shop", world.history) == 2
+    assert default_target(world.store, "shop") == 2
 
 
 def test_a_rollback_removes_a_new_service_only_after_the_others_are_restored(world):
@@ -131,7 +132,7 @@ def test_no_job_runs_because_of_a_rollback(world):
     world.deploy(member("migrate", "done:2", job=True), member("web"), prune=("seed",))
     tasks = {task.id for task in world.store.tasks_of_service("migrate")}
     world.roll_back_stack()
-    assert world.images() == {"migrate": "done:2"}
+    assert world.images() == {"migrate": "done:1"}
     assert {task.id for task in world.store.tasks_of_service("migrate")} == tasks
 
 

@@ -1,0 +1,108 @@
+"""What each service of an open rollback waits for: running jobs, and its ``depends_on``."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from graphlib import CycleError
+
+from swarmlet.control.stacks import conditions, rollback, verdict
+from swarmlet.control.stacks.rollback import Step
+from swarmlet.control.stacks.verdict import Readiness, Verdict
+from swarmlet.model.dependencies import (
+    Dependency,
+    DependencyCondition,
+    dependencies_in,
+    deployment_stages,
+)
+from swarmlet.model.sidecars import main_name
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import Action, decode_spec
+from swarmlet.state.stacks import stack_services
+from swarmlet.state.stopping import held_for_job
+from swarmlet.state.store import StoreView
+
+_Needs = Mapping[str, Sequence[Dependency]]
+
+
+class RollbackOrder:
+    """Answers for one state of the cluster. ``steps`` are those that have not been taken."""
+
+    def __init__(self, view: StoreView, stack: str, steps: Sequence[Step]) -> None:
+        self._view = view
+        self._changes = view.deployments[stack][-1].changes
+        self._held = {service.spec.name for service in held_for_job(view, stack)}
+        self._removed = {step.name for step in steps if step.action is Action.REMOVE}
+        self._pending = self._held | {step.name for step in steps if step.action in rollback.WRITES}
+        services = list(stack_services(view, stack))
+        self._jobs = sorted(s.spec.name for s in services if conditions.is_at_work(view, s))
+        present = {service.spec.name: service.spec for service in services}
+        replaced = {name: decode_spec(change.before) for name, change in self._changes.items()}
+        self._undone_needs = _needs_of({**present, **replaced})
+        restored_needs = _needs_of({**present, **rollback.planned_specs(steps)})
+        # The earlier version may be from before the cluster knew depends_on.
+        self._needs = _first_without_cycle({**self._undone_needs, **restored_needs}, restored_needs)
+
+    def awaited_job(self, name: str) -> str:
+        """A running job that needs a service as it is, or that this must follow; "" if none."""
+        needs = _all_needs(self._needs, name)
+        follows = {n.service for n in needs if n.condition is DependencyCondition.COMPLETED}
+        for job in self._jobs:
+            is_needed = any(need.service == name for need in _all_needs(self._undone_needs, job))
+            if is_needed or name in self._held or (job in follows and name not in self._removed):
+                return job
+        return ""
+
+    def follows_another(self, name: str) -> bool:
+        """Whether a service depends on one whose turn has not come."""
+        return any(need.service in self._pending for need in _all_needs(self._needs, name))
+
+    def starting_dependencies(self, name: str) -> Iterator[Verdict]:
+        """The verdicts on the restored dependencies of a service that may yet come up."""
+        view = self._view
+        for need in _all_needs(self._needs, name):
+            service = view.service_by_name(need.service)
+            change = self._changes.get(need.service)
+            if service is None or change is None or service.spec.is_job:
+                continue
+            if main_name(service.spec) == name:
+                continue  # it may come up only beside the restored main task
+            health = verdict.health_of(view, service)
+            own = verdict.judge_service(view, service, change, health)
+            met = conditions.judge_condition(view, need.condition, service, health, own)
+            if met.progress in {Readiness.STARTING, Readiness.HINDERED}:
+                yield met.of(need.service)
+
+    def describe_wait(self) -> str:
+        """What holds the remaining steps up, in a line; "" if nothing does."""
+        for name in sorted(self._pending | self._removed):
+            if job := self.awaited_job(name):
+                return f"{name} waits for the end of {job}; to cut it short: swarmlet stop {job}"
+        for name in sorted(self._pending):
+            if awaited := next(self.starting_dependencies(name), None):
+                return f"{name} waits for {awaited.service}"
+        return ""
+
+
+def _needs_of(specs: Mapping[str, ServiceSpec | None]) -> _Needs:
+    needs = {name: dependencies_in(spec.labels) for name, spec in specs.items() if spec}
+    return {name: own for name, own in needs.items() if own}
+
+
+def _first_without_cycle(*choices: _Needs) -> _Needs:
+    for needs in choices:
+        try:
+            deployment_stages([*needs], needs)
+        except CycleError:
+            continue
+        return needs
+    return {}
+
+
+def _all_needs(needs: _Needs, name: str) -> list[Dependency]:
+    """Also the indirect ones: an application often names only its migration, which is not run."""
+    found: dict[Dependency, None] = {}
+    unseen = list(needs.get(name, ()))
+    while unseen:
+        need = unseen.pop()
+        if need not in found:
+            found[need] = None
+            unseen += needs.get(need.service, ())
+    return [*found]

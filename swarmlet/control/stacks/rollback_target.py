@@ -1,0 +1,91 @@
+"""Chooses the version to which a stack returns if its user names none."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.dependencies import DEPENDS_ON
+from swarmlet.model.objects import THE_CLUSTER
+from swarmlet.model.releases import PROMOTE
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_plans import Goal, PlanKind, PlanState, StepAction
+from swarmlet.model.stacks import Deployment, DeploymentState, decode_spec
+from swarmlet.state.plans import find_plan
+from swarmlet.state.store import StoreView
+
+_WORKED: Final = frozenset({DeploymentState.SUCCEEDED, DeploymentState.UNRECORDED})
+
+#: A restart writes the first, and the first deployment after an upgrade the second.
+_INCIDENTAL_LABELS: Final = frozenset({PROMOTE.name, DEPENDS_ON.name})
+
+
+def default_target(view: StoreView, stack: str) -> int:
+    """The newest earlier version that worked, and was different. Raises FailedPrecondition."""
+    history = history_as_reported(view, stack)
+    if len(history) < 2:
+        raise FailedPrecondition(
+            f"stack {stack} has no earlier version",
+            advice=f"to remove the stack: swarmlet stack rm {stack}",
+        )
+    *earlier, last = history
+    if last.returns_to and (last.state.is_open or last.author == THE_CLUSTER):
+        # Who repeats the command, or comes after the cluster, means the same deployment.
+        return last.returns_to
+    worked = [d.number for d in reversed(earlier) if d.state in _WORKED]
+    undecided = [d.number for d in reversed(earlier) if d.state is DeploymentState.SUPERSEDED]
+    candidates = worked + undecided
+    if not candidates:
+        raise FailedPrecondition(
+            f"stack {stack} has no earlier version that succeeded",
+            advice=f"choose one with --to from swarmlet stack history {stack}",
+        )
+    if _has_unwritten_changes(view, stack, last):
+        return candidates[0]  # to go further would also undo the good version before it
+    for number in candidates:
+        if _make_a_difference(view, stack, [d for d in history if d.number > number]):
+            return number
+    return candidates[0]
+
+
+def history_as_reported(view: StoreView, stack: str) -> list[Deployment]:
+    """The history, in which a superseded version has succeeded if its command has said so."""
+    plans = view.plans.get(stack, ())
+    started = {p.id for p in plans if p.state is PlanState.SUCCEEDED and p.goal is Goal.STARTED}
+    return [
+        replace(deployment, state=DeploymentState.SUCCEEDED)
+        if deployment.state is DeploymentState.SUPERSEDED and deployment.id in started
+        else deployment
+        for deployment in view.deployments.get(stack, ())
+    ]
+
+
+def _has_unwritten_changes(view: StoreView, stack: str, deployment: Deployment) -> bool:
+    """Whether a deployment may have been meant to change more than its history shows."""
+    plan = find_plan(view, stack, deployment.id)
+    if plan is None:
+        return deployment.state in {DeploymentState.APPLYING, DeploymentState.FAILED}
+    return plan.kind is PlanKind.DEPLOYMENT and any(step.writes for step in plan.pending())
+
+
+def _make_a_difference(view: StoreView, stack: str, deployments: Sequence[Deployment]) -> bool:
+    """Whether these deployments together have done more than start services and run jobs."""
+    before: dict[str, bytes] = {}
+    after: dict[str, bytes] = {}
+    for deployment in deployments:
+        plan = find_plan(view, stack, deployment.id)
+        steps = plan.steps if plan else ()
+        for_one_offs = {step.service for step in steps if step.action is StepAction.IDLE}
+        for name in deployment.changes.keys() - for_one_offs:
+            before.setdefault(name, deployment.changes[name].before)
+            after[name] = deployment.changes[name].after
+    return any(_settings(before[name]) != _settings(after[name]) for name in before)
+
+
+def _settings(encoded: bytes) -> ServiceSpec | None:
+    spec = decode_spec(encoded)
+    if spec is None:
+        return None
+    labels = {key: value for key, value in spec.labels.items() if key not in _INCIDENTAL_LABELS}
+    return replace(spec, labels=labels, task_template=replace(spec.task_template, force_update=0))

@@ -1,0 +1,69 @@
+"""A rollback follows ``depends_on``, and still comes to its end."""
+
+import pytest
+from swarmlet.control.problems.services import _way_out_of_pause
+from swarmlet.control.stacks.supervisor import SLOW_DEPENDENCY
+from swarmlet.model.dependencies import DEPENDS_ON
+from swarmlet.model.objects import TaskState
+from swarmlet.runtime.clock import SECOND
+
+from tests.fakes.stacks import StackWorld, member
+
+NEEDS_DB = {DEPENDS_ON.name: "db:service_healthy"}
+FIRST = {"shop_app": "app:1", "shop_db": "db:1"}
+
+
+def rolling_back(db_fate, *, first_labels=NEEDS_DB, db_labels=()):
+    world = StackWorld()
+    for version, labels in enumerate((first_labels, NEEDS_DB), 1):
+        world.deploy(
+            member("shop_app", f"app:{version}", labels=labels),
+            member("shop_db", f"db:{version}", labels=dict(db_labels)),
+        )
+    world.fates["db:1"] = db_fate
+    world.start_rollback()
+    world.tick(10)
+    return world
+
+
+@pytest.mark.parametrize("first_labels", [NEEDS_DB, {}], ids=["labelled", "before the label"])
+def test_a_service_goes_back_only_when_its_dependency_has(first_labels):
+    world = rolling_back(TaskState.STARTING, first_labels=first_labels)
+    assert world.images() == {"shop_app": "app:2", "shop_db": "db:1"}
+    del world.fates["db:1"]
+    world.elect()
+    world.conclude()
+    assert (world.images(), world.states()[-1]) == (FIRST, "succeeded")
+
+
+def test_a_dependency_that_fails_leaves_no_mix_and_no_advice_to_undo_the_rollback():
+    world = rolling_back(TaskState.FAILED)
+    assert (world.images(), world.states()[-1]) == (FIRST, "failed")
+    advice = _way_out_of_pause(world.store, world.named("shop_db"))
+    assert advice == "swarmlet stack rollback --to 1 shop"
+
+
+def test_a_dependency_that_never_comes_up_holds_a_rollback_for_a_limited_time():
+    world = rolling_back(TaskState.STARTING)
+    world.pass_time(SLOW_DEPENDENCY // SECOND)
+    world.tick()
+    assert world.images() == FIRST
+
+
+def test_labels_that_form_a_cycle_hold_no_rollback():
+    world = rolling_back(TaskState.STARTING, db_labels={DEPENDS_ON.name: "app:service_healthy"})
+    assert world.images() == FIRST
+
+
+def test_a_new_database_is_not_removed_under_a_running_job():
+    world = StackWorld()
+    world.deploy(member("shop_app"))
+    world.send(member("shop_db"), member("shop_seed", "long:1", job=True, labels=NEEDS_DB))
+    world.tick(3)
+    world.start_rollback()
+    world.tick(10)
+    assert world.running_images("shop_seed") == ["long:1"]
+    assert "shop_db" in world.images()
+    world.report(world.running("shop_seed")[0].id, TaskState.COMPLETE)
+    world.conclude()
+    assert "shop_db" not in world.images()
