@@ -9,6 +9,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import (
     STALE,
+    NoteBackupPassword,
     NoteClusterBackup,
     Outcome,
     Refusal,
@@ -42,6 +43,8 @@ def _set_backups(store: Store, command: SetClusterBackups, now: Instant) -> Outc
         progress = BackupProgress(requested=progress.requested, answered=progress.answered)
     # The old settings may have caused the failures, and a new schedule is not overdue at once.
     progress = replace(progress, scheduled_at=now, error="", failures=0)
+    # Whoever restores a cluster has the password, although its first state says otherwise.
+    progress = replace(progress, is_password_unseen=False)
     store.put(store.backup_progress, ROW, progress)
     if store.effective_format >= formats.V0_6:
         _drop_replaced_backups(store, new)
@@ -142,5 +145,16 @@ def _note_backup(store: Store, command: NoteClusterBackup, _now: Instant) -> Out
         return STALE
     # A request that came during the backup has yet to be answered.
     progress = replace(command.progress, requested=progress_of(store).requested)
+    progress = replace(progress, is_password_unseen=progress_of(store).is_password_unseen)
     store.put(store.backup_progress, ROW, progress)
+    return None
+
+
+@applies
+def _note_password(store: Store, command: NoteBackupPassword, _now: Instant) -> Outcome:
+    if store.effective_format < formats.V0_6:
+        return STALE
+    if store.cluster_backups and store.cluster_backups.place == command.place:
+        progress = replace(progress_of(store), is_password_unseen=command.is_unseen)
+        store.put(store.backup_progress, ROW, progress)
     return None

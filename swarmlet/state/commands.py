@@ -551,6 +551,13 @@ class PutRecovery(Command, frozen=True, kw_only=True):
     recovery: Recovery
 
 
+class NoteBackupPassword(Command, frozen=True, kw_only=True):
+    """Record whether anybody has seen the password, if this is still the place. Since format 10."""
+
+    place: str
+    is_unseen: bool
+
+
 class RequestVolumeBackups(Command, frozen=True, kw_only=True):
     """Let each volume that has a place for backups owe one. Since format 10.
 

@@ -101,7 +101,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3, "deploy_only": V0_4, "earlier": V0_4},
     AttachedContainer: {"one_off": V0_5},
     Author: {"process": V0_3},
-    BackupProgress: {"kept": V0_6},
+    BackupProgress: {"kept": V0_6, "is_password_unseen": V0_6},
     ClusterBackups: {"is_keep_set": V0_6},
     Cluster: {"volume_policy": V0_5, "is_rehearsal": V0_5},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),

@@ -100,6 +100,36 @@ def test_enable_goes_on_if_an_interrupted_one_has_ended_meanwhile(cluster):
     assert "state and 0 stored images: backed up" in result.err
 
 
+def test_a_password_that_a_killed_enable_has_not_shown_is_a_problem_until_it_is_shown(cli, cluster):
+    def die_before_the_answer(command, request):
+        if request.path == f"{PATH}/enable":
+            cluster.post(request.path, request.body)
+            command.kill()
+
+    add_volume(cluster, "data")
+    command = cluster.start(*ENABLE, on_request=die_before_the_answer)
+    cluster.until(lambda: progress_of(cluster.world.view).saved_at)
+    assert last_backup(cluster)
+    assert command.out == ""
+    assert f"swarmlet backup enable {PLACE}" in cli("status").out
+    assert settings(cluster).password in cluster.ok("backup", "enable", PLACE).out
+    cluster.until(lambda: "No problems" in cli("status").out)
+
+
+def test_the_leader_saves_volumes_and_state_for_a_killed_backup_now(cluster, store):
+    first, state = last_backup(cluster), progress_of(cluster.world.view)
+    assert not state.is_password_unseen
+
+    def die_after_the_request(command, _request):
+        if progress_of(cluster.world.view).requested > state.requested:
+            command.kill()
+
+    cluster.start("backup", "now", on_request=die_after_the_request)
+    cluster.until(lambda: progress_of(cluster.world.view).answered > state.answered)
+    assert progress_of(cluster.world.view).backup_id != state.backup_id
+    assert last_backup(cluster) != first
+
+
 def test_now_makes_a_new_backup_and_names_it(cluster, store):
     first = last_backup(cluster)
     result = cluster.ok("backup", "now")

@@ -90,6 +90,7 @@ from swarmlet.state.commands import (
     JoinLine,
     NewTask,
     NodeChange,
+    NoteBackupPassword,
     NoteClusterBackup,
     NoteExpiredBackups,
     NoteVolumeData,
@@ -539,6 +540,7 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
         ),
         st.builds(EndPlan, stack=_stacks, id=_deployment_ids, expect=st.sampled_from(PlanState)),
         st.just(RequestVolumeBackups()),
+        st.builds(NoteBackupPassword, place=_repositories, is_unseen=st.booleans()),
         st.builds(CleanUp, stack=st.sampled_from("ab"), id=st.sampled_from("ab")),
         st.builds(
             PutEncryptionChange,

@@ -14,12 +14,15 @@ from swarmlet.cli.cluster_backups.secret import BACKUP_ENV_FILE, GivenSecret, re
 from swarmlet.cli.cluster_backups.watch import PATH, STATE, BackupWatch
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.options import DETACH, TIMEOUT, YES, list_options
+from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError
+from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import rehearsal
 from swarmlet.model.cluster_backups.layout import parse_place
+from swarmlet.model.cluster_backups.routes import CONFIRM, PasswordReceipt
 from swarmlet.model.cluster_backups.settings import (
     DEFAULT_KEEP,
     DEFAULT_SCHEDULE,
@@ -132,11 +135,18 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
         "Doubt": given.doubt,
         "Schedule": schedule,
         "Keep": keep,
+        "Confirms": True,
     }
-    with app.note_if_slow("opening the place, and checking that each node can use it …"):
-        enabled = _call(app, "POST", f"{PATH}/enable", body)
+    try:
+        with app.note_if_slow("opening the place, and checking that each node can use it …"):
+            enabled = _call(app, "POST", f"{PATH}/enable", body)
+    except KeyboardInterrupt:
+        app.warn("the cluster may still turn backups on; repeat the command to see their password")
+        raise
     # Before the first backup, which may fail or be interrupted while the schedule goes on.
     _print_what_to_keep(app, enabled, env_file)
+    if enabled.get("AwaitsReceipt"):
+        next(poll(app, lambda: ask(app.client, CONFIRM, PasswordReceipt(place=enabled["Place"]))))
     for warning in (*enabled["Warnings"], step_warning(schedule), _password_warning(secret)):
         if warning:
             app.warn(warning)

@@ -1,5 +1,6 @@
 """When the state is backed up, which of its backups expire, and when their lack is a problem."""
 
+import shlex
 from collections.abc import Iterator, Sequence
 from itertools import takewhile
 from typing import Final
@@ -136,6 +137,14 @@ def backup_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem]:
         latest = f"is of {format_time(progress.saved_at)}" if progress.saved_at else "is missing"
         reason = f"{reason}; the latest backup of the state {latest}"
         yield ClusterProblem.of(ProblemKind.BACKUP_FAILING, "state", reason)
+    if progress.is_password_unseen:
+        reason = "backup enable ended before it showed the password, which only this cluster has"
+        problem = ClusterProblem.of(ProblemKind.BACKUP_FAILING, "password", reason)
+        yield replace(
+            problem,
+            headline="nobody could open the backups if the cluster were lost",
+            advice=f"swarmlet backup enable {shlex.quote(settings.place)}",
+        )
     if progress.warning:
         problem = ClusterProblem.of(ProblemKind.BACKUP_FAILING, "place", progress.warning)
         headline = "the cluster's backups are not safe in their place"

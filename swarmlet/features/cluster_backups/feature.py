@@ -6,14 +6,16 @@ import msgspec
 
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routing import ADMIN, routes
+from swarmlet.api.routing import ADMIN, routes, typed_route
 from swarmlet.control.cluster_backups import coverage, health, timing
 from swarmlet.control.volumes import checks
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.base import Feature
 from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
 from swarmlet.model import rehearsal
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.cluster_backups.layout import parse_place
+from swarmlet.model.cluster_backups.routes import CONFIRM, PasswordReceipt
 from swarmlet.model.cluster_backups.settings import UNSET_KEEP, ClusterBackups
 from swarmlet.model.cron import NEVER, parse_cron
 from swarmlet.model.json_types import Json
@@ -24,7 +26,12 @@ from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
-from swarmlet.state.commands import PutRepositoryCheck, RequestClusterBackup, SetClusterBackups
+from swarmlet.state.commands import (
+    NoteBackupPassword,
+    PutRepositoryCheck,
+    RequestClusterBackup,
+    SetClusterBackups,
+)
 from swarmlet.state.store import StoreView
 
 _TRIES: Final = 5
@@ -38,6 +45,7 @@ class _EnableBody(msgspec.Struct, rename="pascal"):
     doubt: str = ""
     schedule: str = ""
     keep: str = ""
+    confirms: bool = False
 
 
 class _CheckBody(msgspec.Struct, rename="pascal"):
@@ -173,18 +181,27 @@ async def enable_backups(call: ApiCall) -> ApiResponse:
         doubt=body.doubt,
         schedule=body.schedule,
         keep=body.keep,
+        confirms=body.confirms,
     )
     reply = await call.backend.part(BackupPlace).enable(request)
     return ApiResponse(
         {
             "Place": place,
             "Password": reply.password,
+            "AwaitsReceipt": reply.awaits_receipt,
             "IsNew": reply.is_new,
             "PrivateCA": reply.has_ca,
             "Warnings": reply.warnings,
             "Backup": msgspec.to_builtins(reply.first),
         }
     )
+
+
+async def confirm_password(call: ApiCall, receipt: PasswordReceipt) -> Nothing:
+    """``POST /swarmlet/cluster-backups/confirm``: record that the password was shown to a user."""
+    if progress_of(await fresh_view(call)).is_password_unseen:
+        await call.backend.propose(NoteBackupPassword(place=receipt.place, is_unseen=False))
+    return Nothing()
 
 
 async def request_backup(call: ApiCall) -> ApiResponse:
@@ -250,4 +267,6 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/cluster-backups/disable", ADMIN, disable_backups),
 )
 
-CLUSTER_BACKUPS: Final = Feature(routes=ROUTES, parts=(BackupPlace,))
+CLUSTER_BACKUPS: Final = Feature(
+    routes=(*ROUTES, typed_route(CONFIRM, confirm_password)), parts=(BackupPlace,)
+)

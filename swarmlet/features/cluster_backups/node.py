@@ -43,7 +43,9 @@ from swarmlet.rpc.nodes import NodeMethod, for_each_node
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import format_time
 from swarmlet.security import backups
-from swarmlet.state.commands import SetClusterBackups
+from swarmlet.state import formats
+from swarmlet.state.cluster_backups import progress_of
+from swarmlet.state.commands import NoteBackupPassword, SetClusterBackups
 from swarmlet.state.store import StoreView
 
 #: Timeout in seconds for a node's look at the place. Its restic is ended before that.
@@ -63,6 +65,8 @@ class EnableBackups(msgspec.Struct, frozen=True, kw_only=True):
     doubt: str = ""
     schedule: str = ""
     keep: str = ""
+    #: The client can say that it has shown the password. Those before 0.6 never would.
+    confirms: bool = False
 
 
 class BackupsEnabled(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +79,8 @@ class BackupsEnabled(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     #: The request for the first backups, if the leader has made one.
     first: FullBackup | None = None
+    #: The password counts as unseen until the client confirms it.
+    awaits_receipt: bool = False
 
 
 ENABLE: Final = NodeMethod[EnableBackups, BackupsEnabled](
@@ -126,10 +132,12 @@ class BackupPlace(NodePart):
             is_new = old is None or new != replace(old, **terms)
             # In one entry, so that the first backups do not depend on the admin's command.
             first = timing.full_backup(replica.view) if is_new else None
+            password = "" if backup_secrets.password_in(exact(request.secret)) else new.password
+            awaits_receipt = request.confirms and _is_unseen(replica.view, password)
+            notes = [NoteBackupPassword(place=new.place, is_unseen=True)] if awaits_receipt else []
             await manager.proposer.propose(
-                SetClusterBackups(settings=new), *timing.commands_for(first)
+                SetClusterBackups(settings=new), *notes, *timing.commands_for(first)
             )
-        password = "" if backup_secrets.password_in(exact(request.secret)) else new.password
         has_ca = backup_secrets.CA_KEY in backup_secrets.parse_backup_secret(new.secret, new.place)
         return BackupsEnabled(
             password=password,
@@ -137,6 +145,7 @@ class BackupPlace(NodePart):
             has_ca=has_ca,
             warnings=tuple(warnings),
             first=first,
+            awaits_receipt=awaits_receipt,
         )
 
     def _view(self) -> StoreView:
@@ -314,6 +323,14 @@ async def _sees(client: VolumeClient, node: Node, probe: str) -> bool:
     except FailedPrecondition:
         return False
     return True
+
+
+def _is_unseen(view: StoreView, password: str) -> bool:
+    """Whether a password would be known only to the cluster, if the answer with it got lost."""
+    if not password or view.format < formats.V0_6:
+        return False
+    old = view.cluster_backups
+    return old is None or old.password != password or progress_of(view).is_password_unseen
 
 
 def _requested_settings(view: StoreView, request: EnableBackups) -> ClusterBackups:

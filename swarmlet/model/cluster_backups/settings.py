@@ -128,6 +128,8 @@ class BackupProgress(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     warning: str = ""
     #: The short IDs of the states in the place, the oldest first. See :attr:`.BackupRecord.kept`.
     kept: tuple[str, ...] = ()
+    #: The cluster has generated the password, and no command has said that it has printed it.
+    is_password_unseen: bool = False
 
 
 class FullBackup(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
