@@ -108,7 +108,7 @@ def test_a_password_that_a_killed_enable_has_not_shown_is_a_problem_until_it_is_
 
     add_volume(cluster, "data")
     command = cluster.start(*ENABLE, on_request=die_before_the_answer)
-    cluster.until(lambda: progress_of(cluster.world.view).saved_at)
+    cluster.until(lambda: progress_of(cluster.world.view).answered)
     assert last_backup(cluster)
     assert command.out == ""
     assert f"swarmlet backup enable {PLACE}" in cli("status").out

@@ -55,7 +55,15 @@ from swarmlet.model.specs import (
     Role,
     UpdateConfig,
 )
-from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepEffect, TakenStep
+from swarmlet.model.stack_plans import (
+    Cleanup,
+    Plan,
+    PlanKind,
+    PlanState,
+    PlanStep,
+    StepEffect,
+    TakenStep,
+)
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
 from swarmlet.model.volumes.records import BackupRecord, VolumeGroup
@@ -376,6 +384,7 @@ _plans = st.builds(
     id=_deployment_ids,
     kind=st.sampled_from(PlanKind),
     steps=st.just((PlanStep(service="a"),)),
+    cleanup=st.sampled_from([None, Cleanup(), Cleanup(is_whole=True)]),
 )
 _image_ids = st.sampled_from(["app@sha256:1", "app@sha256:2", "db@sha256:1"])
 _tags = st.sampled_from(["1", "latest"])
@@ -541,7 +550,14 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
         st.builds(EndPlan, stack=_stacks, id=_deployment_ids, expect=st.sampled_from(PlanState)),
         st.just(RequestVolumeBackups()),
         st.builds(NoteBackupPassword, place=_repositories, is_unseen=st.booleans()),
-        st.builds(CleanUp, stack=st.sampled_from("ab"), id=st.sampled_from("ab")),
+        st.builds(
+            CleanUp,
+            stack=_stacks,
+            id=_deployment_ids,
+            leftover=st.none() | st.builds(DeleteDeployments, stack=_stacks),
+            begun_volume=st.sampled_from(["", "a"]),
+            generation=st.sampled_from([None, 0]),
+        ),
         st.builds(
             PutEncryptionChange,
             change=st.sampled_from(

@@ -10,10 +10,12 @@ import msgspec
 from swarmlet.cli.app import App
 from swarmlet.cli.common import tasks
 from swarmlet.cli.common.api_objects import EditableService
+from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import packing, secrets
 from swarmlet.client.api import encode_filters
+from swarmlet.model.access import grants, stack_patterns
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
@@ -45,7 +47,20 @@ def gather_facts(
         facts = replace(facts, paths=paths, never_started=_never_started(app, services))
     if paths_in(project.root):
         facts = _with_volumes(app, facts)
-    return facts
+    return replace(facts, granted_volumes=_granted_volumes(app, project, stack))
+
+
+def _granted_volumes(app: App, project: Project, stack: str) -> set[str]:
+    declared = node_at(project.root, "volumes").fields.values()
+    names_others = any(volume.fields.keys() & {"external", "name"} for volume in declared)
+    if not (names_others and is_limited(app)):
+        return set()
+    return {
+        grant["Value"]
+        for grant in app.client.find("/swarmlet/grants") or ()
+        if grant["Kind"] == grants.VOLUME.name and not grant["Value"].startswith(f"{stack}_")
+        if stack_patterns.any_matches([grant["Stack"]], stack)
+    }
 
 
 def local_facts(project: Project, stack: str) -> ComposeFacts:
@@ -128,14 +143,13 @@ def _mounted_path(option: str, typed: str, paths: PathFacts) -> str:
 
 def _remembered_paths(app: App, stack: str) -> dict[str, PathRecord]:
     try:
-        # A viewer gets it without its content, which must not pass for a new stack.
         memory = secrets.read_memory(app, stack)
         return {} if memory is None else msgspec.json.decode(memory, type=dict[str, PathRecord])
     except (msgspec.MsgspecError, ValueError) as error:
         raise CliError(
             f"the config {secrets.memory_name(stack)} does not tell which paths are data",
             why=str(error),
-            advice="use the release of swarmlet that deployed the stack, as an admin or a deployer",
+            advice="use the release of swarmlet that deployed the stack",
         ) from error
 
 

@@ -5,7 +5,6 @@ is that memory. One config of the stack has the rest: digests that were pulled a
 and those of services that ``down`` has removed.
 """
 
-import base64
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import pairwise
@@ -19,7 +18,7 @@ from swarmlet.cli.secret import create_body
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.service.registry import PinnedImage
-from swarmlet.cli.stacks import changes, idempotent
+from swarmlet.cli.stacks import changes, idempotent, secrets
 from swarmlet.cli.stacks.history import stack_path
 from swarmlet.client.api import quote_segment
 from swarmlet.display.changes import parse_fields
@@ -128,7 +127,7 @@ def read_pulled(app: App, stack: str, services: Iterable[EditableService]) -> Pu
     if stored is None:
         return {}
     try:
-        data = base64.b64decode(stored["Spec"].get("Data") or "")
+        data = secrets.record_in(stored)
         pulled = msgspec.json.decode(data, type=dict[str, PulledTag])
     except (msgspec.MsgspecError, ValueError) as error:
         raise CliError(

@@ -11,6 +11,7 @@ from swarmlet.cli.common.api_objects import ApiObject, ApiService, decode
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stacks import idempotent
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.errors import NotAllowed
 from swarmlet.model.https.routes import TLS_SECRET, route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import PATH_MEMORY, STACK_LABEL, VERSION_LABEL
@@ -115,7 +116,17 @@ def read_memory(app: App, stack: str) -> bytes | None:
     if not versions:
         return None
     stored = app.client.get(f"{CONFIG.path}/{quote_segment(versions[-1].id)}")
-    return base64.b64decode(stored["Spec"].get("Data") or "")
+    return record_in(stored)
+
+
+def record_in(config: Json) -> bytes:
+    """The data of a config that is never empty. Raises NotAllowed for a viewer, who gets none."""
+    if not config["Spec"].get("Data"):
+        raise NotAllowed(
+            f"this command needs the config {config['Spec']['Name']}, which a viewer may not read",
+            advice="run it as an admin, or as a deployer of the stack",
+        )
+    return base64.b64decode(config["Spec"]["Data"])
 
 
 def drop_older_memory(app: App, stack: str, desired: Sequence[DesiredFile]) -> None:

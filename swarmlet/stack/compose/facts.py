@@ -29,6 +29,8 @@ class ComposeFacts:
     secret_files: Mapping[str, Found] = field(default_factory=dict[str, Found])
     #: The names of the cluster's volumes.
     volumes: Collection[str] = ()
+    #: The volumes of others that the stack may mount by a grant. A deployer may not move them.
+    granted_volumes: Collection[str] = ()
     #: The names of the nodes that are not down, and have failed to list their volumes.
     silent_nodes: Collection[str] = ()
     #: A service is missing if nothing is known of its image.

@@ -43,9 +43,18 @@ def write_policies(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         service = _with_anchors_of(service, (services[other] for other in companions))
         # Shared volumes have one policy, so ``move`` here could overrule a companion's ``stay``.
         stays = any(given[c] == "stay" or any(map(is_anchor, volumes[c])) for c in companions)
+        stays = stays or any(_borrows(c, volumes[c], rewriting) for c in companions)
         return with_label(service, _LABELS, POLICY.name, "stay" if stays else "move")
 
     return map_entries(root, "services", with_policy)
+
+
+def _borrows(name: str, volumes: set[str], rewriting: Rewriting) -> bool:
+    """Whether a service mounts a granted volume, which no admin has let it move."""
+    deployed = rewriting.facts.deployed.get(name)
+    if deployed and deployed.labels.get(POLICY.name) == "move":
+        volumes = volumes - {mount.source for mount in deployed.task_template.container.mounts}
+    return not volumes.isdisjoint(rewriting.facts.granted_volumes)
 
 
 def _given_policy(service: YamlNode) -> str:

@@ -26,8 +26,8 @@ def deployed(shop, compose):
     shop.engine.shutdown_seconds = (9, 9)
 
 
-def begin(shop, line):
-    command = shop.cluster.start(*line.split())
+def begin(shop, line, **options):
+    command = shop.cluster.start(*line.split(), **options)
     shop.cluster.until(lambda: running_plan(shop.cluster.world.view, "shop"))
     return command
 

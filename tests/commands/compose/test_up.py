@@ -94,7 +94,7 @@ def test_the_longest_name_of_a_project_leaves_room_for_its_paths(compose):
 @pytest.mark.usefixtures("with_data", "running")
 def test_a_record_of_paths_that_is_hidden_from_a_viewer_is_not_taken_for_none(compose):
     viewer = Caller(role=ClientRole.VIEWER, name="ann")
-    assert "does not tell which paths are data" in compose("up --dry-run", 1, caller=viewer).err
+    assert "a viewer may not read" in compose("up --dry-run", 7, caller=viewer).err
 
 
 def test_a_project_whose_name_leaves_no_room_for_a_service_is_refused(compose, shop):
