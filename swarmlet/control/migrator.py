@@ -19,6 +19,7 @@ from swarmlet.control import (
     replacement,
     restart,
     scheduler,
+    start_order,
     updater,
 )
 from swarmlet.control.budgets import RECHECK, Gate
@@ -38,6 +39,7 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
 )
+from swarmlet.model.start_order import LONGEST_WAIT
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskAnnotation, TaskChange
 from swarmlet.state.lookup import node_name
@@ -306,6 +308,10 @@ class Migrator:
         if not evictions.is_drained(self._view, task):  # its node was activated again
             self._annotations.append(evictions.advance(task, EvictionState.CANCELLED))
             return True
+        if self._follows_others and not self._has_drained_for(task, int(LONGEST_WAIT * SECOND)):
+            # Its successor would start just when its database stops.
+            self.wake_at = earlier(self.wake_at, Instant(self._now + RECHECK))
+            return True
         if not self._policy.start_first and self._obstacle_to_stop(task):
             # Its successor could not start, and would count as failed. It leaves its turn to a
             # later task, which may serve nobody and so be free to stop.
@@ -324,6 +330,10 @@ class Migrator:
             # The restart policy counts the failed successors, and might not fill the slot again.
             self._create_successor(task, on_hold=True)
         return True
+
+    @cached_property
+    def _follows_others(self) -> bool:
+        return bool(start_order.moves_after(self._view, self._service))
 
     def _adopt_successor(self, task: Task) -> str:
         """The ID of a replacement that an update has already created, or "". Stops stuck ones."""

@@ -14,6 +14,7 @@ from swarmlet.control import (
     runtimes,
     serving,
     stalls,
+    start_order,
 )
 from swarmlet.control.access import confinement
 from swarmlet.control.autoscaling.autoscaler import scaling_notes, scaling_times
@@ -53,6 +54,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "volume": volume_notes.service_lines,
     "job": rollback.notes,
     "held": plan_supervisor.notes,
+    "order": start_order.notes,
     "schedule": schedule_notes,
     "scaling": scaling_notes,
     "update": fallback.notes,

@@ -215,7 +215,13 @@ class Dispatcher:
             return
         with trio.CancelScope() as scope:
             session = DispatcherSession(
-                node_id, channel, scope, hello=hello, host=caller, position=self._lineage.position
+                node_id,
+                channel,
+                scope,
+                hello=hello,
+                host=caller,
+                position=self._lineage.position,
+                start_orders=self._fanout.start_orders.current,
             )
             if not await self._replace_session(session):
                 return
@@ -298,6 +304,7 @@ class Dispatcher:
             await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
     async def _serve_session(self, session: DispatcherSession, hello: Hello, host: str) -> None:
+        self._fanout.doubt_tasks(session.node_id)
         # Submit the stops first, because the heartbeat below makes the node ready.
         if stops := lost_nodes.stop_ended(self._replica.view, session.node_id, hello.running):
             self._committer.submit(ChangeTasks(changes=tuple(stops)))
@@ -518,6 +525,7 @@ class Dispatcher:
     ) -> None:
         view = self._replica.view
         node_id = session.node_id
+        task_ids = [task_id for task_id, _ in report.statuses]
         previous = self._last_report.get(node_id)
         if previous is None or previous.is_set():  # otherwise the state is about to change
             report = agent_input.without_recorded(view, report)
@@ -527,6 +535,7 @@ class Dispatcher:
         if commits:
             self._last_report[node_id] = commits[-1]
             await commits[-1].wait()
+        self._fanout.trust_tasks(node_id, task_ids)
         await self._gate.wait()  # hundreds of reports share a commit
         open_reports.discard(report.seq)
         if acks := session.acknowledge(report.seq, may_wait=self._fanout.is_scheduled(node_id)):

@@ -19,6 +19,7 @@ from swarmlet.control.lost_nodes import is_withdrawn
 from swarmlet.control.network_policies.records import PolicyDependants
 from swarmlet.manager.core.drain import DrainTracker
 from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, RecordTable
+from swarmlet.manager.core.start_orders import StartOrders
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.model import defaults
@@ -84,6 +85,9 @@ class Fanout:
         self._other_backlog: set[str] = set()
         # Services whose tasks have changed, which may begin or end a gap.
         self._gap_backlog: set[str] = set()
+        self.start_orders = StartOrders()
+        # Services whose dependencies may have come up or gone down.
+        self._order_backlog: set[str] = set()
         # The registry logins last sent with each service's tasks.
         self._logins: dict[str, tuple[str, str]] = {}
         self._serving_rules: dict[str, ServingRule] = {}
@@ -153,6 +157,18 @@ class Fanout:
             self._withdrawals.confirm(session.node_id, seq, trio.current_time())
             self._expiry.deadline = self._withdrawals.wake_at
 
+    def doubt_tasks(self, node_id: str) -> None:
+        """Let no task of a node meet a ``depends_on`` until its new session has reported it."""
+        view = self._replica.view
+        for service_id in sorted(self.start_orders.on_session(view, node_id)):
+            self._renew_start_order(view, service_id)
+
+    def trust_tasks(self, node_id: str, task_ids: Iterable[str]) -> None:
+        """Record that the state has what a node has reported of these tasks."""
+        view = self._replica.view
+        for service_id in sorted(self.start_orders.on_report(view, node_id, task_ids)):
+            self._renew_start_order(view, service_id)
+
     def is_scheduled(self, node_id: str) -> bool:
         """Whether a node is waiting for the next broadcast of forwarding records."""
         return node_id in self._behind
@@ -212,6 +228,8 @@ class Fanout:
                 return False
             elif self._task_backlog:
                 self._refresh_task(view, self._task_backlog.popitem()[1])
+            elif self._order_backlog:
+                self._renew_start_order(view, self._order_backlog.pop())
             elif self._gap_backlog:
                 # Published with the withdrawal of the last task, or nodes would refuse clients.
                 self._table.refresh(view, self._gap_backlog.pop())
@@ -244,6 +262,7 @@ class Fanout:
             self._other_backlog.update(self._table.records)
             self._dependants = list(task_batches(view.tasks()))
         self._task_backlog.update(change.tasks)
+        self._order_backlog |= self.start_orders.on_change(view, change)
         self._other_backlog.update(
             change.networks, change.services, change.nodes, change.containers
         )
@@ -324,6 +343,13 @@ class Fanout:
             is_waiting = task.status.stands_by or not task.serves
             if (is_waiting or may_have_standbys) and (session := self._session_of(task.node_id)):
                 session.resend(task.id)
+
+    def _renew_start_order(self, view: StoreView, service_id: str) -> None:
+        """Resend a service's tasks, if they have other services to wait for than before."""
+        if self.start_orders.refresh(view, service_id, trio.current_time()):
+            for task in view.active_tasks(service_id):
+                if session := self._session_of(task.node_id):
+                    session.resend(task.id)
 
     def _renew_logins(self, view: StoreView, ident: str) -> None:
         """Resend a service's tasks that may still pull their image, if its login has changed."""

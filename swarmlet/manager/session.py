@@ -5,12 +5,13 @@ sent only when no node sends the task new connections (:mod:`.core.drain`).
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import chain
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from swarmlet.manager.core import assignments
 from swarmlet.manager.core.assignments import PayloadSync
@@ -30,6 +31,7 @@ from swarmlet.rpc.core.messages import (
     ProbeResponse,
     SessionMessage,
     SessionSettings,
+    StartOrder,
     StatusAck,
     Welcome,
 )
@@ -53,7 +55,7 @@ _PING_SEQ: Final = 0
 
 
 class DispatcherSession:
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the dispatcher wires it, by keyword
         self,
         node_id: str,
         channel: Channel[AgentMessage],
@@ -62,8 +64,10 @@ class DispatcherSession:
         hello: Hello,
         host: str,
         position: Callable[[], LeaderPosition | None],
+        start_orders: Mapping[str, StartOrder],
     ) -> None:
         self._position = position
+        self._start_orders = start_orders
         self._sent_position: LeaderPosition | None = None
         self.node_id = node_id
         self.hello = hello
@@ -261,9 +265,7 @@ class DispatcherSession:
         tasks = [task for task in sendable if not is_draining(task.id)]
         self._sent = dict.fromkeys(deferred_ids, TaskState.RUNNING)
         self._sent |= {task.id: task.desired for task in tasks}
-        pieces = assignments.chunk_assignments(
-            [assignments.build_assignment(view, task) for task in tasks]
-        )
+        pieces = assignments.chunk_assignments([self._assignment(view, task) for task in tasks])
         first = next(pieces)
         others = (*deferred_ids, *(task.id for task in tasks[len(first) :]))
         payloads = self._payloads.next_messages(view, [task.id for task in sendable])
@@ -315,6 +317,11 @@ class DispatcherSession:
         self._records_due = math.inf
         return chain(staged, sync.next_messages(view), messages, assigned)
 
+    def _assignment(self, view: StoreView, task: Task) -> Assignment:
+        assignment = assignments.build_assignment(view, task)
+        order = self._start_orders.get(task.service_id)
+        return replace(assignment, start_order=order) if order else assignment
+
     def _take_unsent_assignments(self, view: StoreView, dirty: Iterable[str]) -> Assignments:
         tasks: list[Assignment] = []
         removed: list[str] = []
@@ -325,5 +332,5 @@ class DispatcherSession:
                     removed.append(task_id)
             elif assignments.is_dispatchable(task) and self._sent.get(task_id) is not task.desired:
                 self._sent[task_id] = task.desired
-                tasks.append(assignments.build_assignment(view, task))
+                tasks.append(self._assignment(view, task))
         return Assignments(full=False, tasks=tuple(tasks), gone=tuple(removed))

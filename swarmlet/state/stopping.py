@@ -30,7 +30,7 @@ def is_stopped_since_loss(view: StoreView, service: Service) -> bool:
 
 
 def held_for_job(view: StoreView, stack: str) -> list[Service]:
-    """The services that a plan has stopped for a job. After a recovery, they lack their data."""
+    """The services that a plan has stopped for a job. A recovery takes them over."""
     services = filter(None, map(view.service, sorted(view.held_for_jobs)))
     return [s for s in services if stack_of(s.spec) == stack and not is_stopped_since_loss(view, s)]
 

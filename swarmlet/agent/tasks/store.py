@@ -118,6 +118,7 @@ class TaskHandle:
         self.early_health: EarlyHealth | None = None
         self.ended_pid = 0  # the last process that was seen to end
         self.watched_pid = 0
+        self.waits_since: float | None = None  # its start waits for its depends_on
         self.acting = False
         self.supervised = False
         self.wakeup = Wakeup()

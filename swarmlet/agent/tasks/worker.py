@@ -23,6 +23,7 @@ from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.shutdown import TaskShutdown
+from swarmlet.agent.tasks.start_gate import RECHECK, StartGate
 from swarmlet.agent.tasks.store import (
     StoredTask,
     TaskHandle,
@@ -143,6 +144,7 @@ class Worker:
                 viewer_sockets=self._viewer_sockets,
                 puller=puller or ImagePuller(engine),
             ),
+            gate=StartGate(self._handles, self._has_leader),
             publish=self._publish,
             observed=self._on_observed,
             clock=clock,
@@ -338,6 +340,10 @@ class Worker:
             )
             self._supervisor.release()
 
+    def _has_leader(self) -> bool:
+        is_cut_off = self._networks.disconnected_for() > LEADER_TIMEOUT
+        return self._assignments_received.is_set() and not is_cut_off
+
     # --- supervisors ----------------------------------------------------------------------------
 
     def _supervise_soon(self, handle: TaskHandle) -> None:
@@ -404,6 +410,13 @@ def _may_start(handle: TaskHandle) -> bool:
 # The loop of each task: decide (:mod:`swarmlet.agent.core.lifecycle`), act, report, wait.
 
 
+async def _wait_for_news(handle: TaskHandle) -> None:
+    if handle.waits_since is None:
+        await handle.wakeup.wait()
+    else:
+        await handle.wakeup.wait_until(trio.current_time() + RECHECK)
+
+
 class TaskSupervisor:
     """Runs the lifecycle loop of each task, and passes each new status to ``publish``.
 
@@ -416,6 +429,7 @@ class TaskSupervisor:
         watcher: EngineWatcher,
         executor: TaskExecutor,
         *,
+        gate: StartGate,
         publish: Callable[[TaskHandle, TaskStatus], None],
         observed: Callable[[TaskHandle], None],
         clock: WallClock,
@@ -425,6 +439,7 @@ class TaskSupervisor:
         self._handles = handles
         self._watcher = watcher
         self._executor = executor
+        self._gate = gate
         self._publish = publish
         self._clock = clock
         self._rng = rng
@@ -457,7 +472,7 @@ class TaskSupervisor:
                 await self._watcher.wait_ready()
                 if not await self._advance(handle):
                     retry.reset()  # not after each call: one may work and the next fail
-                    await handle.wakeup.wait()
+                    await _wait_for_news(handle)
                     busy_since = trio.current_time()
                 continue
             except EngineUnavailable as exc:
@@ -503,7 +518,7 @@ class TaskSupervisor:
         on_hold = self._host_stops or not self._released or self._executor.awaits_payloads(handle)
         handle.observe(hold=on_hold, slot_busy=self._handles.slot_busy(handle))
         self._watcher.watch_serving(handle)
-        step = self._next_step(handle)
+        step = self._gate.checked(handle, self._next_step(handle))
         if step.status is not None:
             self._publish(handle, step.status)
         self._observed(handle)

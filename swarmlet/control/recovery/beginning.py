@@ -15,6 +15,7 @@ from swarmlet.model.reboots import PROGRESS
 from swarmlet.model.recovery import LostNode, Recovery
 from swarmlet.model.schedules.labels import schedule_policy
 from swarmlet.model.sidecars import is_sidecar
+from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.records import VolumeGroup, repository_key
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import (
@@ -25,7 +26,8 @@ from swarmlet.state.commands import (
     SetClusterBackups,
     SetStopped,
 )
-from swarmlet.state.stopping import is_held
+from swarmlet.state.plans import running_plan
+from swarmlet.state.stopping import held_for_job, is_held
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import has_completed
 
@@ -37,14 +39,28 @@ def begin(view: StoreView, new: Recovery, backups: ClusterBackups | None) -> lis
     """
     commands: list[AnyCommand] = []
     # Else all tasks would start on the first machine, and before their data and images are back.
-    for service in filter(lambda service: _must_hold(view, service), view.services()):
+    held = [service for service in view.services() if _must_hold(view, service)]
+    for service in held:
         commands.append(SetStopped(id=service.id, is_stopped=False))  # for a new time of the stop
         commands.append(SetStopped(id=service.id, is_stopped=True))
     commands += (write(_at_rest(view, group, backups)) for group in view.volumes.ordered())
     if backups is not None:
         commands.append(SetClusterBackups(settings=backups))
     version = view.recovery.version if view.recovery else 0
-    return [*commands, PutRecovery(recovery=replace(new, version=version, nodes=_lost_nodes(view)))]
+    commands.append(PutRecovery(recovery=replace(new, version=version, nodes=_lost_nodes(view))))
+    # A second stop takes these out of the recovery's hands. They would change the restored data
+    # under the old version of the services that their deployment had not reached.
+    migrations = (service for service in held if _is_job_of_half_deployment(view, service))
+    return [*commands, *(SetStopped(id=job.id, is_stopped=True) for job in migrations)]
+
+
+def _is_job_of_half_deployment(view: StoreView, service: Service) -> bool:
+    if not service.spec.is_job or schedule_policy(service.spec) is not None:
+        return False
+    stack = stack_of(service.spec)
+    plan = running_plan(view, stack)
+    has_unwritten = plan is not None and any(step.writes for step in plan.pending())
+    return has_unwritten or bool(held_for_job(view, stack))
 
 
 def _must_hold(view: StoreView, service: Service) -> bool:
@@ -52,7 +68,8 @@ def _must_hold(view: StoreView, service: Service) -> bool:
         return False  # it stops and starts with its main service
     if service.id in view.stopped:
         # What a user has stopped stays so. What an earlier recovery has left, this one takes over.
-        return is_held(view, service)
+        # So it does with what a plan has stopped for a job, since that plan does not go on.
+        return is_held(view, service) or service.id in view.held_for_jobs
     if service.spec.is_job and schedule_policy(service.spec) is None:
         return not has_completed(view, service)  # else it will not run again, and needs nothing
     return True

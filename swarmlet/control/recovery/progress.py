@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmlet.control.problems.subjects import service_problem
 from swarmlet.control.recovery import needs, volumes
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.start_order import start_needs
 from swarmlet.control.volumes import sources
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.constraints import Constraint, node_matches, parse_constraint
@@ -49,8 +50,28 @@ def startable(view: StoreView) -> list[Service]:
         service
         for service in held
         if stack_of(service.spec) not in waiting
-        if not needs.missing_volumes(view, service) and not needs.written_folders(view, service)
+        if not _lacks_data(view, service) and not _dependency_without_data(view, service)
     ]
+
+
+def _lacks_data(view: StoreView, service: Service) -> bool:
+    return bool(needs.missing_volumes(view, service) or needs.written_folders(view, service))
+
+
+def _dependency_without_data(view: StoreView, service: Service) -> Service | None:
+    """A held service that lacks its data, and that this one requires, also through others."""
+    seen: set[str] = set()
+    unseen = [service]
+    while unseen:
+        required = (need.service for need in start_needs(view, unseen.pop()) if need.required)
+        for other in filter(None, map(view.service_by_name, required)):
+            if other.id in seen or not is_held(view, other):
+                continue
+            if _lacks_data(view, other):
+                return other
+            seen.add(other.id)
+            unseen.append(other)
+    return None
 
 
 def services_with_loading_volumes(view: StoreView) -> Iterator[tuple[Service, str]]:
@@ -66,7 +87,7 @@ def require_data(view: StoreView, service: Service) -> None:
     """Refuse to start a service without the data that it had on the lost machines."""
     if view.recovery is None or not is_stopped_since_loss(view, service):
         return
-    if not (needs.missing_volumes(view, service) or needs.written_folders(view, service)):
+    if not _lacks_data(view, service):
         return
     if chore := next(_data_chores(view, view.recovery, service), None):
         raise FailedPrecondition(chore.text, advice=chore.advice)
@@ -127,6 +148,7 @@ def chores(view: StoreView, recovery: Recovery) -> Iterator[Chore]:
         yield from _image_chores(view, recovery, service)
         if is_held(view, service):
             yield from _data_chores(view, recovery, service)
+            yield from _dependency_chores(view, recovery, service)
             named.update(needed.name for needed in needs.missing_volumes(view, service))
     for group in volumes.lost_groups(view):
         # No held service needs it. If it never had a backup, nobody can do anything about it.
@@ -216,6 +238,17 @@ def _data_chores(view: StoreView, recovery: Recovery, service: Service) -> Itera
         )
 
 
+def _dependency_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:
+    other = _dependency_without_data(view, service)
+    if other is not None and any(_data_chores(view, recovery, other)):
+        name = service.spec.name
+        yield Chore(
+            text=f"service {name} stays stopped, because it depends on {other.spec.name}",
+            advice=f"it starts after that service; to start it now: swarmlet start {name}",
+            service=name,
+        )
+
+
 def _survivor_chores(view: StoreView, service: Service, hostnames: list[str]) -> Iterator[Chore]:
     """A service that has unmanaged data on survivors, and might start on another node."""
     missing = needs.missing_volumes(view, service)
@@ -297,7 +330,11 @@ def recovery_problems(view: StoreView) -> Iterator[ClusterProblem]:
             advice=f"swarmlet setup --restore {recovery.source} MACHINE... names the cause",
         )
     for service in held_services(view):
-        left = (*_placement_chores(view, recovery, service), *_data_chores(view, recovery, service))
+        left = (
+            *_placement_chores(view, recovery, service),
+            *_data_chores(view, recovery, service),
+            *_dependency_chores(view, recovery, service),
+        )
         reason = left[0].text if left else "the data and the images of its stack are being loaded"
         problem = service_problem(kind, service, reason, recovery.began_at)
         yield replace(problem, advice=left[0].advice) if left else problem

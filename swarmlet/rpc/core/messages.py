@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.dashboard import TaskUsage
+from swarmlet.model.dependencies import Dependency
 from swarmlet.model.forwarding import (
     Attachment,
     NetworkRecord,
@@ -198,6 +199,13 @@ class SessionSettings(SessionMessage, frozen=True, kw_only=True, tag="Settings")
     log_labels: dict[str, str] | None = None
 
 
+class StartOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a task needs before each start, and the names of the services that it must await now."""
+
+    needs: tuple[Dependency, ...] = ()
+    awaited: tuple[str, ...] = ()
+
+
 class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A task as the leader sends it to its node. Only ``desired`` ever changes.
 
@@ -231,6 +239,8 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     serving: ServingRule | None = None
     #: While the task's host shuts down: no node sends the task new connections any more.
     withdrawn: bool = False
+    #: None for a service without ``depends_on``.
+    start_order: StartOrder | None = None
 
     @property
     def name(self) -> str:

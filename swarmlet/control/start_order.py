@@ -1,0 +1,113 @@
+"""Applies the rule of :mod:`swarmlet.model.start_order` to the state of the cluster."""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from swarmlet.control import evictions, restart
+from swarmlet.control.updater import is_unschedulable
+from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in
+from swarmlet.model.objects import Service, Task, TaskCause
+from swarmlet.model.schedules.labels import has_schedule
+from swarmlet.model.sidecars import main_name
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.start_order import ends_wait
+from swarmlet.state.stopping import is_stopped
+from swarmlet.state.store import StoreView
+
+#: A slot whose last tasks have all ended early is not on its way up.
+_CRASHES: Final = 3
+
+
+def start_needs(view: StoreView, service: Service) -> tuple[Dependency, ...]:
+    """What a service's tasks may have to wait for, except services that would wait for them."""
+    found: dict[Dependency, None] = {}
+    unseen = list(dependencies_in(service.spec.labels))
+    while unseen:
+        need = unseen.pop()
+        other = view.service_by_name(need.service)
+        if need in found or other is None or stack_of(other.spec) != stack_of(service.spec):
+            continue
+        # A sidecar follows its main task by rules of its own.
+        if need.service == main_name(service.spec) or _waits_for(view, other, service):
+            continue
+        found[need] = None
+        if other.spec.is_job:
+            # An application often names only its migration, which does not run again.
+            unseen += dependencies_in(other.spec.labels)
+    return tuple(found)
+
+
+def _waits_for(view: StoreView, first: Service, last: Service) -> bool:
+    """Whether a chain of dependencies and main services leads from one service to another."""
+    seen: set[str] = set()
+    unseen = [first.spec.name]
+    while unseen:
+        name = unseen.pop()
+        service = view.service_by_name(name)
+        if service is not None and name not in seen:
+            seen.add(name)
+            unseen += (need.service for need in dependencies_in(service.spec.labels))
+            unseen.append(main_name(service.spec))
+    return last.spec.name in seen
+
+
+def awaited_tasks(
+    view: StoreView, service: Service, need: Dependency, counts: Callable[[Task], bool]
+) -> Iterator[Task]:
+    """The tasks that are on their way to meet a need of a service; none if it is met.
+
+    Only a task that ``counts`` can meet it.
+    """
+    other = view.service_by_name(need.service)
+    if other is None or is_stopped(view, other):
+        return
+    if other.spec.is_job and has_schedule(other.spec.labels):
+        return
+    if need.condition is DependencyCondition.COMPLETED:
+        # Replicas that serve throughout a migration are also repaired during it.
+        if any(task.serves and counts(task) for task in view.active_tasks(service.id)):
+            return
+    tasks = view.active_tasks(other.id)
+    if not any(ends_wait(need.condition, task.status) and counts(task) for task in tasks):
+        yield from (task for task in tasks if _may_come_up(view, task, need.condition))
+
+
+def _may_come_up(view: StoreView, task: Task, condition: DependencyCondition) -> bool:
+    if is_unschedulable(task) and task.status.cause is not TaskCause.WAITING:
+        return False
+    if task.running_at:
+        return True  # the crashes before it are history
+    earlier = (other for other in view.tasks_in_slot(task.slot_key) if not other.is_active)
+    # A service that has just crashed has started, which is all that this condition asks.
+    limit = 1 if condition is DependencyCondition.STARTED else _CRASHES
+    last = sorted(earlier, key=lambda other: other.created_at)[-limit:]
+    return sum(_is_early_crash(other, task) for other in last) < limit
+
+
+def _is_early_crash(earlier: Task, task: Task) -> bool:
+    is_same_version = earlier.spec_version == task.spec_version
+    return (
+        is_same_version and restart.ended_by_itself(earlier) and not restart.has_run_long(earlier)
+    )
+
+
+def moves_after(view: StoreView, service: Service) -> list[str]:
+    """The dependencies that must be up outside drained nodes before a drain moves a service."""
+
+    def stays(task: Task) -> bool:
+        return not evictions.is_drained(view, task)
+
+    def will_stay(task: Task) -> bool:
+        return bool(task.slot) or stays(task)  # the task of a global service does not move
+
+    needs = start_needs(view, service)
+    awaited = (task for need in needs for task in awaited_tasks(view, service, need, stays))
+    return sorted({task.service_name for task in awaited if will_stay(task)})
+
+
+def notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The line of ``service why`` about a drain that moves other services first."""
+    tasks = view.open_evictions().get(service.id, {}).values()
+    if any(not task.is_leaving and evictions.is_drained(view, task) for task in tasks):
+        if names := moves_after(view, service):
+            yield f"its move waits for {', '.join(names)}, on which it depends"
