@@ -6,6 +6,7 @@ services:
   web:
     build: .
     init: true
+    restart: always
     environment: {PGHOST: db, PGUSER: postgres, PGDATABASE: guestbook}
     secrets: [db_password]
     depends_on:
@@ -23,6 +24,7 @@ services:
 
   db:
     image: ${POSTGRES_IMAGE:-postgres:15}
+    restart: always
     environment: {POSTGRES_DB: guestbook, POSTGRES_PASSWORD_FILE: /run/secrets/db_password}
     secrets: [db_password]
     volumes: ["data:/var/lib/postgresql/data"]

@@ -113,7 +113,14 @@ class App:
             idle=self._idle,
         )
         client.on_switch = self._prefer
+        client.find_person = lambda: self._person
         return client
+
+    @cached_property
+    def _person(self) -> str:
+        from swarmlet.cli.common.person import find_person  # noqa: PLC0415 - only changes need it
+
+        return find_person()
 
     def _prefer(self, address: DaemonAddress) -> None:
         """Try a manager first from now on, also in the next commands with this context."""

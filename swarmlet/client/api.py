@@ -134,6 +134,8 @@ class Client:
         self.on_stale = on_stale
         self.on_error = on_error
         self.on_switch: Callable[[DaemonAddress], None] | None = None
+        #: Names who asks for a change, for the cluster's history.
+        self.find_person: Callable[[], str] = str
         #: Whether an answer was marked as stale because the managers had no leader.
         self.saw_no_leader = False
         self._node_id = ""
@@ -194,6 +196,8 @@ class Client:
         target = f"{path}?{urlencode(query)}" if query else path
         data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
         sent = {"Content-Type": "application/json"} if data is not None else {}
+        if method != "GET" and (person := self.find_person()):
+            sent["Swarmlet-Person"] = quote(person, errors="replace")
         status, stale, raw = self._exchange(method, target, data, sent | dict(headers or {}))
         if stale and self.on_stale is not None:
             self.on_stale(stale)

@@ -70,6 +70,8 @@ def author_cells(author: Json) -> dict[str, str]:
     if author is None:
         return {"Who": "the cluster", "From": "", "With": ""}
     name = author["Client"] or author["User"]
+    if person := author.get("Person"):  # only a claim, so the account stays in view
+        name = f"{person} as {name or 'somebody'}"
     login = author["Login"]
     return {
         "Who": f"{name} ({login})" if login else name,

@@ -1012,6 +1012,7 @@ class Author(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     ``client`` is the name of a client certificate, and ``address`` the caller's address.
     ``program`` is the client's name for itself; ``node_id`` is the node whose API took the call.
     ``process`` is the caller's PID on that node, which distinguishes consecutive commands.
+    ``person`` is who the client says has used it. Nothing checks that, so no right depends on it.
     """
 
     user: str = ""
@@ -1021,11 +1022,13 @@ class Author(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     program: str = ""
     node_id: str = ""
     process: int = 0
+    person: str = ""
 
     @property
     def name(self) -> str:
         """Who it is, in a sentence."""
-        return self.client or self.login or self.user or "somebody"
+        account = self.client or self.login or self.user or "somebody"
+        return f"{self.person} as {account}" if self.person else account
 
 
 #: The author of automatic changes, such as an update that rolls itself back.

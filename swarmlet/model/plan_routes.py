@@ -9,6 +9,7 @@ from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.json_types import Json
 from swarmlet.model.notices import SpecNotice
+from swarmlet.model.origins import Origin
 from swarmlet.model.stack_plans import Cleanup, Goal, PlanKind, StepAction
 
 #: The largest request with a plan. Stored, the plan must fit into one entry of the Raft log.
@@ -25,6 +26,10 @@ class PlanSummary(ApiBody, frozen=True, kw_only=True):
 
 
 class StackTurns(ApiBody, frozen=True, kw_only=True):
+    #: What each service was last deployed from.
+    origins: dict[str, Origin] = msgspec.field(default_factory=dict)
+    #: The ``.env`` that the cluster keeps for the stack; None without one, and for a viewer.
+    dotenv: bytes | None = None
     #: What a new plan would have to wait for, the first one first.
     ahead: tuple[PlanSummary, ...]
     #: An ID for that plan. With it, a request whose answer was lost can be repeated.
@@ -64,6 +69,9 @@ class PlanRequest(ApiBody, frozen=True, kw_only=True):
     timeout: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
     is_default_timeout: bool = True
     atomic: bool = False
+    #: What it is made from; and that of each service whose origin it replaces.
+    origin: Origin | None = None
+    service_origins: dict[str, Origin] = msgspec.field(default_factory=dict)
     #: Services that are removed when the deployment has succeeded.
     obsolete: tuple[str, ...] = ()
     #: Only for a removal.

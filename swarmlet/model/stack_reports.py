@@ -8,6 +8,7 @@ import msgspec
 
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import docker_name
+from swarmlet.model.origins import Origin
 
 
 class _Report(msgspec.Struct, frozen=True, rename=docker_name):
@@ -40,6 +41,7 @@ class DeploymentReport(_Report, frozen=True, kw_only=True):
 
 class HistoryEntry(DeploymentReport, frozen=True, kw_only=True):
     changes: tuple[ServiceStep, ...] = ()
+    origin: Origin | None = None
 
 
 class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ import msgspec
 
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author
+from swarmlet.model.origins import Origin
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -113,6 +114,10 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     failed_service: str = ""
     #: ``message`` without Docker's phrases and task IDs, if the cluster wrote it. Since format 9.
     plain_message: str = ""
+    #: What its command deployed from; for a rollback, the origin of its target. Since format 10.
+    origin: Origin | None = None
+    #: By service, also for those that an earlier version has deployed. Since format 10.
+    service_origins: dict[str, Origin] = {}
 
     @property
     def has_changes(self) -> bool:

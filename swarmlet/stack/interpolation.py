@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.quantities import quote_input
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError
+from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, VariableUse
 
 #: Maximum nesting of variables; real files use two levels.
 MAX_DEPTH: Final = 10
@@ -28,6 +28,8 @@ PROJECT_NAME: Final = "COMPOSE_PROJECT_NAME"
 _VOLUME_PLACE: Final = re.compile(r"volumes\..*\.(name|device)$|services\..*\.volumes\[")
 
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
+#: A variable, with its default if that is plain text; or an escaped dollar sign.
+_REFERENCE: Final = re.compile(rf"\$\$|\$\{{?({_NAME.pattern})(?::?-([^${{}}]*)\}})?", re.ASCII)
 _WORD: Final = re.compile(r"(:?)([-?+])")
 #: Patterns that find the end of ``${…}``: balanced braces in a default belong to the default. If
 #: the braces are unbalanced, only those of variables count.
@@ -52,6 +54,20 @@ def substitute(
     an unset ``$NAME`` without braces is kept literally, and the reason is appended to ``warnings``.
     """
     return _Substitution(variables, unset, warnings).expand(text, 0)
+
+
+def variable_use(text: str, variables: Mapping[str, str]) -> VariableUse:
+    """Which variables a text has, apart from the stack's name, which no command can lack."""
+    given = []
+    lacking = []
+    for name, default in _REFERENCE.findall(text):
+        if name in {"", PROJECT_NAME}:
+            continue
+        if not variables.get(name):
+            lacking.append(name)
+        elif variables[name] != default:
+            given.append(name)
+    return VariableUse(given, lacking)
 
 
 class _Substitution(NamedTuple):
@@ -196,6 +212,7 @@ class _Interpolator:
         except ValueError as exc:
             self._findings.report(old.mark, path, str(exc))
             return YamlNode(old.mark, text, text, bad=True)
+        self._findings.variable_uses[old.mark.sort_key] = variable_use(text, self._variables)
         self._length += len(new)
         if self._length > MAX_FILLED:
             raise StackError([Diagnostic(old.mark, path, TOO_LONG)])

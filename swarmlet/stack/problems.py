@@ -106,6 +106,14 @@ class Diagnostic:
         return f"{mark.source.name}:{mark.line + 1}:{mark.col + 1}: {path}{one_line(self.message)}"
 
 
+@dataclass(frozen=True, slots=True)
+class VariableUse:
+    """The variables of a text whose values make a difference, and those that are unset or empty."""
+
+    given: Sequence[str] = ()
+    lacking: Sequence[str] = ()
+
+
 @dataclass(slots=True)
 class Diagnostics:
     """Collects the errors (``problems``) and warnings of a stack. An error prevents deployment."""
@@ -113,6 +121,8 @@ class Diagnostics:
     problems: list[Diagnostic] = field(default_factory=list[Diagnostic])
     warnings: list[Diagnostic] = field(default_factory=list[Diagnostic])
     comparisons: int = 0
+    #: By the ``sort_key`` of each text that has variables. Places outlast all merging.
+    variable_uses: dict[tuple[str, int, int], VariableUse] = field(default_factory=dict)
 
     def can_compare(self, count: int) -> bool:
         """Count ``count`` comparisons for "did you mean" hints; False once over the limit."""

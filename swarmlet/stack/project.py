@@ -60,6 +60,9 @@ class Project(NamedTuple):
     as_written: YamlNode | None = None
     path_warnings: Sequence[Diagnostic] = ()
     locate: Locator = str
+    #: The tree of each file that was asked for, before they were merged.
+    files: Mapping[str, YamlNode] = {}
+    env_files: Sequence[str] = ()
 
 
 def load_project(  # noqa: PLR0913 - options by keyword
@@ -93,7 +96,8 @@ def load_project(  # noqa: PLR0913 - options by keyword
         is_name_implied=is_name_implied,
         includes_pass_variables=includes_pass_variables,
     )
-    root = loader.load_files(files, folder, environ)
+    trees = loader.load_each(files, folder, environ)
+    root = merge_trees(trees)
     as_written = root
     services = root.fields.get("services")
     if services is not None:
@@ -110,7 +114,10 @@ def load_project(  # noqa: PLR0913 - options by keyword
     of_paths = Diagnostics()
     root = resolve_paths(root, of_paths)
     findings.warnings.extend(of_paths.warnings)
-    return Project(root, findings, environ, folder, as_written, of_paths.warnings, locate)
+    by_file = dict(zip(files, trees, strict=True))
+    return Project(
+        root, findings, environ, folder, as_written, of_paths.warnings, locate, by_file, env_files
+    )
 
 
 def load_tree(files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
@@ -192,7 +199,10 @@ class _ProjectLoader:
         self._open: list[Path] = []
 
     def load_files(self, files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
-        """Load and merge files. Raises StackError with all problems if one cannot be read."""
+        return merge_trees(self.load_each(files, folder, environ))
+
+    def load_each(self, files: Sequence[str], folder: str, environ: Environment) -> list[YamlNode]:
+        """Load files. Raises StackError with all problems if one cannot be read."""
         problems: list[Diagnostic] = []
         roots = []
         for file in files:
@@ -202,7 +212,7 @@ class _ProjectLoader:
                 problems += error.problems
         if problems:
             raise StackError([*self._findings.problems, *problems])
-        return merge_trees(roots)
+        return roots
 
     def _file(self, file: str, folder: str, environ: Environment) -> YamlNode:
         """Load one file, resolve its ``extends``, and merge it over its includes."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmlet.model.quantities import quote_input
-from swarmlet.stack.interpolation import MAX_FILLED, TOO_LONG, substitute
+from swarmlet.stack.interpolation import MAX_FILLED, TOO_LONG, substitute, variable_use
 from swarmlet.stack.load import MAX_NODES, Locator, YamlNode, decode_text, display_name, read_file
 from swarmlet.stack.merge import merge_trees, pairs_to_mapping
 from swarmlet.stack.problems import (
@@ -123,6 +123,7 @@ def _expand(
     except ValueError as exc:
         findings.report(mark, name, str(exc))
         return ""
+    findings.variable_uses[mark.sort_key] = variable_use(text, values)
     if warnings:
         findings.warn(mark, name, f"{warnings[0]}; {_AS_WRITTEN}")
     return value

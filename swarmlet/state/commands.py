@@ -38,6 +38,7 @@ from swarmlet.model.objects import (
     TaskStatus,
     UpdateStatus,
 )
+from swarmlet.model.origins import Origin
 from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
@@ -611,6 +612,7 @@ class BeginPlan(Command, frozen=True, kw_only=True):
     plan: Plan
     deployment: Deployment | None = None
     after_deployment: str = ""
+    service_origins: dict[str, Origin] = {}
     seen: dict[str, int] | None = None
     replaced: tuple[str, ...] = ()
 

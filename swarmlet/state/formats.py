@@ -89,6 +89,7 @@ V0_5: Final = 9
 #: Repositories are checked, and the cluster remembers their backups and their damage.
 #: A volume group may owe a backup, and knows which one has failed its verification.
 #: The cluster's backups know whether somebody has set ``keep``.
+#: The versions of a stack have their origins, and an author may name a person.
 #: The host names of removed nodes are remembered, for their locks in repositories.
 #: Stacks have plans, which may stop a service for a job. What a plan needs cannot be removed, and a
 #: deployment that has ended cannot write the services of a later one.
@@ -100,12 +101,13 @@ NEWEST: Final = V0_6
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3, "deploy_only": V0_4, "earlier": V0_4},
     AttachedContainer: {"one_off": V0_5},
-    Author: {"process": V0_3},
+    Author: {"process": V0_3, "person": V0_6},
     BackupProgress: {"kept": V0_6, "is_password_unseen": V0_6},
     ClusterBackups: {"is_keep_set": V0_6},
     Cluster: {"volume_policy": V0_5, "is_rehearsal": V0_5},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
-    Deployment: {"failed_service": V0_5, "plain_message": V0_5},
+    Deployment: {"failed_service": V0_5, "plain_message": V0_5}
+    | dict.fromkeys(("origin", "service_origins"), V0_6),
     IssuedCertificate: {"is_copy": V0_5},
     JobStatus: {"is_stopped": V0_3},
     Revision: {"replicas": V0_2}

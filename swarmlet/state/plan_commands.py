@@ -31,6 +31,7 @@ from swarmlet.state.commands import (
     SetDeploymentState,
     TakeSteps,
 )
+from swarmlet.state.origins import record_origins
 from swarmlet.state.plans import close_plan, find_plan, open_plans, running_plan, store_plan
 from swarmlet.state.stacks import latest, service_versions, stack_services
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
@@ -76,6 +77,7 @@ def _begin_plan(store: Store, command: BeginPlan, _now: Instant) -> Outcome:
         _supersede_version(store, stack)
     if command.deployment is not None:
         _apply(store, BeginDeployment(stack=stack, deployment=command.deployment))
+    record_origins(store, stack, command.service_origins)
     _add(store, stack, plan, PlanState.RUNNING)
     return None
 

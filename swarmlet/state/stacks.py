@@ -37,6 +37,7 @@ from swarmlet.state.commands import (
     SetDeploymentState,
 )
 from swarmlet.state.https.routes import as_format_reads, is_leftover, settle_routes
+from swarmlet.state.origins import record_origins, with_inherited_origins
 from swarmlet.state.plans import close_plan, running_plan
 from swarmlet.state.store import Store, StoreView, applies
 
@@ -131,6 +132,7 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
     if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
         # Repeated deployments must not push out real versions.
         _put_history(store, command.stack, earlier)
+        record_origins(store, command.stack, new.service_origins)
     else:
         _replace_latest(store, command.stack, new)
     if new.state is DeploymentState.FAILED and last.state is not DeploymentState.FAILED:
@@ -200,6 +202,7 @@ def _append_deployment(
         state = DeploymentState.SUCCEEDED if ran else DeploymentState.SUPERSEDED
         history[-1] = replace(history[-1], state=state, ended_at=now)
     number = history[-1].number + 1 if history else 1
+    new = with_inherited_origins(new, history)
     new = replace(new, number=number, version=store.index, started_at=now, written_at=now)
     _put_history(store, stack, (*_trimmed_history(history, new.returns_to), new))
 
@@ -211,6 +214,8 @@ def _trimmed_history(history: list[Deployment], returns_to: int | None) -> list[
     versions = 0
     for count, deployment in enumerate(reversed(history), 1):
         size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
+        origins = filter(None, (deployment.origin, *deployment.service_origins.values()))
+        size += sum(len(msgspec.msgpack.encode(origin)) for origin in origins)
         # Failed atomic deployments and their rollbacks do not count as versions, or a pipeline that
         # keeps failing would push all working ones out.
         if not deployment.needs_rollback and deployment.author != THE_CLUSTER:

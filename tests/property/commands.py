@@ -41,6 +41,7 @@ from swarmlet.model.objects import (
     UpdateState,
     UpdateStatus,
 )
+from swarmlet.model.origins import Origin
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
@@ -538,7 +539,13 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
             progress=st.builds(BackupProgress, answered=expects, kept=_some(_backup_ids)),
         ),
         st.builds(JoinLine, stack=_stacks, plan=_plans),
-        st.builds(BeginPlan, stack=_stacks, plan=_plans, replaced=_some(_deployment_ids)),
+        st.builds(
+            BeginPlan,
+            stack=_stacks,
+            plan=_plans,
+            replaced=_some(_deployment_ids),
+            service_origins=st.sampled_from([{}, {"a": Origin(files=("compose.yml",))}]),
+        ),
         st.builds(
             TakeSteps,
             stack=_stacks,

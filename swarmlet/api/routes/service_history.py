@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from typing import Final
+from urllib.parse import unquote
 
 from msgspec.structs import replace
 
@@ -61,6 +62,7 @@ def author_to_json(author: Author, view: StoreView) -> Json:
     return {
         "User": author.user,
         "Login": author.login,
+        "Person": author.person,
         "Client": author.client,
         "Address": author.address,
         "Program": author.program,
@@ -100,12 +102,17 @@ def spec_at_version(view: StoreView, service: Service, version: int) -> ServiceS
 
 # The most characters kept of a User-Agent. Browsers send about 120, Docker's clients 40.
 _PROGRAM_CHARS: Final = 120
+_PERSON_CHARS: Final = 60
 
 
 async def identify_author(call: ApiCall) -> Author:
     """Identify the user or client, and the program, that sent a request."""
     program = call.exchange.request.header(b"user-agent")[:_PROGRAM_CHARS]
     author = await _identify_caller(call)
+    claim = unquote(call.exchange.request.header(b"swarmlet-person"))[:_PERSON_CHARS]
+    person = "".join(filter(str.isprintable, claim)).strip()
+    if person not in {author.user, author.login, author.client}:
+        author = replace(author, person=person)
     return replace(author, program=program, node_id=call.backend.local_state().node_id)
 
 

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +14,6 @@ from swarmlet.cli.compose.options import ignored, refused
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.stacks.config import load_stack, read_project, report_stack_errors
-from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.stack.builds import name_unbuilt
 from swarmlet.stack.compose.nodes import node_at, with_key, without_keys
@@ -52,10 +50,10 @@ def config(app: App, /, names: tuple[str, ...], listed: str | None, **how: Json)
 
     swarmlet stack config --as-compose shows the stack file that they become.
     """
-    project = ComposeProject(app, names)
+    project = ComposeProject(app, names, needs_cluster=False)
     sources = project.sources()
     if not listed:
-        with suppress(SwarmletError):  # without a cluster, they are checked as a new stack's
+        if project.has_cluster:  # else they are checked as a new stack's
             sources = sources._replace(existing=project.existing)
         load_stack(app, sources, project.name, after="nothing would be deployed")
     if how["quiet"]:

@@ -66,6 +66,7 @@ def deploy_services(
         spared={*project.existing, *map(project.full_name, project.outline)} - in_hand,
         treatments={project.full_name(name): each for name, each in treatments.items()},
         is_brief=True,
+        turns=project.turns,
     )
     return deploy_stack(app, loaded, project.name, project.existing, options)
 

@@ -4,7 +4,7 @@ import os
 import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -12,19 +12,26 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.errors import NoSuchObject, UsageError
 from swarmlet.cli.stacks.commands import editable_services
+from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
+from swarmlet.cli.stacks.turn import read_turns
+from swarmlet.errors import SwarmletError
+from swarmlet.model.plan_routes import StackTurns
 from swarmlet.stack.compose import discovery
 from swarmlet.stack.compose.discovery import STDIN, FoundProject, ProjectOptions, Surroundings
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.outline import Outline, enabled_services, outline_of, profiles_of
 from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.interpolation import substitute
-from swarmlet.stack.load import display_name, load_file, read_file
+from swarmlet.stack.load import Locator, display_name, load_file, read_file
 from swarmlet.stack.problems import Diagnostics, StackError, did_you_mean
 from swarmlet.stack.project import load_tree
 from swarmlet.stack.variables import Environment, load_environment
 
 if TYPE_CHECKING:
     from swarmlet.cli.stacks.config import StackInputs
+
+#: The key under which a command keeps the path of its saved input.
+_STDIN_COPY: Final = "swarmlet.stdin-copy"
 
 
 class ComposeProject:
@@ -33,10 +40,17 @@ class ComposeProject:
     Raises SwarmletError if it is not found, or if one of the ``named`` services is unknown.
     """
 
-    def __init__(self, app: App, named: Iterable[str] = ()) -> None:
+    def __init__(self, app: App, named: Iterable[str] = (), *, needs_cluster: bool = True) -> None:
         self._app = app
+        self._deployed: dict[str, EditableService] | None = None
+        self._locate: Locator = str
+        self.turns: StackTurns | None = None
+        self.has_cluster = True
         try:
             self.found = find(click.get_current_context())
+            self.name = self.found.name
+            if self.found.files:
+                self._take_stored_dotenv(needs_cluster=needs_cluster)
             #: Empty for a project that is known only by its name.
             self.outline = read_outline(self.found)
         except StackError:
@@ -44,13 +58,29 @@ class ComposeProject:
 
             with config.report_stack_errors(app, after="nothing was done"):
                 raise
-        self.name = self.found.name
         self.named = list(dict.fromkeys(map(self.fit_name, named)))
-        self._deployed: dict[str, EditableService] | None = None
         for file in self.found.passed_over:
             app.warn(f"{display_name(file)} is not read: another file's name is preferred")
         for name in self.named:
             self._require_known(name)
+
+    def _take_stored_dotenv(self, *, needs_cluster: bool) -> None:
+        """Find the project again if the cluster has its ``.env``, which may name other files."""
+        try:
+            # The services come first: a plan that rests on outdated ones is worked out again.
+            self._deployed = self._read_services()
+            self.turns = read_turns(self._app, self.name)
+        except SwarmletError:
+            if needs_cluster:
+                raise
+            self.has_cluster = False
+        if self.turns is not None and self.turns.dotenv is not None:
+            self._locate = dotenv_locator(self.turns, self.found.folder)
+            self.found = find(click.get_current_context(), self.name, self._locate)
+
+    def _read_services(self) -> dict[str, EditableService]:
+        members = editable_services(self._app, self.name)
+        return {self.short_name(name): each for name, each in members.items()}
 
     def _require_known(self, name: str) -> None:
         if name not in self.outline and name not in self.deployed:
@@ -74,8 +104,7 @@ class ComposeProject:
     def deployed(self) -> dict[str, EditableService]:
         """The services that the cluster had when it was first asked."""
         if self._deployed is None:
-            members = editable_services(self._app, self.name)
-            self._deployed = {self.short_name(name): each for name, each in members.items()}
+            self._deployed = self._read_services()
         return self._deployed
 
     def read_again(self) -> None:
@@ -131,6 +160,9 @@ class ComposeProject:
             builds_later=True,
             folder=found.folder,
             environ=found.variables,
+            locate=self._locate,
+            has_default_files=found.has_default_files,
+            stdin_copy=click.get_current_context().meta.get(_STDIN_COPY, ""),
         )
 
 
@@ -145,12 +177,15 @@ def project_name(app: App) -> str:
             raise
 
 
-def find(context: click.Context) -> FoundProject:
+def find(context: click.Context, name: str = "", locate: Locator = str) -> FoundProject:
     """Find the project by the options of a command's group. Raises UsageError or StackError."""
     given = context.parent.params if context.parent else {}
     options = ProjectOptions(**{key: value for key, value in given.items() if value})
+    options = options._replace(name=name or options.name)
     # The files are read more than once.
-    stdin = _saved_input(context) if STDIN in options.files else STDIN
+    if STDIN in options.files and _STDIN_COPY not in context.meta:
+        context.meta[_STDIN_COPY] = _saved_input(context)
+    stdin = context.meta.get(_STDIN_COPY, STDIN)
 
     def readable(files: Sequence[str]) -> tuple[str, ...]:
         return tuple(stdin if file == STDIN else file for file in files)
@@ -158,8 +193,8 @@ def find(context: click.Context) -> FoundProject:
     around = Surroundings(
         cwd=_working_folder(),
         environ=os.environ,
-        is_file=lambda path: Path(path).is_file(),
-        read_variables=_read_variables,
+        is_file=lambda path: Path(locate(path)).is_file(),
+        read_variables=lambda files, outer: _read_variables(files, outer, locate),
         read_name=lambda files, variables: _read_name(readable(files), variables),
     )
     try:
@@ -191,9 +226,9 @@ def _saved_input(context: click.Context) -> str:
     return file.name
 
 
-def _read_variables(files: Sequence[str], outer: Environment) -> Environment:
+def _read_variables(files: Sequence[str], outer: Environment, locate: Locator) -> Environment:
     # Their mistakes are reported when the stack is loaded.
-    return load_environment("", files, outer, Diagnostics()) if files else outer
+    return load_environment("", files, outer, Diagnostics(), locate) if files else outer
 
 
 def _read_name(files: Sequence[str], variables: Environment) -> str:

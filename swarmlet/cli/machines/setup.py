@@ -140,8 +140,10 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
         client.node_id()  # fail now if the saved context cannot reach a manager
     app.note(f"\nThe cluster has {count_of(count, 'node')}. Commands now use its context {name}.")
     run.note_unchecked()
-    step = "import ssh://USER@SWARM-MANAGER" if beside_swarm else "stack deploy -c FILE NAME"
-    app.note(f"Next: swarmlet {step}")
+    if beside_swarm:
+        app.note("Next: swarmlet import ssh://USER@SWARM-MANAGER")
+    else:
+        app.note("Next: swarmlet compose up -d, in the folder of your Compose file")
 
 
 def _recover(app: App, destinations: Sequence[str], *, encrypt: bool, **options: Json) -> None:

@@ -25,13 +25,17 @@ from swarmlet.cli.errors import BadValue, InvalidSpec, UsageError, parse_option
 from swarmlet.cli.https.stack_checks import certificate_problems
 from swarmlet.cli.secret import create_body, read_data
 from swarmlet.cli.stacks import packing
+from swarmlet.cli.stacks.checkout import Checkout, read_checkout
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options, with_volumes_of_tags
 from swarmlet.cli.stacks.secrets import DesiredFile
+from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
+from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.notices import SpecNotice
+from swarmlet.model.plan_routes import StackTurns
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.model.volumes.labels import is_tar_name
@@ -44,7 +48,7 @@ from swarmlet.stack.compose.paths import is_path_volume, mounted_paths
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.compose.signs import looks_like_compose
 from swarmlet.stack.dump import dump_stack
-from swarmlet.stack.load import Locator, YamlNode
+from swarmlet.stack.load import Locator, YamlNode, folder_of
 from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError
 from swarmlet.stack.project import Project, load_project
@@ -100,6 +104,9 @@ class StackInputs(NamedTuple):
     no_send: Sequence[str] = ()
     locate: Locator = str
     image_volumes: Mapping[str, Sequence[str]] = {}
+    #: Whether the files were found by their usual names; and the one that holds standard input.
+    has_default_files: bool = False
+    stdin_copy: str = ""
 
 
 class LoadedStack(NamedTuple):
@@ -121,6 +128,8 @@ class LoadedStack(NamedTuple):
     as_compose: bool = False
     local_paths: Sequence[str] = ()
     rewrite_with: Callable[[ImageVolumes], tuple[Stack, list[str]]] | None = None
+    #: Only if it was loaded to be deployed.
+    checkout: Checkout | None = None
 
 
 def load_stack(
@@ -147,6 +156,7 @@ def load_stack(
     parse_option("the name of the stack", service_name, name)
     with report_stack_errors(app, after=after):
         project = read_project(sources._replace(as_compose=as_compose), name if has_name else "")
+        as_read = project
         project, builds = extract_builds(project, name) if sources.build else (project, {})
         project, unbuilt, unnamed = name_unbuilt(project, name)
         if sources.builds_later:  # or a warning would say that nothing is built
@@ -188,8 +198,25 @@ def load_stack(
         app.note(line)
     as_compose = memory.is_rewritten(project.root)
     local_paths = [] if as_compose else [*mounted_paths(project)]
+    checkout = None
+    if deploys:
+        checkout = read_checkout(
+            as_read,
+            name,
+            has_default_files=sources.has_default_files,
+            stdin_copy=sources.stdin_copy,
+        )
     return LoadedStack(
-        stack, project.root, data, builds, unbuilt, unnamed, as_compose, local_paths, rewrite_with
+        stack,
+        project.root,
+        data,
+        builds,
+        unbuilt,
+        unnamed,
+        as_compose,
+        local_paths,
+        rewrite_with,
+        checkout,
     )
 
 
@@ -220,6 +247,11 @@ def read_project(sources: StackInputs, name: str) -> Project:
         locate=sources.locate,
         includes_pass_variables=bool(sources.as_compose),
     )
+
+
+def with_stored_dotenv(sources: StackInputs, turns: StackTurns | None) -> StackInputs:
+    folder = folder_of(_split_file_list(sources.files[0])[0])
+    return sources._replace(locate=dotenv_locator(turns, folder))
 
 
 def load_builds(app: App, sources: StackInputs, name: str) -> dict[str, ImageBuild]:
@@ -310,6 +342,8 @@ def config(app: App, /, name: str, **given: Json) -> None:
     sources = StackInputs(**given)
     if name and sources.as_compose:
         sources = sources._replace(existing=_existing_services(app, name))
+    if sources.existing is not None:
+        sources = with_stored_dotenv(sources, read_turns(app, name))
     loaded = load_stack(app, sources, name or UNNAMED, after="nothing to show", has_name=bool(name))
     if app.style == "json":
         app.out_document(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))

@@ -24,10 +24,11 @@ from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.handover import Handover, PlanTooLarge
+from swarmlet.cli.stacks.origins import warn_of_unread_dotenv
 from swarmlet.cli.stacks.planning import Planner
 from swarmlet.cli.stacks.ports import describe_published_ports
 from swarmlet.cli.stacks.steps import StackChange, describe_migrations
-from swarmlet.cli.stacks.turn import Turn, describe
+from swarmlet.cli.stacks.turn import Turn, describe, read_turns
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
@@ -37,6 +38,12 @@ REPLACE: Final = click.option(
     "--replace",
     is_flag=True,
     help="End a deployment that is under way, in place of waiting for it.",
+)
+OTHER_INPUTS: Final = click.option(
+    "-y",
+    "--yes",
+    is_flag=True,
+    help="Go on with other files, or fewer variables, than the last deployment had.",
 )
 
 
@@ -79,6 +86,7 @@ REPLACE: Final = click.option(
     default="always", show_default=True, help="When to ask a registry for the digest of an image.",
 )  # fmt: skip
 @REPLACE
+@OTHER_INPUTS
 @ENV_FILE
 @PROFILE
 @DETACH
@@ -111,26 +119,26 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         resolve=how["when"],
         goal=Goal.WRITTEN if how["detach"] else Goal.SERVING,
         replaces=how["replace"],
+        is_confirmed=how["yes"],
         timeout=parse_timeout(timeout),
         is_default_timeout=source is ParameterSource.DEFAULT,
     )
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"], how["as_compose"])
     sources = sources._replace(send=how["send"], no_send=how["no_send"])
-    loaded, existing = load_with_services(app, sources, name)
-    deploy_stack(app, loaded, name, existing, options)
+    _deploy_files(app, sources, name, options)
 
 
-def load_with_services(
-    app: App, sources: StackInputs, name: str
-) -> tuple[LoadedStack, dict[str, EditableService]]:
-    """Load the files, and the stack's services, which remember how the files are read."""
+def _deploy_files(app: App, sources: StackInputs, name: str, options: DeployOptions) -> None:
+    """The cluster is asked first: it knows how the files are read, and may have their variables."""
     load = partial(load_stack, app, name=name, after="nothing was deployed.", deploys=True)
     try:
         existing = editable_services(app, name)
+        turns = read_turns(app, name)
     except SwarmletError:
         load(sources)  # the mistakes of a file are reported even without a cluster
         raise
-    return load(sources._replace(existing=existing)), existing
+    loaded = load(config.with_stored_dotenv(sources._replace(existing=existing), turns))
+    deploy_stack(app, loaded, name, existing, options._replace(turns=turns))
 
 
 def deploy_stack(
@@ -142,7 +150,10 @@ def deploy_stack(
 ) -> dict[str, changes.DesiredService]:
     """Deploy a loaded stack over its ``existing`` services, and return what was asked of each."""
     start = app.monotonic()
-    turn = Turn.ask_for(app, name, options.kind)
+    options = options._replace(turns=options.turns or read_turns(app, name))
+    turn = Turn(app, name, options.kind, options.turns) if options.turns else None
+    if loaded.checkout and options.turns:
+        warn_of_unread_dotenv(app, name, loaded.checkout, options.turns)
     planner = Planner(app, loaded, name, existing, options)
     if options.dry:
         change = planner.work_out(stores_needs=turn is not None)

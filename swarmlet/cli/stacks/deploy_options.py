@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.model.plan_routes import StackTurns
 from swarmlet.model.stack_plans import Goal, PlanKind
 
 
@@ -26,6 +27,10 @@ class DeployOptions(NamedTuple):
     replaces: bool = False
     timeout: float | None = 600.0
     is_default_timeout: bool = True
+    #: Whether it may change services with other files, or fewer variables, than they had.
+    is_confirmed: bool = False
+    #: The manager's answer, if the command has asked for it after it has read the services.
+    turns: StackTurns | None = None
 
     #: Services of the stack that are not obsolete, although this deployment lacks them.
     spared: Collection[str] = ()

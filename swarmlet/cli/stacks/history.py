@@ -6,6 +6,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
+from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.history import HistoryView, describe_origin, diff_option
 from swarmlet.cli.common.options import FORMAT, STACK
@@ -21,6 +22,8 @@ from swarmlet.display.changes import (
     summarize_service_change,
 )
 from swarmlet.model.json_types import Json
+from swarmlet.model.origins import Origin
+from swarmlet.runtime.plain_text import one_line
 
 COLUMNS: Final = (
     Column("VERSION", "Version"),
@@ -29,6 +32,7 @@ COLUMNS: Final = (
     Column("RESULT", "Result"),
     Column("CHANGES", "Changes", 2),
     Column("REASON", "Reason", 3),
+    Column("FROM", "From", 4),
 )
 
 _UNRECORDED: Final = "the stack before its history began"
@@ -84,7 +88,17 @@ def _row(entry: Json) -> TableRow:
         "Result": deployment_result(entry) if is_recorded else "",
         "Changes": summarize_deployment(entry) if is_recorded else _UNRECORDED,
         "Reason": entry["Message"],
+        "From": _describe_files(_origin(entry)),
     }
+
+
+def _origin(entry: Json) -> Origin:
+    return decode(entry.get("Origin") or {}, Origin)
+
+
+def _describe_files(origin: Origin) -> str:
+    files = one_line(", ".join(origin.files))
+    return f"{origin.commit}: {files}" if origin.commit else files
 
 
 def _print_details(app: App, entry: Json) -> None:
@@ -97,6 +111,11 @@ def _print_details(app: App, entry: Json) -> None:
     app.out(f"{', '.join(filter(None, heading))}: {deployment_result(entry)}")
     if entry["Message"]:
         app.out(f"  {entry['Message']}")
+    inputs = _origin(entry)
+    if inputs.files:
+        app.out(f"  from {_describe_files(inputs)}")
+    if inputs.variables:
+        app.out(one_line(f"  with {', '.join(inputs.variables)}"))
     for change in entry["Changes"]:
         app.out(f"service {change['Service']}  {summarize_service_change(change)}")
         show_fields(app, parse_fields(change["Differences"]))

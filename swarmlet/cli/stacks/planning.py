@@ -22,13 +22,16 @@ from swarmlet.cli.stacks.checks import require_workable
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.endings import describe_endings
 from swarmlet.cli.stacks.image_volumes import with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
+from swarmlet.cli.stacks.origins import OriginCheck
 from swarmlet.cli.stacks.ports import port_holders, with_port_dependencies
 from swarmlet.cli.stacks.privileges import drop_forbidden_privileges
 from swarmlet.cli.stacks.reruns import with_reruns
 from swarmlet.cli.stacks.steps import StackChange
 from swarmlet.cli.stacks.treatments import treated_services, unsent_route_secrets
+from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.client.api import quote_segment
 from swarmlet.model.dependencies import DEPENDS_ON, Dependency, label_text
 from swarmlet.model.json_types import Json
@@ -58,6 +61,7 @@ class Planner:
         self._name = name
         self._existing = existing
         self._options = options
+        self._origins = options.turns.origins if options.turns else {}
         self._confined = access.check_stack(app, loaded, name, prune=options.prune)
         require_workable(app, loaded, name, existing, options)
         self.images = resolve_images(app, loaded, name, existing, options)
@@ -74,6 +78,8 @@ class Planner:
             if name not in self._existing and service.existing and service.has_same_image:
                 own = changes.pinned_image(service.existing.spec_json)
                 self.images.answers.setdefault(name, own)
+        turns = read_turns(self._app, self._name)
+        self._origins = turns.origins if turns else {}
         require_workable(self._app, self._loaded, self._name, self._existing, self._options)
 
     def work_out(self, *, stores_needs: bool, jobs_run: Collection[str] = ()) -> StackChange:
@@ -101,7 +107,7 @@ class Planner:
         )
         self._check(asked, desired, current)
         obsolete = sorted(existing.keys() - desired.keys())
-        return StackChange(
+        change = StackChange(
             asked=asked,
             desired=moves.ordered(desired),
             after=with_port_dependencies(_among(stack.after, desired), ports),
@@ -110,6 +116,21 @@ class Planner:
             atomic=stack.atomic if options.atomic is None else options.atomic,
             seen={name: s.document["Version"]["Index"] for name, s in self._existing.items()},
         )
+        change = self._with_checked_origins(change)
+        replaced = {name: spec for name, spec in current.items() if prune or name in desired}
+        for text in describe_endings(replaced, {name: s.spec for name, s in desired.items()}):
+            app.warn(f"with this deployment, {text}")
+        return change
+
+    def _with_checked_origins(self, change: StackChange) -> StackChange:
+        # The files of an import are on another machine.
+        if self._loaded.checkout is None or self._options.imported:
+            return change
+        check = OriginCheck(self._app, self._loaded.checkout, self._origins, self._options)
+        for text in check.commit_warnings(change):
+            self._app.warn(text)
+        check.require_same_inputs(self._name, change)
+        return check.with_origins(change)
 
     def _desired(self, specs: Sequence[Json]) -> dict[str, changes.DesiredService]:
         answers, logins = self.images

@@ -10,6 +10,7 @@ from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.dependencies import Dependency, DependencyCondition
+from swarmlet.model.origins import Origin
 from swarmlet.model.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.releases import STEPS
@@ -33,6 +34,8 @@ class StackChange(NamedTuple):
     atomic: bool
     #: The version of each service on which all this rests.
     seen: dict[str, int]
+    origin: Origin | None = None
+    service_origins: Mapping[str, Origin] = {}
 
 
 def plan_request(change: StackChange, options: DeployOptions) -> PlanRequest:
@@ -50,6 +53,8 @@ def plan_request(change: StackChange, options: DeployOptions) -> PlanRequest:
         timeout=int((options.timeout or 0) * NANOS),
         is_default_timeout=options.is_default_timeout,
         atomic=change.atomic,
+        origin=change.origin,
+        service_origins=dict(change.service_origins),
         obsolete=tuple(pruned) if change.atomic else (),
         is_always_recorded=not options.is_brief,
         replaces=options.replaces,

@@ -30,6 +30,17 @@ from swarmlet.model.stack_plans import PlanKind, PlanState
 _HANDOVER_TIMEOUT: Final = 120.0
 
 
+def read_turns(app: App, stack: str) -> StackTurns | None:
+    """What a command must know before it plans. None if a manager is too old for plans."""
+    try:
+        return ask(app.client, plan_routes.TURNS, Nothing(), name=stack)
+    except RemoteError as error:
+        # An older manager refuses a deployer every route that it does not know.
+        if error.status in {403, 404, 501}:
+            return None
+        raise
+
+
 class Turn:
     """One command's turn to change a stack."""
 
@@ -49,13 +60,8 @@ class Turn:
     @classmethod
     def ask_for(cls, app: App, stack: str, kind: PlanKind) -> "Turn | None":
         """Look who else changes a stack. None if a manager is too old to carry out plans."""
-        try:
-            return cls(app, stack, kind, ask(app.client, plan_routes.TURNS, Nothing(), name=stack))
-        except RemoteError as error:
-            # An older manager refuses a deployer every route that it does not know.
-            if error.status in {403, 404, 501}:
-                return None
-            raise
+        turns = read_turns(app, stack)
+        return cls(app, stack, kind, turns) if turns else None
 
     def ask(self, route: TypedRoute[Request, Reply], request: Request) -> Reply:
         return ask(self._app.client, route, request, name=self.stack, id=self.id)

@@ -173,5 +173,5 @@ TABLE: Final[TableSpec] = TableSpec(
     words=lambda _, r: f"{r.name} {r.mode} {r.image} {r.stack} {' '.join(r.ports)}",
     severity=service_severity,
     note=service_note,
-    empty="no services yet: swarmlet stack deploy -c FILE NAME, or swarmlet service create",
+    empty="no services yet: swarmlet compose up -d, or swarmlet service create",
 )

@@ -86,5 +86,5 @@ TABLE: Final[TableSpec] = TableSpec(
     words=lambda _, r: f"{r.id} {' '.join(service.name for service in r.services)}",
     severity=stack_severity,
     note=_stack_note,
-    empty="no stacks yet: swarmlet stack deploy -c FILE NAME",
+    empty="no stacks yet: swarmlet compose up -d",
 )

@@ -120,7 +120,9 @@ def _entries(view: StoreView, history: Sequence[Deployment]) -> Iterator[History
         for name, change in deployment.changes.items():
             changes.append(_describe_change(name, change))
             yield None
-        yield HistoryEntry(**asdict(_describe(view, deployment)), changes=tuple(changes))
+        yield HistoryEntry(
+            **asdict(_describe(view, deployment)), changes=tuple(changes), origin=deployment.origin
+        )
 
 
 def _describe(view: StoreView, deployment: Deployment) -> DeploymentReport:

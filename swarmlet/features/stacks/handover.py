@@ -38,6 +38,8 @@ class AdmittedPlan(NamedTuple):
 async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
     """Check each step as a request for it alone would be checked. Raises SwarmletError."""
     _require_order(request)
+    if request.service_origins.keys() - {step.service for step in request.steps}:
+        raise InvalidInput("ServiceOrigins: a service has no step")
     planned: dict[str, ServiceSpec | None] = {}
     for step in request.steps:
         if step.action is StepAction.REMOVE:
@@ -157,6 +159,7 @@ def _version_of(view: StoreView, request: PlanRequest, plan: Plan) -> Deployment
         state=DeploymentState.APPLYING if plan.steps else DeploymentState.CONVERGING,
         author=plan.author,
         atomic=request.atomic,
+        origin=request.origin,
         timeout=plan.timeout,
         services=tuple(step.service for step in plan.steps if step.action is StepAction.RUN),
         obsolete=request.obsolete,

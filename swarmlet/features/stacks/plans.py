@@ -28,7 +28,10 @@ from swarmlet.errors import (
 from swarmlet.features.stacks.handover import admit_plan
 from swarmlet.features.stacks.removals import admit_cleanup, require_replaceable
 from swarmlet.model import plan_routes
+from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import Nothing
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.origins import Origin, dotenv_config
 from swarmlet.model.plan_routes import (
     FailureReport,
     PlanProgress,
@@ -67,10 +70,29 @@ async def list_turns(call: ApiCall, _: Nothing) -> StackTurns:
     """``GET /swarmlet/stacks/{name}/plans``: what a new plan would have to wait for."""
     view = await _supported_view(call)
     return StackTurns(
+        origins=_origins(view, call.params["name"]),
+        dotenv=_stored_dotenv(call),
         ahead=_ahead(view, call.params["name"], ""),
         next_id=call.backend.new_id(),
         now=call.backend.now(),
     )
+
+
+def _origins(view: StoreView, stack: str) -> dict[str, Origin]:
+    last = latest(view, stack)
+    origins = last.service_origins if last else {}
+    return {name: origin for name, origin in origins.items() if view.service_by_name(name)}
+
+
+def _stored_dotenv(call: ApiCall) -> bytes | None:
+    if not call.caller.has(Permission.DEPLOY):
+        return None
+    config = call.unfiltered.view().configs.by_name(dotenv_config(call.params["name"]))
+    # Only an admin can make a config outside of stacks. With a variable in a path, a deployer could
+    # let an admin's command mount a host's folder, or send a file of that admin's machine.
+    if config is None or STACK_LABEL in config.spec.labels:
+        return None
+    return config.data
 
 
 async def join_line(call: ApiCall, request: TurnRequest) -> PlanProgress:
@@ -116,6 +138,7 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
         deployment=admitted.deployment,
         after_deployment=last.id if last else "",
         seen=request.seen,
+        service_origins=request.service_origins,
         replaced=replaced,
     )
     await call.backend.propose(command)

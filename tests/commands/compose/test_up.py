@@ -74,7 +74,7 @@ def test_only_services_that_the_files_lack_are_orphans(compose, shop):
     compose("-f compose.yml -f old.yml --profile tools up -d")
     shop.take_events()
     assert "shop_old  is not in the file" in compose("up -d db").err
-    compose("up -d --remove-orphans db")
+    compose("up -d --remove-orphans --yes db")
     shop.cluster.until(lambda: "old" not in shop.running())
     assert shop.services() == ["db", "tools", "web"]
     assert shop.take_events() == ["stop old"]

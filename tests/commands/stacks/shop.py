@@ -40,7 +40,7 @@ class Shop:
         self.write(file)
         return self.cluster.start(*DEPLOY, *options, "shop", **how)
 
-    def hold_before_its_first_change(self, *words: str):
+    def hold_before_its_first_change(self, *words: str, **how):
         """Start a command, and suspend it when it has read the cluster and is about to write."""
         held = []
 
@@ -49,7 +49,7 @@ class Shop:
                 held.append(request)
                 command.suspend()
 
-        command = self.cluster.start(*words, on_request=hold)
+        command = self.cluster.start(*words, on_request=hold, **how)
         self.cluster.until(lambda: held)
         return command
 

@@ -1,0 +1,63 @@
+"""What a command deploys from: its files, the inputs of each service, and its Git commit."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from swarmlet.cli.common import git
+from swarmlet.model.origins import Commit, Origin
+from swarmlet.stack.compose.nodes import node_at
+from swarmlet.stack.compose.renaming import fit_service_name
+from swarmlet.stack.inputs import ServiceInputs, name_in_project, service_inputs
+from swarmlet.stack.project import Project
+from swarmlet.stack.variables import DOTENV
+
+
+class Checkout(NamedTuple):
+    """Files are named as in an :class:`.Origin`, and services in full."""
+
+    folder: str
+    files: tuple[str, ...]
+    has_default_files: bool
+    services: Mapping[str, ServiceInputs]
+    commit: Commit | None
+    #: The files with variables, as a message names them.
+    env_files: tuple[str, ...]
+
+    def origin_of(self, service: str) -> Origin:
+        inputs = self.services.get(service, ServiceInputs())
+        return Origin(
+            files=self.files,
+            unrelated_files=tuple(file for file in self.files if file not in inputs.files),
+            variables=tuple(sorted(inputs.given)),
+            commit=self.commit,
+        )
+
+
+def read_checkout(
+    project: Project, stack: str, *, has_default_files: bool, stdin_copy: str
+) -> Checkout:
+    names = {
+        file: name_in_project("-" if file == stdin_copy else file, project.folder)
+        for file in project.files
+    }
+    services = {}
+    for name in node_at(project.root, "services").fields:
+        inputs = service_inputs(project, name)
+        inputs = inputs._replace(files=frozenset(names[file] for file in inputs.files))
+        services[f"{stack}_{fit_service_name(stack, name)}"] = inputs
+    env_files = project.env_files or [str(Path(project.folder, DOTENV))]
+    found = (file for file in env_files if Path(project.locate(file)).is_file())
+    return Checkout(
+        folder=project.folder,
+        files=tuple(names.values()),
+        has_default_files=has_default_files,
+        services=services,
+        commit=git.checked_out(project.folder),
+        env_files=tuple(_env_file_name(project, file) for file in found),
+    )
+
+
+def _env_file_name(project: Project, file: str) -> str:
+    name = name_in_project(file, project.folder)
+    return name if project.locate(file) == file else f"the cluster's {name}"

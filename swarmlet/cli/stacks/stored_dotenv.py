@@ -1,0 +1,30 @@
+"""Lets a command read the ``.env`` that the cluster keeps for a stack, in place of its own."""
+
+import os
+import tempfile
+from pathlib import Path
+
+import click
+
+from swarmlet.model.plan_routes import StackTurns
+from swarmlet.stack.load import Locator
+from swarmlet.stack.variables import DOTENV
+
+
+def dotenv_locator(turns: StackTurns | None, folder: str) -> Locator:
+    """Leads from the ``.env`` of a project's folder to a copy that ends with the command.
+
+    A local file does not win: it may have a developer's settings, or a key that was replaced.
+    """
+    if turns is None or turns.dotenv is None:
+        return str
+    private = click.get_current_context().with_resource(tempfile.TemporaryDirectory())
+    copy = Path(private, DOTENV)
+    copy.write_bytes(turns.dotenv)
+    copy.chmod(0o644)  # a container that mounts it gets this mode
+    replaced = os.path.normpath(Path(folder, DOTENV))
+
+    def locate(path: str) -> str:
+        return str(copy) if os.path.normpath(Path(path).absolute()) == replaced else path
+
+    return locate

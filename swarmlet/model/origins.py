@@ -1,0 +1,38 @@
+"""What a stack was deployed from, as its command has told it. No right depends on that."""
+
+from typing import Annotated
+
+import msgspec
+
+from swarmlet.model.api_routes import ApiBody
+
+
+class Commit(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+    """The Git commit of a project's folder."""
+
+    #: The pattern keeps it from being an option of git on a colleague's machine.
+    id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{40,64}$")]
+    #: In seconds since 1970.
+    time: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
+    #: Whether tracked files differed from it.
+    is_edited: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.id[:7]} with edits" if self.is_edited else self.id[:7]
+
+
+class Origin(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+    """The inputs of a deployment, or of one of its services. Viewers see it: it has no values."""
+
+    #: The stack files, by their paths from the project's folder.
+    files: tuple[str, ...] = ()
+    #: For a service: those of the files that say nothing about it.
+    unrelated_files: tuple[str, ...] = ()
+    #: The variables whose values made a difference, and the ``env_file``s that were found.
+    variables: tuple[str, ...] = ()
+    commit: Commit | None = None
+
+
+def dotenv_config(stack: str) -> str:
+    """The name of the config that is read in place of a stack's ``.env``."""
+    return f"{stack}.swarmlet.env"

@@ -1,0 +1,124 @@
+"""A stack remembers its files, variables, commit and person, and the cluster may have its .env."""
+
+from pathlib import Path
+
+import pytest
+from swarmlet.cli.common import git
+from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.origins import Commit
+
+BLUE = {"COLOUR": "blue"}
+ROUTE = "services: {web: {deploy: {x-swarmlet: {http: {hosts: [shop.test], port: 80}}}}}"
+DEPLOYER = Caller(role=ClientRole.DEPLOYER, name="ci", stacks=("shop",))
+
+
+def test_deployment_without_the_second_file_stops_until_it_is_confirmed(compose, shop):
+    Path("compose.swarmlet.yml").write_text(ROUTE)
+    compose("up -d")
+    first, _verdict = compose("up -d").err.splitlines()
+    assert first.startswith("shop on ")
+    assert first.endswith(": compose.yml, compose.swarmlet.yml")
+    Path("compose.swarmlet.yml").unlink()
+    compose("up -d db")
+    with shop.unchanged():
+        refusal = shop.run("stack deploy -c compose.yml shop", 7).err
+        assert "with compose.swarmlet.yml, which is missing" in refusal
+        assert "needs --yes" in compose("up --dry-run").err
+    assert "the route shop.test of shop_web ends" in compose("up -d --yes").err
+    compose("-f - up -d", stdin=shop.file.read_text(), env=BLUE)
+    assert shop.history()[0]["Origin"] == {"Files": ["stdin"], "Variables": ["COLOUR"]}
+
+
+def test_variable_is_remembered_through_other_commands_and_a_rollback(compose, shop):
+    compose("up --wait", env=BLUE)
+    compose("restart web")
+    compose("up -d --no-recreate")
+    shop.run("service update -d --env-add A=1 shop_db")
+    assert "with COLOUR (here missing or empty)" in compose("up -d", 7).err
+    compose("up -d --yes")
+    shop.run("stack rollback --to 1 shop")
+    compose("up -d", 7)
+    assert shop.container("web")["Env"] == ["COLOUR=blue"]
+    assert shop.history()[0]["Origin"]["Variables"] == ["COLOUR"]
+
+
+def test_file_may_be_left_out_if_that_changes_nothing(compose, shop):
+    Path("more.yml").write_text("services: {web: {restart: always}}")
+    compose("-f compose.yml -f more.yml up -d")
+    shop.run("stack deploy -c compose.yml shop")
+    compose("up -d", env=BLUE)
+
+
+def test_service_of_a_forgotten_file_is_not_pruned(compose, shop):
+    Path("more.yml").write_text("services: {cache: {image: 'db:17'}}")
+    compose("-f compose.yml -f more.yml up -d cache")
+    compose("up -d --remove-orphans", 7)
+    assert shop.services() == ["cache"]
+
+
+@pytest.mark.usefixtures("running")
+def test_override_of_a_developer_is_deployed_only_if_it_is_named(compose):
+    Path("compose.override.yml").write_text("services: {db: {environment: [TRUST=all]}}")
+    compose("up -d --no-deps web")
+    assert "without compose.override.yml" in compose("up -d", 7).err
+    compose("-f compose.yml -f compose.override.yml up -d")
+
+
+@pytest.mark.usefixtures("running")
+def test_deployment_is_compared_with_the_one_that_came_first(cluster, shop):
+    variables = BLUE | {"USER": "Zoë\x1b"}
+    first = shop.hold_before_its_first_change("compose", "up", "--wait", env=variables)
+    late = shop.hold_before_its_first_change("compose", "up", "-d")
+    first.resume()
+    cluster.until(lambda: len(shop.history()) == 2)
+    late.resume()
+    result = cluster.finish(late)
+    assert result.status == 7
+    assert "waiting for the deployment by Zoë as " in result.err
+    assert "Zoë as " in shop.run("stack history shop").out
+    assert "Zoë as " in shop.run("service history shop_web").out
+
+
+def test_older_commit_gets_a_warning_also_at_a_restart(compose, shop, monkeypatch):
+    monkeypatch.setattr(git, "checked_out", lambda _: Commit(id="b" * 40, time=2))
+    compose("up -d db")
+    assert "bbbbbbb: compose.yml" in shop.run("stack history shop").out
+    monkeypatch.setattr(git, "checked_out", lambda _: Commit(id="a" * 40, time=1))
+    for line in ("restart db", "up -d db"):
+        assert "aaaaaaa is older than the running commit bbbbbbb" in compose(line).err
+
+
+def test_clone_deploys_with_the_dotenv_of_the_cluster(compose, shop):
+    web = {"image": "app:${TAG:?}", "env_file": ".env"}
+    shop.write({"services": {"web": web}})
+    dotenv = Path(".env")
+    dotenv.write_text("TAG=latest\nKEY=secret\n")
+    compose("up -d")
+    dotenv.write_text("TAG=latest\n")
+    assert "with KEY" in compose("up -d", 7).err
+    shop.run("config create shop.swarmlet.env -", stdin="TAG=latest\nKEY=secret\n")
+    with shop.unchanged(but_history=True):
+        assert "your .env is not read" in compose("up -d").err
+        dotenv.unlink()
+        shop.run("stack deploy -d -c compose.yml shop")
+    compose("down")
+    assert "compose.yml, the cluster's .env" in compose("up -d").err
+    assert "KEY=secret" in shop.container("web")["Env"]
+
+
+def test_only_those_who_may_deploy_a_stack_get_its_dotenv(cluster, compose, shop):
+    shop.run("config create shop.swarmlet.env -", stdin="COLOUR=blue")
+    assert "blue" in compose("config", caller=DEPLOYER).out
+    assert "green" in compose("config", env={"COLOUR": "green"}).out
+    viewer = Caller(role=ClientRole.VIEWER, name="eve")
+    stranger = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("blog",))
+    for caller in (viewer, stranger):
+        assert "COLOUR: red" in compose("config", caller=caller).out.replace('"', "")
+        shown = cluster.run("config", "inspect", "--pretty", "shop.swarmlet.env", caller=caller)
+        assert "blue" not in shown.out
+
+
+def test_deployer_cannot_give_variables_to_the_command_of_an_admin(compose, shop):
+    line = "config create --stack shop shop_eu.swarmlet.env -"
+    shop.run(line, stdin="COLOUR=blue", caller=DEPLOYER)
+    assert "blue" not in compose("-p shop_eu config").out

@@ -1,0 +1,104 @@
+"""What a service depends on, which files count as missing, what ends, and which commit is older."""
+
+import pytest
+from swarmlet.cli.common import git
+from swarmlet.cli.stacks.endings import describe_endings
+from swarmlet.cli.stacks.omissions import FileChoice, missing_files
+from swarmlet.model.origins import Origin
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.stack.inputs import service_inputs
+from swarmlet.stack.project import load_project
+
+FILE = """
+x-shared: &shared ["A=${ALIASED}", PASSED, "B=${SAME:-x} $$ESCAPED ${UNSET:-$INNER}"]
+services:
+  base: {image: "app:$TAG"}
+  web:
+    extends: base
+    environment: *shared
+    configs: [site]
+    env_file: [{path: local.env, required: false}]
+  db: {image: "db:$OTHER"}
+configs: {site: {content: "$CONTENT $EMPTY"}}
+"""
+
+
+def test_service_depends_on_the_variables_that_make_a_difference_to_it(tmp_path):
+    (tmp_path / "a.yml").write_text(FILE)
+    used = {"ALIASED", "PASSED", "INNER", "TAG", "CONTENT"}
+    environ = dict.fromkeys((*used, "SAME", "ESCAPED", "OTHER"), "x") | {"EMPTY": ""}
+    inputs = service_inputs(load_project([str(tmp_path / "a.yml")], environ), "web")
+    assert inputs.given == used
+    assert inputs.lacking == {"UNSET", "EMPTY", "local.env"}
+
+
+@pytest.mark.parametrize(
+    ("earlier", "now", "missing"),
+    [
+        ("a.yml", "stdin", ""),
+        ("a.yml /tmp/1", "a.yml /tmp/2", ""),
+        ("a.yml b.yml", "a.yml", "b.yml"),
+        ("a.yml b.yml", "stdin", "b.yml"),
+        ("a.yml b.yml", "a.yml a.override.yml", "b.yml"),
+        ("a.yml a.swarmlet.yml", "a.yml tags.yml", "a.swarmlet.yml"),
+        ("a.yml a.swarmlet.yml", "b.yaml b.swarmlet.yaml", ""),
+    ],
+)
+def test_new_file_stands_for_one_of_its_kind(earlier, now, missing):
+    choice = FileChoice(now.split(), is_default=False, at_hand=earlier.split())
+    assert missing_files(Origin(files=tuple(earlier.split())), choice) == missing.split()
+
+
+@pytest.mark.parametrize("at_hand", [[], ["production.yml"]])
+def test_default_file_stands_only_for_one_that_is_gone(at_hand):
+    choice = FileChoice(["compose.yml"], is_default=True, at_hand=at_hand)
+    assert missing_files(Origin(files=("production.yml",)), choice) == at_hand
+
+
+def spec(labels):
+    return ServiceSpec(labels={f"swarmlet.{key}": value for key, value in labels.items()})
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [
+        ({"volumes.copies": "2"}, {}, "copies of the data of db"),
+        ({"volumes.copies": "3"}, {"volumes.copies": "2"}, "on 2 nodes"),
+        ({"backup.to": "/backups"}, {}, "to its own place end"),
+        ({"backup.schedule": "@daily"}, {}, "by its own schedule end"),
+        ({}, {"backup.to": "none"}, "will not be backed up"),
+    ],
+)
+def test_less_protection_is_named_and_more_is_not(old, new, words):
+    [line] = describe_endings({"db": spec(old)}, {"db": spec(new)})
+    assert words in line
+    assert not list(describe_endings({"db": spec(new)}, {"db": spec(old)}))
+
+
+def test_route_that_moves_to_another_service_does_not_end():
+    routed = spec({"http.hosts": "shop.test", "http.port": "80"})
+    assert list(describe_endings({"old": routed}, {}))
+    assert not list(describe_endings({"old": routed}, {"new": routed}))
+
+
+def test_commits_are_ordered_by_ancestry_and_in_a_shallow_clone_by_time(tmp_path, monkeypatch):
+    whole = str(tmp_path)
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")
+    git.ask_git(whole, "init")
+
+    def commit(year):
+        monkeypatch.setenv("GIT_COMMITTER_DATE", f"{year}-01-01T00:00:00Z")
+        author = ("-c", "user.name=Ann", "-c", "user.email=ann@example.com")
+        git.ask_git(whole, *author, "commit", "--allow-empty", "-m", "change")
+        return git.checked_out(whole)
+
+    first = commit(2020)
+    with_wrong_clock = commit(2030)
+    last = commit(2022)
+    assert git.describe_lag(whole, with_wrong_clock, last) == "is older than"
+    assert git.describe_lag(whole, last, with_wrong_clock) == ""
+    git.ask_git(whole, "clone", "--depth=1", tmp_path.as_uri(), "shallow")
+    assert git.describe_lag(f"{whole}/shallow", last, first) == ""
+    assert git.describe_lag(f"{whole}/shallow", last, commit(2023)) == "is older than"
+    git.ask_git(whole, "checkout", first.id)
+    assert git.describe_lag(whole, commit(2024), last) == "does not contain"
