@@ -47,6 +47,7 @@ from swarmlet.runtime import console
 
 #: The examples at the end of each group's help.
 GROUP_EXAMPLES: Final = {
+    "work": ("swarmlet work ls", "swarmlet work follow shop"),
     "certificate": ("swarmlet certificate ls", "swarmlet certificate root > root.pem"),
     "volume": ("swarmlet volume ls", "swarmlet volume move shop_data wrk-2"),
     "swarmlet": (

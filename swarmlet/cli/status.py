@@ -88,13 +88,17 @@ def _accept(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> Non
 
 
 def _stopped_note(app: App, report: ProblemReport) -> list[str]:
-    """A line that names the stopped services, so that none is forgotten."""
+    """Lines that name the stopped services, so that none is forgotten."""
     held = {p.service for p in report.found if p.kind == ProblemKind.RECOVERY_UNFINISHED}
-    stopped = (service.spec.name for service in list_services(app) if service.stopped)
-    names = [name for name in stopped if name not in held]
-    if not names or report.has(ProblemKind.RECOVERY_UNFINISHED, "cluster"):  # it holds them all
+    stopped = [each for each in list_services(app) if each.stopped and each.spec.name not in held]
+    if report.has(ProblemKind.RECOVERY_UNFINISHED, "cluster"):  # it holds them all
         return []
-    return [f"Stopped on purpose: {name_first(names, _NAMED)} (swarmlet start NAME)"]
+    lines = []
+    if names := [service.spec.name for service in stopped if service.waits_for_job]:
+        lines.append(f"Stopped until a job ends: {name_first(names, _NAMED)} (swarmlet work ls)")
+    if names := [service.spec.name for service in stopped if not service.waits_for_job]:
+        lines.append(f"Stopped on purpose: {name_first(names, _NAMED)} (swarmlet start NAME)")
+    return lines
 
 
 def _print(app: App, report: ProblemReport) -> None:

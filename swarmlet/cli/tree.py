@@ -196,6 +196,14 @@ ROOT: Final[CommandTree] = {
             "resume": _entry("schedules:resume", "Continue suspended jobs"),
         },
     ),
+    "work": GroupEntry(
+        "List, follow and cancel deployments and other long work",
+        {
+            "ls": _entry("work:ls", "List what is under way, or has stopped halfway"),
+            "follow": _entry("work:follow", "Wait for the end of work, and say how it went"),
+            "cancel": _entry("work:cancel", "Let work take no further step"),
+        },
+    ),
     "task": GroupEntry(
         "Show what runs on which node: the containers of services",
         {
@@ -375,7 +383,7 @@ COMMAND_HEADINGS: Final = {
         "stack", "service", "task", "job", "stop", "start", "route", "certificate",
     ),
     "What applications use": ("volume", "secret", "config", "image", "network"),
-    "Watching": ("stats", "events", "audit", "notify", "web", "doctor", "info", "version"),
+    "Watching": ("work", "stats", "events", "audit", "notify", "web", "doctor", "info", "version"),
     "Cluster and machines": (
         "setup", "node", "backup", "upgrade", "update", "system", "rebalance", "import",
     ),

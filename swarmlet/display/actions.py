@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from swarmlet.display import amounts
 from swarmlet.display.cells import ENDED
 from swarmlet.display.cluster import ClusterModel, service_health, task_summary
-from swarmlet.display.resources import nodes, services, tasks
+from swarmlet.display.resources import nodes, services, tasks, work
 from swarmlet.model.dashboard import NodeRow, ServiceRow, TaskRow, image_version
 
 SelectedRows = Sequence[Any]
@@ -281,6 +281,12 @@ ACTIONS: Final = {
         "Back up",
         lambda row, _: ("volume", "backup", "--detach", row.name),
         lambda *_: ["A backup begins now, as the labels of the volume's service describe it."],
+    ),
+    "cancel": RowAction(
+        "End the work on",
+        lambda row, _: ("work", "cancel", row.id),
+        lambda _, rows: [work.cancel_effect(row.work) for row in rows],
+        refuse=work.cancel_refusal,
     ),
     "drain": RowAction("Drain", lambda row, _: ("node", "drain", row.name), _drain_effects),
     "activate": RowAction(

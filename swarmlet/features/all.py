@@ -23,6 +23,7 @@ from swarmlet.features.schedules.feature import SCHEDULES
 from swarmlet.features.stacks.feature import STACKS
 from swarmlet.features.volumes.feature import VOLUMES
 from swarmlet.features.web.feature import WEB
+from swarmlet.features.work.feature import WORK
 
 #: In the order of their lines in ``service why``.
 FEATURES: Final = (
@@ -47,6 +48,7 @@ FEATURES: Final = (
     STACKS,
     VOLUMES,
     WEB,
+    WORK,
 )
 
 FEATURE_ROUTES: Final = tuple(route for feature in FEATURES for route in feature.routes)

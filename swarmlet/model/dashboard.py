@@ -69,6 +69,8 @@ class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     converged: bool = False
     asleep: bool = False
     stopped: bool = False
+    #: It is stopped by a deployment, and not by a user.
+    waits_for_job: bool = False
     running: int = 0
     completed: int = 0
     ended: int = 0

@@ -6,6 +6,7 @@ from difflib import get_close_matches
 from typing import Final
 
 from swarmlet.model import autoscaling
+from swarmlet.model.command_records import LEFT_LABEL, STOPPED_LABEL
 from swarmlet.model.compose_projects import COPYING_LABEL
 from swarmlet.model.external_proxies import traefik_labels
 from swarmlet.model.https.routes import unnumbered
@@ -34,7 +35,7 @@ WRITTEN: Final = {
     },
     Place.NODE: {*FORMER_LABELS.values(), PROGRESS.name},
     Place.SECRET: {VERSION_LABEL},
-    Place.CONFIG: {VERSION_LABEL, COPYING_LABEL},
+    Place.CONFIG: {VERSION_LABEL, COPYING_LABEL, LEFT_LABEL, STOPPED_LABEL},
 }
 
 _HOW_TO_SET: Final = {

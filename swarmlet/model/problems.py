@@ -35,6 +35,7 @@ class ProblemKind(enum.StrEnum):
     OUT_OF_MEMORY = "out-of-memory"
     LOG_UNLIMITED = "log-unlimited"
     UPDATE_PAUSED = "update-paused"
+    WORK_UNFINISHED = "work-unfinished"
     WORK_WAITING = "work-waiting"
     SERVICE_ROLLBACK = "service-rollback"
     STACK_ROLLBACK = "stack-rollback"
@@ -77,6 +78,9 @@ _WHY: Final = "swarmlet service why {}"
 _DOCTOR: Final = "on {}: sudo swarmlet doctor"
 
 #: The usual severity, title and advice of each kind. ``{}`` stands for the object.
+KINDS_SINCE_0_6: Final = {
+    ProblemKind.WORK_UNFINISHED: (_DEGRADED, "work on {} is not finished", "swarmlet work ls"),
+}
 KINDS_SINCE_0_5: Final = {
     ProblemKind.BACKUP_FAILING: (
         _WARNING,
@@ -189,7 +193,7 @@ _FIRST_KINDS: Final = {
         "swarmlet route ls",
     ),
 }
-_KINDS: Final = _FIRST_KINDS | KINDS_SINCE_0_4 | KINDS_SINCE_0_5
+_KINDS: Final = _FIRST_KINDS | KINDS_SINCE_0_4 | KINDS_SINCE_0_5 | KINDS_SINCE_0_6
 
 
 class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -51,7 +51,7 @@ class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
 
 
 class Reboot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The progress of a node's reboot. With no field set, its drain still waits for a budget."""
+    """The progress of a node's reboot. Without an availability, its drain waits for a budget."""
 
     #: From the drain on: the availability that the node gets back.
     availability: str = ""
@@ -63,6 +63,9 @@ class Reboot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     boot_id: str = ""
     #: The client's time, in seconds, at which all served again. Then no other field is set.
     done_at: int = 0
+    #: Until then: the client's time of its last step, and whether it has given up. Since 0.6.
+    noted_at: int = 0
+    has_stopped: bool = False
 
     def encode(self) -> str:
         return msgspec.json.encode(self).decode()

@@ -17,6 +17,11 @@ def is_stopped(view: StoreView, service: Service) -> bool:
     return (main_of(view, service) or service).id in view.stopped
 
 
+def waits_for_job(view: StoreView, service: Service) -> bool:
+    """Whether no user but a plan has stopped a service, which the leader will start again."""
+    return bool(view.held_for_jobs) and (main_of(view, service) or service).id in view.held_for_jobs
+
+
 def is_held(view: StoreView, service: Service) -> bool:
     """Whether a recovery has stopped a service, and nobody has started or stopped it since."""
     recovery = view.recovery

@@ -251,6 +251,11 @@ class StoreView:
         return self.backup_settings.get(ROW)
 
     @property
+    def has_all_stacks(self) -> bool:
+        """False for the view of a client that is limited to some stacks."""
+        return True
+
+    @property
     def recovery(self) -> Recovery | None:
         return self.recoveries.get(ROW)
 

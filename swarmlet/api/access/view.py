@@ -121,6 +121,10 @@ class ScopedView(StoreView):
         vars(self).update(self.filtered_attributes())
         self.refresh()
 
+    @property
+    def has_all_stacks(self) -> bool:
+        return self._caller.sees_all_stacks
+
     def refresh(self) -> None:
         """Copy the attributes that the store replaces instead of changing them in place."""
         vars(self).update({name: vars(self.source)[name] for name in SHARED})

@@ -48,6 +48,7 @@ from swarmlet.model.specs import Resources, Role
 from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.events import ClusterEvent
+from swarmlet.state.stopping import waits_for_job
 from swarmlet.state.store import ChangeSet, StoreView, task_batches
 
 # --- board routes ---------------------------------------------------------------------------------
@@ -242,7 +243,8 @@ def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | N
     for ident in dirty:
         if service := view.service(ident):
             health = yield from evaluate_health(view, service)
-            row = service_row(service, health, service_notes(view, service))
+            notes = service_notes(view, service)
+            row = service_row(service, health, notes, is_held=waits_for_job(view, service))
             yield msgspec.structs.replace(row, times=named_times(view, service))
         else:
             yield ident
@@ -290,7 +292,11 @@ def node_row(node: Node, health: ManagerHealth | None) -> NodeRow:
 
 
 def service_row(
-    service: Service, health: ServiceHealth, notes: tuple[tuple[str, str], ...] = ()
+    service: Service,
+    health: ServiceHealth,
+    notes: tuple[tuple[str, str], ...] = (),
+    *,
+    is_held: bool = False,
 ) -> ServiceRow:
     spec, before, update = service.spec, service.previous_spec, service.update_status
     counts, reason, ports = health.counts, health.main_reason, service.ports or spec.ports
@@ -305,6 +311,7 @@ def service_row(
             converged=health.converged,
             asleep=is_asleep(spec) and not is_stopped,
             stopped=is_stopped,
+            waits_for_job=is_held,
             running=counts.running,
             completed=counts.completed,
             ended=health.ended,

@@ -22,6 +22,7 @@ from swarmlet.model.service_health import (
     SlotReport,
 )
 from swarmlet.model.service_verdict import Findings, verdict_on
+from swarmlet.state.stopping import waits_for_job
 from swarmlet.state.store import StoreView
 
 
@@ -100,7 +101,8 @@ def _remarks(
     """Yield the warnings about a service that the CLI prints after waiting for it to converge."""
     if status.state is ServiceState.STOPPED:
         # Older clients do not know that state, and would take the service for deployed.
-        yield Remark("", "it is stopped until somebody starts it")
+        end = "a job has ended" if waits_for_job(view, service) else "somebody starts it"
+        yield Remark("", f"it is stopped until {end}")
     for task in status.remarks:
         for warning in filter(None, (task.status.err, task.status.unapplied)):
             yield Remark(_host(task, view), warning)

@@ -49,7 +49,7 @@ from swarmlet.model.validate import secrets
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security.ca import digest, issuer_info
 from swarmlet.state.events import ClusterEvent
-from swarmlet.state.stopping import is_stopped
+from swarmlet.state.stopping import is_stopped, waits_for_job
 from swarmlet.state.store import StoreView
 
 #: The defaults of swarmkit's Raft, which are shown because clients print them.
@@ -209,6 +209,8 @@ def service_to_json(
         document["UpdateStatus"] = _update_status(status)
     if is_stopped(view, service):
         document["Stopped"] = True
+        if waits_for_job(view, service):
+            document["WaitsForJob"] = True
         if not service.is_paused:
             # After a change, Docker's client would wait for ever for the tasks of the spec.
             document["UpdateStatus"] = {"State": "completed", "Message": "the service is stopped"}

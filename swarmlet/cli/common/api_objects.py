@@ -97,6 +97,8 @@ class ApiService(_Part, frozen=True):
     service_status: _TaskCounts = _TaskCounts()
     health: HealthReport = HealthReport()
     stopped: bool = False
+    #: It is stopped by a deployment, and not by a user.
+    waits_for_job: bool = False
 
     @property
     def ports(self) -> tuple[PortConfig, ...]:

@@ -17,7 +17,9 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common import ago, services, tasks
 from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.output import count_of
+from swarmlet.client.typed import ask
 from swarmlet.display.cells import short_image
+from swarmlet.model.work import LIST_WORK, WorkQuery
 
 #: Seconds for fetching the candidates. They include a first login by ssh, from far away.
 TIMEOUT: Final = 3.0
@@ -192,6 +194,11 @@ def _certificates(app: App) -> Iterable[Completion]:
         yield certificate["Host"], certificate["State"]
 
 
+def _work(app: App) -> Iterable[Completion]:
+    listed = ask(app.client, LIST_WORK, WorkQuery()).work
+    return {work.name: f"{work.kind}, {work.state}" for work in reversed(listed)}.items()
+
+
 def _contexts(app: App) -> Iterable[Completion]:
     store = contexts.open_context_store(os.environ)
     yield contexts.DEFAULT, "this machine's daemon"
@@ -223,6 +230,7 @@ _KINDS: Final[dict[str, Callable[[App], Iterable[Completion]]]] = {
     "client": _clients,
     "receiver": _receivers,
     "certificate": _certificates,
+    "work": _work,
     "context": _contexts,
     "constraint": _constraints,
 }

@@ -123,6 +123,8 @@ class RollingReboot:
         self._unlock_key = ""
         #: The state in which an interruption would leave the node, for the user.
         self._state = ""
+        #: The progress that this command has stored last, while that node's turn lasts.
+        self._recorded: Reboot | None = None
 
     def plan(self, names: Sequence[str], skip: Sequence[str]) -> None:
         """Choose the nodes, and print what their reboots would do. Changes nothing."""
@@ -185,9 +187,11 @@ class RollingReboot:
                     self._take_turn(self._pending[0], machines[self._pending[0].id])
                 except SwarmletError as error:
                     error.outcome = self._describe_stop()
+                    self._record_stop()
                     raise
                 except KeyboardInterrupt:
                     app.warn(self._describe_stop())
+                    self._record_stop()
                     raise
                 del self._pending[0]
         for node in self._wanted:
@@ -394,6 +398,9 @@ class RollingReboot:
 
     def _record(self, node: ClusterNode, progress: Reboot | None, availability: str = "") -> None:
         """Store or remove a node's progress, in one change with its availability."""
+        self._recorded = None
+        if progress is not None and not progress.done_at:
+            progress = self._recorded = replace(progress, noted_at=_now(), has_stopped=False)
 
         def edit(spec: Json) -> bool:
             labels = {k: v for k, v in (spec.get("Labels") or {}).items() if k != PROGRESS.name}
@@ -402,6 +409,21 @@ class RollingReboot:
             return True
 
         next(polling.poll(self._app, lambda: edit_node(self._app, node.id, edit)))
+
+    def _record_stop(self) -> None:
+        """Let the cluster know at once that nobody goes on. The manager may be the one at fault."""
+        own = self._recorded
+        if own is None:
+            return
+
+        def edit(spec: Json) -> bool:
+            if PROGRESS.read(spec.get("Labels") or {}) != own:
+                return False  # another command has taken over
+            spec["Labels"][PROGRESS.name] = replace(own, has_stopped=True).encode()
+            return True
+
+        with suppress(SwarmletError):
+            edit_node(self._app, self._pending[0].id, edit)
 
 
 def _waiting_for(services: Sequence[str]) -> str:

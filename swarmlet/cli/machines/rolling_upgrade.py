@@ -26,6 +26,7 @@ from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine, closing_all, parse_nodes, run_on_each
 from swarmlet.cli.machines.ssh import LoginFailed, login_name, parse_destination
 from swarmlet.cli.machines.traffic import TrafficCheck
+from swarmlet.cli.machines.upgrade_record import note_nodes_left
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.cli.system.backup import read_passphrase, save_backup
 from swarmlet.client.api import quote_segment
@@ -305,24 +306,32 @@ class RollingUpgrade:
                 ids = {node.id for node in remaining}
                 remaining = plan.upgrade_order([n for n in nodes if n.id in ids]) or remaining
                 is_last = sum(bool(node.manager_address) for node in remaining) == 1
+                note_nodes_left(self._call, [node.hostname for node in remaining])
                 self._upgrade(remaining[0], nodes, has_one_manager_left=is_last)
             except SwarmletError as error:
                 error.outcome = f"{_describe_stop(remaining)} {error.outcome}".rstrip()
+                note_nodes_left(self._call, [node.hostname for node in remaining], has_stopped=True)
                 raise
             except KeyboardInterrupt:
                 self._app.warn(f"{_describe_stop(remaining)} {CONTINUE}")
                 raise
             del remaining[0]
         self._wait_for_all_nodes()
+        note_nodes_left(self._call, ())
 
     def _wait_for_all_nodes(self) -> list[ClusterNode]:
         """Return the cluster's nodes once all are up: an upgraded node may fail some time later."""
         return wait_until_up(self._app, self._get, lambda n: n.id in self._machines, _WELL_WITHIN)
 
     def _get(self, path: str) -> Json:
-        """GET over a manager's own ssh session, since the context's manager is restarted too."""
+        return self._call("GET", path, None)
+
+    def _call(self, method: str, path: str, body: Json) -> Json:
+        """Use a manager's own ssh session, since the context's manager is restarted too."""
         managers = [machine for machine in self._machines.values() if machine.node.is_manager]
-        return managers[0].call_api("GET", path) if managers else self._app.client.get(path)
+        if managers:
+            return managers[0].call_api(method, path, body)
+        return self._app.client.call(method, path, body=body)
 
     def _upgrade(
         self, node: ClusterNode, nodes: Sequence[ClusterNode], *, has_one_manager_left: bool

@@ -100,6 +100,8 @@ def explanation_lines(
 
 def _explain_stop(status: ServiceProgress, details: ApiService) -> list[str]:
     name = status.name
+    if details.waits_for_job:  # a start by hand would run the old program during a migration
+        return [f"{name} is {status.idle_state} until a job ends; see swarmlet work ls"]
     cause = f"with its main service {status.main}" if status.main else "on purpose"
     lines = [f"{name} is {status.idle_state} {cause}."]
     for node, count in status.health.unheard_nodes.items():

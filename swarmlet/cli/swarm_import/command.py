@@ -207,7 +207,7 @@ def _run_for_swarm(stack: ExitStack, sides: ImportSides, how: Json) -> None:
         raise CliError("this cluster has no unfinished import of that Swarm")
     _require_resumable(sides, how)
     resume_nodes(sides)  # a killed run may have left some paused, and they accept no task
-    with _explaining(sides.app, partial(_state, sides)):
+    with _explaining(sides, partial(_state, sides)):
         if how["undo"]:
             _undo(sides, how)
         elif how["finish"]:
@@ -223,15 +223,17 @@ def _require_resumable(sides: MachineSides, how: Json) -> None:
 
 
 @contextmanager
-def _explaining(app: App, state: Callable[[], str]) -> Generator[None]:
+def _explaining(sides: MachineSides, state: Callable[[], str]) -> Generator[None]:
     """After an error or ^C in the block, say where the services are."""
     try:
         yield
     except SwarmletError as error:
         error.outcome = state()
+        sides.store.note_stop()
         raise
     except KeyboardInterrupt:
-        app.warn(f"interrupted; {state()}")
+        sides.app.warn(f"interrupted; {state()}")
+        sides.store.note_stop()
         raise
 
 
@@ -333,7 +335,7 @@ def _run_for_project(stack: ExitStack, sides: ProjectSides, how: Json) -> None:
         raise CliError(f"this cluster has no unfinished import of the project {sides.name}")
     sides.require_own_record()
     _require_resumable(sides, how)
-    with _explaining(app, partial(_project_state, sides)):
+    with _explaining(sides, partial(_project_state, sides)):
         if how["undo"]:
             _undo_project(sides, how)
         elif how["finish"]:

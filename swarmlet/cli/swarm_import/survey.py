@@ -3,8 +3,7 @@
 import base64
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from contextlib import ExitStack
-from typing import Final
+from contextlib import ExitStack, suppress
 
 import msgspec
 
@@ -25,11 +24,11 @@ from swarmlet.cli.swarm_import.core.plan import is_everywhere
 from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmService, SwarmState, is_usable
 from swarmlet.cli.swarm_import.helpers import MachineSession
 from swarmlet.client.api import Client, RemoteError, encode_filters
+from swarmlet.errors import SwarmletError
+from swarmlet.model.command_records import IMPORT_PREFIX, STOPPED_LABEL
 from swarmlet.model.compose_projects import COPYING_LABEL
 from swarmlet.model.json_types import Json
 from swarmlet.model.system_paths import is_system_path
-
-_RECORD: Final = "swarmlet-import."
 
 
 def _list(client: Client, kind: str) -> list[Json]:
@@ -82,13 +81,14 @@ class RecordStore:
     """Keeps an import's ``record`` in a config of the cluster, which each change replaces."""
 
     def __init__(self, client: Client, source_id: str) -> None:
-        self._client, self._prefix = client, f"{_RECORD}{source_id}."
+        self._client, self._prefix = client, f"{IMPORT_PREFIX}{source_id}."
         self._configs = {
             int(number): config
             for config in client.get("/configs")
             if config["Spec"]["Name"].startswith(self._prefix)
             if (number := config["Spec"]["Name"].removeprefix(self._prefix)).isdecimal()
         }
+        self._saved_id = ""
         self.exists = bool(self._configs)
         text = self._configs[max(self._configs)]["Spec"]["Data"] if self._configs else ""
         self.record = msgspec.json.decode(base64.b64decode(text) or b"{}", type=ImportRecord)
@@ -103,6 +103,18 @@ class RecordStore:
         created = self._client.post("/configs/create", body)
         self.remove()
         self._configs = {number: created}
+        self._saved_id = created["ID"]
+
+    def note_stop(self) -> None:
+        """Let the cluster know at once that nobody goes on, unless the record is another run's."""
+        if not self._saved_id:
+            return
+        with suppress(SwarmletError):
+            config = self._client.get(f"/configs/{self._saved_id}")
+            labels = (config["Spec"].get("Labels") or {}) | {STOPPED_LABEL: ""}
+            query = {"version": str(config["Version"]["Index"])}
+            spec = config["Spec"] | {"Labels": labels}
+            self._client.post(f"/configs/{self._saved_id}/update", spec, query)
 
     def remove(self) -> None:
         for _, config in sorted(self._configs.items()):
@@ -111,7 +123,9 @@ class RecordStore:
 
 def all_records(client: Client) -> list[RecordStore]:
     names = (config["Spec"]["Name"] for config in client.get("/configs"))
-    return [RecordStore(client, name.split(".")[1]) for name in names if name.startswith(_RECORD)]
+    return [
+        RecordStore(client, name.split(".")[1]) for name in names if name.startswith(IMPORT_PREFIX)
+    ]
 
 
 def _mounted(swarm: SwarmState, nodes: Collection[Json]) -> set[str]:

@@ -15,9 +15,11 @@ from swarmlet.control.problems.clients import client_problems
 from swarmlet.control.problems.left_data import left_data_problem
 from swarmlet.control.problems.services import absent_nodes, service_problems, stack_rollbacks
 from swarmlet.control.problems.subjects import node_problem, open_problem, service_problem
+from swarmlet.control.problems.work import work_problems
 from swarmlet.control.recovery.progress import recovery_problems
 from swarmlet.control.volumes import left_data, protection
 from swarmlet.control.volumes.settings import services_of
+from swarmlet.control.work.listing import find_work
 from swarmlet.model.notifications.records import ReceiverForm
 from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind
@@ -78,6 +80,8 @@ def find_problems(
     found += _receiver_problems(view, now)
     found += client_problems(view, now)
     found += recovery_problems(view)
+    work = yield from find_work(view, now)
+    found += work_problems(view, work, {problem.id for problem in found}, now)
 
     by_id = {problem.id: problem for problem in found}
     problems = []

@@ -230,15 +230,23 @@ def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> 
     return f"{where}: waiting"
 
 
+def attempt_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> str:
+    """An operation's line; between the attempts of a request, why the last one has failed."""
+    result = next((r for r in group.outcomes if r.request_id == op.request_id), None)
+    if op.request_id and result and (op.failed or op not in group.operations):
+        return f"{result.message}; will try again"
+    return operation_line(view, group, op)
+
+
 def progress(view: StoreView, group: VolumeGroup) -> list[str]:
     """Lines about a volume group's current operations, those that users requested first."""
-    shown = _shown_operations(group)
+    shown = shown_operations(group)
     if not shown and volumes.moves_with_drain(view, group):
         return [_why_move_waits(view, group).message]
     return [operation_line(view, group, op) for op in shown]
 
 
-def _shown_operations(group: VolumeGroup) -> list[VolumeOperation]:
+def shown_operations(group: VolumeGroup) -> list[VolumeOperation]:
     silent = {OperationKind.PROTECT, OperationKind.CLEANUP}
     shown = [op for op in group.operations if op.kind not in silent]
     if group.requested and all(op.request_id != group.requested.request_id for op in shown):
@@ -279,7 +287,7 @@ def drain_waits(view: StoreView, node_id: str) -> Iterator[DrainWait]:
             continue
         is_copying = protection.awaits_last_copy(view, group)
         if volumes.moves_with_drain(view, group):
-            if shown := _shown_operations(group):
+            if shown := shown_operations(group):
                 wait = DrainWait(operation_line(view, group, shown[0]))
             else:
                 wait = _why_move_waits(view, group)

@@ -68,6 +68,8 @@ def format_replicas(cluster: ClusterModel, row: ServiceRow) -> Span:
 def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
     """The cell for a service's update progress or problem; empty if it simply runs."""
     summary = service_health(cluster, row)
+    if summary.waits_for_job:
+        return Span("waits for a job", "busy")
     if summary.stopped:  # first, because its update stands still
         return Span("stopped", "dim")
     if row.update in UPDATING:

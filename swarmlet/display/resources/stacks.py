@@ -45,8 +45,12 @@ def _services_cell(cluster: ClusterModel, row: StackRow) -> Span:
     return Span(f"{converged}/{len(row.services)}", style)
 
 
+def _is_stopped_by_user(row: ServiceRow) -> bool:
+    return row.health is not None and row.health.stopped and not row.health.waits_for_job
+
+
 def _stack_note(cluster: ClusterModel, row: StackRow) -> str:
-    stopped = [service.name for service in row.services if services.is_stopped(service)]
+    stopped = [service.name for service in row.services if _is_stopped_by_user(service)]
     is_partly_stopped = 0 < len(stopped) < len(row.services)
     notes = (
         note_of(problems_of(cluster, "stack", row.id)),

@@ -9,6 +9,7 @@ import msgspec
 from swarmlet.display import amounts, changes
 from swarmlet.display.actions import ACTIONS
 from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.resources.work import cancel_effect
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
 from swarmlet.model.dashboard import BoardRow
@@ -16,6 +17,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.node_reports import NodeVisitors
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import PROMOTE
+from swarmlet.model.work import LIST_WORK, Work, WorkList
 
 #: Stands for the typed number in the command line of a dialog.
 PLACEHOLDER: Final = "REPLICAS"
@@ -28,7 +30,9 @@ class ActionRequest(msgspec.Struct, frozen=True):
     ``digest`` identifies the planned steps of a stack's rollback.
     """
 
-    action: Literal["scale", "force", "back", "release", "run", "drain", "activate", "stack back"]
+    action: Literal[
+        "scale", "force", "back", "release", "run", "drain", "activate", "stack back", "cancel"
+    ]
     target: Annotated[str, msgspec.Meta(min_length=1, max_length=200)]
     value: str = ""
     version: Annotated[int, msgspec.Meta(ge=0)] = 0
@@ -59,6 +63,11 @@ async def plan_action(api: LocalApi, cluster: ClusterModel, request: ActionReque
     """Describe an action, and change nothing. Raises SwarmletError if it is not possible."""
     if request.action == "stack back":
         return await _plan_stack_rollback(api, request)
+    if request.action == "cancel":
+        work = await _find_work(api, request.target)
+        command = ("swarmlet", "work", "cancel", work.id)
+        # The button that only closes the dialog is named Cancel.
+        return ActionPlan(request, "End", work.title, [cancel_effect(work)], command)
     action, is_for_node = ACTIONS[request.action], request.action in {"drain", "activate"}
     if not is_for_node:  # the API refuses, so that the audit log has the refusal
         await api.call("POST", "/swarmlet/changes/check", {"Services": [request.target]})
@@ -189,9 +198,24 @@ async def _roll_back_stack(api: LocalApi, request: ActionRequest) -> list[str]:
     return ["The rollback has begun. The newest version will show its result.", *plan["Warnings"]]
 
 
+async def _find_work(api: LocalApi, ident: str) -> Work:
+    answer = await api.call("GET", api_path(LIST_WORK.path, Name=ident))
+    for work in msgspec.convert(answer, WorkList).work:
+        if work.id == ident:
+            return work
+    raise NotFound(f"{quote_input(ident)} no longer exists")
+
+
+async def _cancel_work(api: LocalApi, request: ActionRequest) -> list[str]:
+    cancellation = (await _find_work(api, request.target)).require_cancellation()
+    await api.call("POST", cancellation.path, cancellation.body)
+    return [f"It is cancelled: {cancellation.effect}."]
+
+
 _PERFORMERS: Final[dict[str, Callable[[LocalApi, ActionRequest], Awaitable[list[str]]]]] = {
     "drain": _set_availability,
     "activate": _set_availability,
+    "cancel": _cancel_work,
     "run": _run_job,
     "stack back": _roll_back_stack,
 }

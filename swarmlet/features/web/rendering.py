@@ -9,7 +9,16 @@ import trio
 from swarmlet.display import amounts, changes, disks, times
 from swarmlet.display.cells import format_mode
 from swarmlet.display.cluster import ClusterModel, problems_of
-from swarmlet.display.resources import events, nodes, problems, routes, services, stacks, tasks
+from swarmlet.display.resources import (
+    events,
+    nodes,
+    problems,
+    routes,
+    services,
+    stacks,
+    tasks,
+    work,
+)
 from swarmlet.display.table import ListScope
 from swarmlet.features.web.core import charts, facts
 from swarmlet.features.web.core.places import LOG_PERIODS, PagePlace, link
@@ -48,7 +57,7 @@ class PageRenderer:
             amounts=amounts, changes=changes, charts=charts, facts=facts, nodes=nodes,
             events=events, problems=problems, problems_of=problems_of,
             shown_text=shown_text, format_mode=format_mode, times=times, disks=disks,
-            routes=routes, services=services, stacks=stacks, tasks=tasks, link=link,
+            routes=routes, services=services, stacks=stacks, tasks=tasks, work=work, link=link,
             scope=ListScope, image_version=image_version, shell=shlex.join, periods=LOG_PERIODS,
         )  # fmt: skip
         self._lock = trio.StrictFIFOLock()

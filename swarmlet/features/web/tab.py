@@ -21,6 +21,7 @@ from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.features.web.websocket import JsonSocket
 from swarmlet.model.json_types import Json
 from swarmlet.model.service_health import HealthReport, SlotProblemCause
+from swarmlet.model.work import LIST_WORK
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.wakeup import Wakeup
 
@@ -58,6 +59,7 @@ def _source(place: PagePlace) -> _Source | None:
         "stack": _Source(api_path("/swarmlet/stacks/{}/deployments", place.name), 0.8),
         "jobs": _Source("/swarmlet/jobs"),
         "job": _Source(api_path("/swarmlet/jobs/{}", place.name), 0.8),
+        "work": _Source(LIST_WORK.path, 1.0, follows_rows=False),
         "notifications": _Source("/swarmlet/notifications", follows_rows=False),
         "node": _Source(api_path("/swarmlet/disks", node=place.name), 30.0, follows_rows=False),
         # These call all nodes.

@@ -231,6 +231,8 @@ def _open_problem(state: DashboardState, row: ProblemRow) -> UpdateResult:
     if problem.kind in _OF_VOLUMES:
         volume = BoardRow(id=problem.object)
         return navigation.push_page(state, navigation.object_page("volumes", volume))
+    if problem.kind is ProblemKind.WORK_UNFINISHED:
+        return navigation.switch_view(state, "work")
     names = {"services": problem.service, "stacks": problem.stack, "nodes": problem.object}
     for table, name in names.items():
         if name and (found := find_row(state, table, name)):

@@ -30,7 +30,7 @@ class KeyBinding(NamedTuple):
 OF_SERVICES: Final = ("services", "routes", "jobs", "problems")
 _RUNNABLE: Final = ("services", "stacks")
 _FILES: Final = ("secrets", "configs")
-_WITHOUT_PAGE: Final = ("backups", "images", "contexts", "forwards")
+_WITHOUT_PAGE: Final = ("backups", "images", "contexts", "forwards", "work")
 
 #: A narrow footer leaves out the later hints.
 KEYS: Final = (
@@ -80,6 +80,7 @@ KEYS: Final = (
     KeyBinding("run", ("R",), "run the job now", "run", ("jobs",), changes=True),
     KeyBinding("suspend", ("P",), "suspend the schedule", "suspend", ("jobs",), changes=True),
     KeyBinding("resume", ("A",), "resume the schedule", "resume", ("jobs",), changes=True),
+    KeyBinding("cancel", ("x",), "cancel the work", "cancel", ("work",), changes=True),
     KeyBinding("backup", ("b",), "back up the volume now", "back up", ("volumes",), changes=True),
     KeyBinding("drain", ("D",), "move all tasks to other nodes", "drain", ("nodes",), changes=True),
     KeyBinding(
@@ -126,7 +127,9 @@ KEYS: Final = (
     KeyBinding("sort", ("o",), "sort by the next column", "sort", LISTS),
     KeyBinding("reverse", ("O",), "reverse the sort order", "", LISTS),
     KeyBinding("wide", ("w",), "show more columns", "", LISTS),
-    KeyBinding("command", (":",), "type a command: configs, forwards, task web.1, ctx prod", "cmd"),
+    KeyBinding(
+        "command", (":",), "type a command: work, configs, forwards, task web.1, ctx prod", "cmd"
+    ),
     KeyBinding("view", tuple(VIEWS), "show the view with this key"),
     KeyBinding("details", ("i",), "show all details above the list, if some are left out"),
     KeyBinding("pane", ("tab",), "go to the next list on the page"),

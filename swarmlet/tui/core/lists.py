@@ -20,6 +20,7 @@ from swarmlet.display.resources import (
     stacks,
     tasks,
     volumes,
+    work,
 )
 from swarmlet.display.table import ColumnSpec, TableSpec
 from swarmlet.model.dashboard import BoardRow
@@ -43,6 +44,7 @@ TABLES: Final[dict[str, TableSpec]] = {
         volumes.BACKUPS,
         jobs.TABLE,
         jobs.RUNS,
+        work.TABLE,
         images.TABLE,
         secrets.file_table("secret"),
         secrets.file_table("config"),

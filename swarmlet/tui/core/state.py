@@ -32,7 +32,7 @@ VIEWS: Final = {
     "S": "secrets",
     "C": "contexts",
 }
-VIEW_NAMES: Final = (*VIEWS.values(), "configs", "forwards")
+VIEW_NAMES: Final = (*VIEWS.values(), "configs", "forwards", "work")
 
 
 class Pane(msgspec.Struct, frozen=True, kw_only=True):

@@ -267,3 +267,16 @@ def test_load_balancers_get_their_notice_before_a_reboot_and_after_it(make_login
     assert logins.run(*WORKERS, "--run=patch").status == 0
     drained, patched, activated = times
     assert min(patched - drained, clock.now - activated) >= 20, "in virtual time"
+
+
+def test_an_abandoned_reboot_is_a_problem_while_its_node_stays_drained(make_logins):
+    cluster, logins = make_logins(workers=1)
+    assert logins.run(*WORKERS, "--run", "false").status
+    assert "the reboot of n2 has stopped halfway" in cluster.run("status").out
+    logins.kill_before("reboot n2")
+    logins.run(*WORKERS)
+    assert "over ssh" in cluster.run("work", "cancel", "n2").err
+    cluster.world.time_skipped += DAY
+    assert "has taken no step" in cluster.run("status").out
+    cluster.ok("node", "activate", "n2")
+    cluster.ok("status")

@@ -106,9 +106,7 @@ async def inspect_request(call: ApiCall) -> ApiResponse:
     result = next((r for r in group.outcomes if r.request_id == ident), None)
     if op := _open_request(group, ident):
         state = "running"
-        message = notes.operation_line(view, group, op)
-        if result and (op.failed or op not in group.operations):
-            message = f"{result.message}; will try again"
+        message = notes.attempt_line(view, group, op)
     elif result:
         state = "failed" if result.failures else "done"
         message = result.message

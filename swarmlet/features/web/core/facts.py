@@ -130,7 +130,11 @@ def problem_groups(cluster: ClusterModel, node_id: str = "") -> list[ProblemGrou
 
 def problem_link(problem: ClusterProblem) -> str:
     """The view that says most about a problem."""
-    section = {ProblemKind.VOLUME_UNPROTECTED: "volumes", ProblemKind.CERTIFICATE_FAILED: "routes"}
+    section = {
+        ProblemKind.VOLUME_UNPROTECTED: "volumes",
+        ProblemKind.CERTIFICATE_FAILED: "routes",
+        ProblemKind.WORK_UNFINISHED: "work",
+    }
     if problem.kind in section:
         return link(section[problem.kind])
     if problem.service or problem.stack:

@@ -14,6 +14,7 @@ _LISTS: Final = (
     "map",
     "volumes",
     "jobs",
+    "work",
     "events",
     "notifications",
     "audit",

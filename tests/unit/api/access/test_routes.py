@@ -28,7 +28,7 @@ VERDICTS = {
         GET /tasks, GET /tasks/{id}, GET /tasks/{id}/logs, GET /containers/json,
         GET /secrets, GET /secrets/{id}, GET /configs, GET /configs/{id},
         GET /networks, GET /networks/{id},
-        GET /swarmlet/routes/logs,
+        GET /swarmlet/routes/logs, GET /swarmlet/work,
         GET /swarmlet/routes, GET /swarmlet/proxy, GET /swarmlet/certificates,
         GET /swarmlet/certificates/root, GET /swarmlet/problems, GET /swarmlet/risks,
         GET /swarmlet/web-sessions, DELETE /swarmlet/web-sessions,

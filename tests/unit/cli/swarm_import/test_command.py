@@ -54,6 +54,7 @@ def run(monkeypatch):
         app, swarm = Mock(), Mock(**{"node_id.return_value": "", "get.return_value": {"ID": "s"}})
         config = {"ID": "c", "Spec": {"Name": "swarmlet-import.s.1", "Data": data}}
         app.client.get.return_value = [config]
+        app.client.post.return_value = {"ID": "saved"}
         monkeypatch.setattr(command, "_connect", lambda *_: (swarm, {"ID": "e1", "Swarm": state}))
         monkeypatch.setattr(command, "_undo", Mock())
         monkeypatch.setattr(command, "projects_on", lambda *_: list(projects))

@@ -421,3 +421,17 @@ def test_services_are_sorted_by_their_worst_problem():
         row.name = f"service {severity}"
         marks["service", row.name] = [mock.Mock(severity=severity)]
     assert by_urgency(ClusterModel(marks=marks), rows) == rows[::-1]
+
+
+async def test_work_is_listed_and_cancelled_but_not_by_a_viewer(browser, api, backend):
+    await ask(api, "POST", "/swarmlet/stacks/shop/plans/p1/wait", {"Kind": "stop"})
+    await browser.log_in()
+    async with browser.tab() as tab:
+        page = await tab.view("/work", "its turn has come")
+    [target] = re.findall(r'data-action="cancel" data-target="(\w+)"', page)
+    assert (await browser.call("plan", action="cancel", target=target)).status == 200
+    for role, status in (("viewer", 403), ("admin", 200)):
+        assert backend.store.plans["shop"][0].is_open
+        await browser.log_in(Role=role)
+        assert (await browser.call("act", action="cancel", target=target)).status == status
+    assert not backend.store.plans["shop"][0].is_open

@@ -270,3 +270,16 @@ def test_a_filter_requests_the_log_again_and_so_does_its_end(user, query, text):
         FollowLog(2, "stack", "shop", is_filtered=True, text=text),
         FollowLog(3, "stack", "shop"),
     ]
+
+
+def test_work_is_cancelled_by_its_id_or_says_why_it_goes_on(user):
+    shop = {"ID": "a1", "Kind": "deployment", "Subject": "stack", "Name": "shop"}
+    cancellable = shop | {"Cancellation": {"Path": "/cancel", "Effect": "its changes stay"}}
+    rollback = shop | {"ID": "b2", "Kind": "rollback", "WhyItGoesOn": "it would leave a mix"}
+    user.press(":", "work", "enter")
+    user.answer({"/swarmlet/work": {"Work": [rollback, cancellable]}})
+    user.press("x")
+    assert "cannot be cancelled" in user.text
+    user.press("down", "x")
+    assert "its changes stay" in user.text
+    assert "swarmlet work cancel a1" in user.text

@@ -1,0 +1,1 @@
+"""Long work: one list, derived from the records that each kind of work has."""

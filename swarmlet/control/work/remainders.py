@@ -1,0 +1,218 @@
+"""Finds what ended work on a stack has left undone, as long as nobody has mended that.
+
+It is mended when the rest is done, or when the part that was done is taken back.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from swarmlet.control.stacks import cleanup, rollback, verdict
+from swarmlet.model.objects import THE_CLUSTER
+from swarmlet.model.paths import name_first
+from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
+from swarmlet.model.stacks import Deployment, DeploymentState, decode_spec
+from swarmlet.state.plans import KEPT
+from swarmlet.state.stacks import is_same_version, stack_services
+from swarmlet.state.stopping import is_stopped
+from swarmlet.state.store import StoreView
+
+
+class Remainder(NamedTuple):
+    """``id`` is that of a plan or a version. ``done`` and ``left`` are names of services."""
+
+    id: str
+    verb: str
+    done: list[str]
+    left: list[str]
+    advice: str
+    #: The record does not show whether the others were to change.
+    is_uncertain: bool = False
+
+    @property
+    def summary(self) -> str:
+        rest = "and may not have reached" if self.is_uncertain else "but not"
+        return f"it has {self.verb} {name_first(self.done)}, {rest} {name_first(self.left)}"
+
+
+def find_remainder(view: StoreView, stack: str) -> Remainder | None:
+    return next((each for each in _candidates(view, stack) if each.done and each.left), None)
+
+
+def undoing_of(history: Sequence[Deployment], version: Deployment) -> Deployment | None:
+    """The rollback by which the cluster takes back a failed atomic deployment."""
+    following = (each for each in history if each.number == version.number + 1)
+    return next((each for each in following if each.author == THE_CLUSTER), None)
+
+
+def _candidates(view: StoreView, stack: str) -> Iterator[Remainder]:
+    plans = view.plans.get(stack, ())
+    history = view.deployments.get(stack, ())
+    by_id = {plan.id: plan for plan in plans}
+    for version in reversed(history):
+        if version.state not in {DeploymentState.FAILED, DeploymentState.SUPERSEDED}:
+            continue
+        if len(plans) >= KEPT and version.started_at < min(plan.began_at for plan in plans):
+            break  # the plan that has mended it may be forgotten
+        if version.returns_to is not None:
+            yield from _of_rollback(view, stack, version)
+        elif not _is_taken_back(history, version):
+            yield from _of_deployment(view, stack, version, by_id.get(version.id))
+    for plan in reversed(plans):
+        # After half a restart, all services run as they should.
+        if plan.failure and plan.kind in {PlanKind.START, PlanKind.STOP, PlanKind.REMOVAL}:
+            yield _of_lifecycle(view, stack, plan)
+    if plans and plans[-1].failure:
+        yield from _of_cleanup(view, stack, plans[-1])
+
+
+def _services_reached(plan: Plan) -> set[str]:
+    return {step.service for step in plan.steps} - {step.service for step in plan.pending()}
+
+
+# --- deployments and rollbacks --------------------------------------------------------------------
+
+
+def _is_taken_back(history: Sequence[Deployment], version: Deployment) -> bool:
+    """Whether a rollback has followed, or is about to. What that leaves is its own remainder."""
+    if version.needs_rollback and version.id == history[-1].id:
+        return True
+    return any(
+        later.returns_to is not None and (later.changes or later.state != DeploymentState.FAILED)
+        for later in history
+        if later.number > version.number
+    )
+
+
+def _of_deployment(
+    view: StoreView, stack: str, version: Deployment, plan: Plan | None
+) -> Iterator[Remainder]:
+    if plan is not None:
+        pending = plan.pending() if plan.failure else ()
+        steps = [step for step in pending if step.writes or step.action is StepAction.REMOVE]
+    elif version.state is DeploymentState.FAILED and not verdict.failed_service(version):
+        # Its client has left. Had a service failed, that service's problem would tell.
+        names = (name for name in version.services if name not in version.changes)
+        steps = [PlanStep(service=name) for name in names]
+    else:
+        return
+    if not steps:
+        return
+    reached, completed = _deployed_since(view, stack, version)
+    steps = [step for step in steps if step.service not in reached]
+    done = [name for name in version.changes if _is_changed(view, version, name)] if steps else []
+    is_redeployed = completed.issuperset(done)
+    left = [step.service for step in steps if _is_missed(view, step, is_redeployed=is_redeployed)]
+    advice = "deploy it again"
+    if version.number > 1:
+        advice += f"; or, if the earlier version suits its data: swarmlet stack rollback {stack}"
+    yield Remainder(version.id, "changed", done, left, advice, is_uncertain=plan is None)
+
+
+def _deployed_since(view: StoreView, stack: str, version: Deployment) -> tuple[set[str], set[str]]:
+    """The services that later deployments have reached, and those of the ones that succeeded."""
+    reached: set[str] = set()
+    completed: set[str] = set()
+    plans = {plan.id: plan for plan in view.plans.get(stack, ())}
+    for plan in plans.values():
+        is_later = plan.id != version.id and plan.began_at >= version.started_at
+        if is_later and plan.kind is PlanKind.DEPLOYMENT:
+            reached |= _services_reached(plan)
+            if not any(plan.pending()):
+                completed |= _services_reached(plan)
+    for later in view.deployments[stack]:
+        if later.number > version.number and later.id not in plans:
+            reached.update(later.changes)
+            if later.state is DeploymentState.SUCCEEDED:
+                completed.update(later.services)
+    return reached | completed, completed
+
+
+def _is_changed(view: StoreView, version: Deployment, name: str) -> bool:
+    """Whether a service still differs from what it was before a deployment."""
+    change = version.changes[name]
+    service = view.service_by_name(name)
+    if service is None:
+        return bool(change.before) and not change.after
+    before = decode_spec(change.before)
+    return before is None or not is_same_version(before, service.spec)
+
+
+def _is_missed(view: StoreView, step: PlanStep, *, is_redeployed: bool) -> bool:
+    exists = view.service_by_name(step.service) is not None
+    if step.service_id and not exists:
+        return False
+    if exists and step.action is not StepAction.REMOVE:
+        return True
+    # The files of a later deployment may have dropped a new service, or it may not prune.
+    return not is_redeployed
+
+
+def _of_rollback(view: StoreView, stack: str, version: Deployment) -> Iterator[Remainder]:
+    history = view.deployments[stack]
+    earlier = [each for each in history if each.number < version.number]
+    target = version.returns_to
+    if target is None or not earlier or not version.changes or version.id != history[-1].id:
+        return
+    is_automatic = version.author == THE_CLUSTER
+    steps = rollback.remaining_steps(view, stack)
+    reached, _ = _deployed_since(view, stack, version)
+    writes = (step.name for step in steps if step.action in rollback.WRITES)
+    left = [name for name in writes if name not in reached]
+    advice = "deploy the version that you want"
+    if target:
+        advice += f"; or try again: swarmlet stack rollback --to {target} {stack}"
+    ident = earlier[-1].id if is_automatic else version.id
+    yield Remainder(ident, "taken back", [*version.changes], left, advice)
+
+
+# --- starts, stops and removals -------------------------------------------------------------------
+
+
+def _of_lifecycle(view: StoreView, stack: str, plan: Plan) -> Remainder:
+    later = (each for each in view.plans[stack] if each.began_index > plan.began_index)
+    decided = {
+        name
+        for each in later
+        if each.kind is not PlanKind.RESTART
+        for name in _services_reached(each)
+    }
+    steps = [step for step in plan.steps if step.service not in decided]
+    reached = _services_reached(plan)
+    taken = [step for step in steps if step.service in reached]
+    pending = [step for step in steps if step not in taken and view.service(step.service_id)]
+
+    def is_still_stopped(step: PlanStep) -> bool:
+        """A later stop is somebody's wish, and must not bring this plan's problem back."""
+        return step.service_id in view.stopped and view.stopped[step.service_id] <= plan.ended_at
+
+    if plan.kind is PlanKind.START:
+        done = [s.service for s in taken if s.starts and s.service_id not in view.stopped]
+        left = [step.service for step in pending if is_still_stopped(step)]
+        advice = f"swarmlet start {' '.join(left)}; or: swarmlet stop {' '.join(done)}"
+        return Remainder(plan.id, "started", done, left, advice)
+    if plan.kind is PlanKind.STOP:
+        done = [step.service for step in taken if is_still_stopped(step)]
+        services = filter(None, (view.service(step.service_id) for step in pending))
+        left = [service.spec.name for service in services if not is_stopped(view, service)]
+        advice = f"swarmlet stop {' '.join(left)}; or: swarmlet start {' '.join(done)}"
+        return Remainder(plan.id, "stopped", done, left, advice)
+    removed = (each.service for each in plan.taken if each.effect is StepEffect.REMOVED)
+    done = [name for name in removed if view.service_by_name(name) is None]
+    left = [step.service for step in pending]
+    return Remainder(plan.id, "removed", done, left, "repeat the removal, or deploy it again")
+
+
+def _of_cleanup(view: StoreView, stack: str, plan: Plan) -> Iterator[Remainder]:
+    """What a removal has left after its services. Of volumes, the state knows the managed ones."""
+    wanted = plan.cleanup
+    if wanted is None or not wanted.is_whole or any(stack_services(view, stack)):
+        return
+    volumes = sorted({*wanted.volumes, *plan.begun_volumes})
+    # A network that another stack has joined is meant to stay.
+    networks = (n for n in cleanup.networks_of(view, stack) if not any(view.services_in(n.id)))
+    left = [
+        *(f"volume {name}" for name in volumes if view.volumes.get(name)),
+        *(f"network {network.spec.name}" for network in networks),
+        *(file.spec.name for file in cleanup.files_of(view, stack, wanted)),
+    ]
+    yield Remainder(plan.id, "removed", ["the services"], left, "repeat the removal")

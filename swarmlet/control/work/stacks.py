@@ -1,0 +1,203 @@
+"""The work on a stack: its plans, its rollbacks, and the deployments of other clients."""
+
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import quote
+
+from msgspec.structs import replace
+
+from swarmlet.control.stacks import turns, verdict
+from swarmlet.control.stacks.plan_verdict import PlanJudge
+from swarmlet.control.stacks.verdict import Readiness
+from swarmlet.control.work.remainders import Remainder, find_remainder, undoing_of
+from swarmlet.model import plan_routes
+from swarmlet.model.objects import THE_CLUSTER
+from swarmlet.model.stack_plans import Goal, Plan, PlanKind, PlanState
+from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState
+from swarmlet.model.work import Cancellation, Work, WorkState, WorkSubject, work_id
+from swarmlet.runtime.clock import Instant
+from swarmlet.state.stacks import is_removed
+from swarmlet.state.store import StoreView
+
+#: Work is overdue after this many times its timeout, or the default timeout if that is longer.
+OVERDUE_FACTOR: Final = 3
+
+_MONITORING: Final = "checking that the tasks keep running"
+
+
+def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iterator[Work]:
+    """The work that is open, has stopped halfway, or has ended after ``since``."""
+    plans = {plan.id: plan for plan in view.plans.get(stack, ())}
+    history = () if is_removed(view, stack) else view.deployments.get(stack, ())
+    # The cluster's own rollback is the end of a failed deployment, and must not pass for a success.
+    versions = {each.id: each for each in history if each.id and each.author != THE_CLUSTER}
+    remainder = find_remainder(view, stack)
+    for ident, plan in plans.items():
+        if plan.is_open:
+            versions.pop(ident, None)
+            yield _open_plan(view, stack, plan, now)
+    ended = {ident: plan for ident, plan in plans.items() if not plan.is_open}
+    for ident, record in (versions | ended).items():
+        is_halfway = remainder is not None and remainder.id == ident
+        may_go_on = any(version.id == ident for version in history[-2:])
+        if record.ended_at < since and not (is_halfway or may_go_on):
+            continue
+        work = _outline(stack, record)
+        if ident in ended:
+            work = _with_plan_end(work, ended[ident])
+        if ident in versions and not _has_last_word(ended.get(ident), versions[ident]):
+            work = _with_version(view, work, versions[ident])
+        yield _with_remainder(work, remainder) if remainder and is_halfway else work
+
+
+def _has_last_word(plan: Plan | None, version: Deployment) -> bool:
+    """A plan that has watched its services knows more than a version that nobody judged."""
+    has_watched = plan is not None and plan.goal is not Goal.WRITTEN
+    return has_watched and version.state is DeploymentState.SUPERSEDED
+
+
+def _outline(stack: str, record: Plan | Deployment) -> Work:
+    if isinstance(record, Plan):
+        kind = str(record.kind)
+        began_at = record.began_at
+    else:
+        kind = "deployment" if record.returns_to is None else "rollback"
+        began_at = record.started_at
+    return Work(
+        id=work_id(WorkSubject.STACK, stack, record.id),
+        kind=kind,
+        subject=WorkSubject.STACK,
+        name=stack,
+        author="the cluster" if record.author == THE_CLUSTER else record.author.name,
+        began_at=began_at,
+        ended_at=record.ended_at,
+    )
+
+
+def _overdue_at(began_at: Instant, timeout: int) -> Instant:
+    return Instant(began_at + OVERDUE_FACTOR * max(timeout, DEFAULT_TIMEOUT))
+
+
+def _with_remainder(work: Work, remainder: Remainder) -> Work:
+    details = "; ".join(filter(None, (remainder.summary, work.details)))
+    return replace(work, state=WorkState.HALFWAY, details=details, advice=remainder.advice)
+
+
+# --- plans ----------------------------------------------------------------------------------------
+
+
+def _open_plan(view: StoreView, stack: str, plan: Plan, now: Instant) -> Work:
+    work = _outline(stack, plan)
+    path = plan_routes.CANCEL.path.format(name=quote(stack, safe=""), id=plan.id)
+    if plan.state is PlanState.WAITING:
+        details = "its turn has come"
+        if ahead := turns.ahead_of(view, stack, plan.id):
+            first = _outline(stack, ahead[0])
+            details = f"behind the {first.kind} by {first.author}"
+        cancellation = Cancellation(path, "it has changed nothing")
+        return replace(work, state=WorkState.WAITING, details=details, cancellation=cancellation)
+
+    judge = PlanJudge(view, stack, plan, now)
+    taken = [judge.of_step(name).of(name) for name in judge.steps if name not in judge.pending]
+    awaited = [each for each in taken if each.progress is not Readiness.RUNNING]
+    parts = [f"{len(taken)} of {len(judge.steps)} services"] if judge.pending else []
+    if jobs := turns.awaited_jobs(view, stack, plan):
+        parts.append(f"waiting for the end of {jobs[0]}")
+    elif awaited:
+        parts.append(max(awaited, key=lambda each: each.progress).plain_reason)
+    elif not judge.pending:
+        parts.append("removing what is left" if plan.kind is PlanKind.REMOVAL else _MONITORING)
+
+    effect = "what it has changed stays, and a running job is not cut short"
+    if judge.is_atomic:
+        effect = "the cluster takes back what it has changed"
+    work = replace(work, details="; ".join(parts), cancellation=Cancellation(path, effect))
+    if any(each.progress is Readiness.IN_RELEASE for each in awaited):
+        return work  # its steps may be meant to last for days
+    return replace(work, overdue_at=_overdue_at(plan.began_at, plan.timeout))
+
+
+def _with_plan_end(work: Work, plan: Plan) -> Work:
+    failure = plan.failure
+    if failure is None:
+        return replace(work, state=WorkState.SUCCEEDED)
+    if not plan.steps and plan.cleanup is None:
+        # It has only stood in line. As the newest work, it would hide how the one before it ends.
+        work = replace(work, began_at=Instant(0), ended_at=Instant(0))
+    return _failed(work, failure.plain_message or failure.message, failure.service)
+
+
+def _failed(work: Work, reason: str, service: str = "") -> Work:
+    advice = f"swarmlet service why {service}" if service else f"swarmlet stack history {work.name}"
+    return replace(
+        work, state=WorkState.FAILED, details=reason, advice=advice, failed_service=service
+    )
+
+
+# --- versions -------------------------------------------------------------------------------------
+
+
+def _with_version(view: StoreView, work: Work, version: Deployment) -> Work:
+    """Add what the history knows. It goes on judging a deployment whose plan has not waited."""
+    if version.state is DeploymentState.FAILED:
+        reason = version.plain_message or version.message
+        work = _failed(replace(work, ended_at=version.ended_at), reason, version.failed_service)
+        return _with_undoing(view, work, version) if version.atomic else work
+    if work.state == WorkState.FAILED:
+        return work
+    if version.state is DeploymentState.SUPERSEDED:
+        return _failed(work, "the stack was changed again before all services ran")
+    if version.state.is_open:
+        return _open_version(view, work, version)
+    return replace(work, state=WorkState.SUCCEEDED, ended_at=version.ended_at)
+
+
+def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
+    stack = work.name
+    worst = verdict.judge(view, stack, version)
+    is_written = version.state is not DeploymentState.APPLYING
+    if is_written and worst.progress is Readiness.STOPPED:
+        # Its record stays open until somebody starts that service, which may be never.
+        ended_at = version.written_at
+        return replace(work, state=WorkState.SUCCEEDED, details=worst.reason, ended_at=ended_at)
+    if version.returns_to is not None:
+        reason = "that would leave a mix of versions"
+        advice = "wait for its end, or deploy the version that you want with --replace"
+    elif is_written:
+        reason = "all services have their new version already"
+        advice = f"to go back: swarmlet stack rollback {stack}"
+    else:
+        reason = "its command writes the services itself"
+        advice = "end that command with Ctrl-C"
+    details = f"services changed so far: {len(version.changes)}"
+    if is_written:
+        details = worst.plain_reason or _MONITORING
+    # A slow update of many replicas is no fault, and its service tells if it gets stuck.
+    overdue_at = Instant(0) if is_written else _overdue_at(version.started_at, version.timeout)
+    return replace(
+        work,
+        state=WorkState.RUNNING,
+        details=details,
+        ended_at=Instant(0),
+        overdue_at=overdue_at,
+        why_it_goes_on=reason,
+        advice=advice,
+        is_gone_when_done=is_written and not version.has_changes,
+    )
+
+
+def _with_undoing(view: StoreView, failed: Work, version: Deployment) -> Work:
+    """A failed atomic deployment lasts until the cluster has taken it back."""
+    history = view.deployments[failed.name]
+    undoing = undoing_of(history, version)
+    if undoing is None and version.id != history[-1].id:
+        return failed
+    going_on = replace(failed, state=WorkState.RUNNING, why_it_goes_on="it is being taken back")
+    back = _with_version(view, going_on, undoing) if undoing else going_on
+    if back.is_open:
+        details = f"{failed.details}; it is being taken back"
+        return replace(back, details=details, is_gone_when_done=False)
+    ending = "it was taken back"
+    if back.state == WorkState.FAILED:
+        ending = f"taking it back has failed too: {back.details}"
+    return replace(failed, details=f"{failed.details}; {ending}", ended_at=back.ended_at)
