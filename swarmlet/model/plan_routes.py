@@ -119,6 +119,8 @@ class PlanProgress(PlanSummary, frozen=True, kw_only=True):
     pending: tuple[str, ...] = ()
     #: The jobs of an earlier deployment that must end before it takes a step.
     awaited_jobs: tuple[str, ...] = ()
+    #: The jobs whose one-offs must end first.
+    awaited_one_offs: tuple[str, ...] = ()
     #: Nanoseconds for which all services must keep running, once they run; else 0.
     monitor: int = 0
     failure: FailureReport | None = None

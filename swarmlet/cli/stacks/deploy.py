@@ -28,6 +28,7 @@ from swarmlet.cli.stacks.origins import warn_of_unread_dotenv
 from swarmlet.cli.stacks.planning import Planner
 from swarmlet.cli.stacks.ports import describe_published_ports
 from swarmlet.cli.stacks.steps import StackChange, describe_migrations
+from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.stacks.turn import Turn, describe, read_turns
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
@@ -159,6 +160,8 @@ def deploy_stack(
         change = planner.work_out(stores_needs=turn is not None)
         _print_plan(app, change, options, turn)
         return change.asked
+    if _only_prepares_one_off(existing, options):
+        return planner.work_out(stores_needs=False).asked
     change, outcome = _carry_out(app, name, planner, turn, options)
     for service_name in () if options.prune else change.obsolete:
         app.note(f"service {service_name}  is not in the file; --prune would remove it")
@@ -168,6 +171,20 @@ def deploy_stack(
         app.note(f"follow it with: swarmlet stack ps {name}")
     _name_unchecked(app, planner.images.unchecked)
     return change.asked
+
+
+def _only_prepares_one_off(existing: Mapping[str, EditableService], options: DeployOptions) -> bool:
+    """Whether no service is to change, so that somebody can look into a deployment that hangs.
+
+    The one-off of a job waits for its turn, or it might run beside that job.
+    """
+    services = {name for name, service in existing.items() if not service.details.spec.is_job}
+    is_idle = set(options.treatments.values()) == {Treatment.IDLE}
+    return (
+        is_idle
+        and options.treatments.keys() <= services
+        and not (options.prune or options.imported)
+    )
 
 
 def _print_plan(app: App, change: StackChange, options: DeployOptions, turn: Turn | None) -> None:

@@ -65,7 +65,7 @@ class PlanWatcher:
         self._troubles: dict[str, TaskProblem] = {}
         self._rollbacks: dict[str, str] = {}
         self._shortages = wait.Shortages(app)
-        self._awaited_jobs: tuple[str, ...] = ()
+        self._waits: list[str] = []
         self._all_run_since: float | None = None
         #: The latest report on the plan.
         self.progress: PlanProgress | None = None
@@ -98,7 +98,7 @@ class PlanWatcher:
             view = None
             for progress in self._reports(first):
                 self.progress = progress
-                if progress.taken or progress.awaited_jobs != self._awaited_jobs:
+                if progress.taken or [*_waits_of(progress)] != self._waits:
                     if not isinstance(view, wait.PlainProgress):
                         screen.close()  # lines must not be printed into the bars
                         view = None
@@ -128,10 +128,10 @@ class PlanWatcher:
             for name in step.without:
                 app.warn(f"{name} has failed; started without it: {step.service}")
             self._show_step(step)
-        for job in progress.awaited_jobs:
-            if job not in self._awaited_jobs:
-                app.note(f"waiting for the end of {job}; to cut it short: swarmlet stop {job}")
-        self._awaited_jobs = progress.awaited_jobs
+        for line in _waits_of(progress):
+            if line not in self._waits:
+                app.note(line)
+        self._waits = [*_waits_of(progress)]
 
     def _read_services(self, progress: PlanProgress) -> None:
         self._deployed = sorted(
@@ -250,3 +250,10 @@ def _interrupted_by_sigterm() -> Generator[None]:
         yield
     finally:
         signal.signal(signal.SIGTERM, handler)
+
+
+def _waits_of(progress: PlanProgress) -> Iterator[str]:
+    for job in progress.awaited_jobs:
+        yield f"waiting for the end of {job}; to cut it short: swarmlet stop {job}"
+    for job in progress.awaited_one_offs:
+        yield f"waiting for the end of a one-off of {job}, which somebody runs"

@@ -86,6 +86,8 @@ class PlanRunner:
             return self._await_goal()
         if jobs := turns.awaited_jobs(self._view, self._stack, self._plan):
             return self._wait([Verdict(Readiness.STARTING, "its last run goes on").of(jobs[0])])
+        if jobs := turns.awaited_one_offs(self._view, self._plan):
+            return self._wait([Verdict(Readiness.STARTING, "a one-off of it runs").of(jobs[0])])
         return self._take_steps(new_id) or self._await_dependencies()
 
     def _reason_to_end(self) -> EndPlan | None:

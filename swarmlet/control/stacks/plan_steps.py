@@ -1,7 +1,8 @@
 """The writes that carry out one step of a plan, on its service as that is now."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control import admission, restart, updater
@@ -10,7 +11,7 @@ from swarmlet.control.access.denials import Denial, describe
 from swarmlet.control.autoscaling.edits import edited_spec
 from swarmlet.control.images import logins
 from swarmlet.control.stacks.conditions import is_at_work
-from swarmlet.errors import AlreadyExists, NotAllowed, NotFound
+from swarmlet.errors import AlreadyExists, InvalidInput, NotAllowed, NotFound
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.releases import PROMOTE, STEPS
@@ -24,6 +25,9 @@ from swarmlet.state.commands import DeleteService, PutService, ServiceWrite, Set
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.stacks import latest
 from swarmlet.state.store import StoreView
+
+#: A larger service fits into no entry of the log, and its step would be proposed for ever.
+MAX_SERVICE_BYTES: Final = 1016 * 1024
 
 
 class StepWrites(NamedTuple):
@@ -122,6 +126,11 @@ def _has_ended(view: StoreView, service: Service) -> bool:
 def _put(view: StoreView, plan: Plan, new: Service, old: Service | None) -> PutService:
     """The write of a service. What was allowed at the handover may have been forbidden since."""
     stack = stack_of(new.spec)
+    if len(msgspec.msgpack.encode(new)) > MAX_SERVICE_BYTES:
+        raise InvalidInput(
+            f"service {new.spec.name} and its previous version have over 1 MB of settings; "
+            "move large values into configs"
+        )
     admission.check(view, new.spec, old, {})
     if plan.by_deployer:
         _refuse(access.judge_writes(view, stack, [new]))

@@ -7,6 +7,7 @@ from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.model.dependencies import dependencies_in
+from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState, decode_spec
 from swarmlet.runtime.clock import SECOND, Instant
@@ -87,3 +88,17 @@ def awaited_jobs(view: StoreView, stack: str, plan: Plan) -> list[str]:
         if is_replaced or any(need.service in disturbed for need in needs):
             names.append(name)
     return sorted(names)
+
+
+def awaited_one_offs(view: StoreView, plan: Plan) -> list[str]:
+    """The jobs that a plan is to run, and that somebody runs by hand, as with ``compose run``."""
+    written = filter(
+        None, (view.service(step.service_id) for step in plan.pending() if step.writes)
+    )
+    jobs = {s.id: s.spec.name for s in written if s.spec.is_job and not has_schedule(s.spec.labels)}
+    if not jobs:
+        return []
+    live = (node for node in view.nodes() if node.id not in view.down_nodes())
+    containers = (each for node in live for each in view.containers_on_node(node.id))
+    by_hand = {each.one_off.service_id for each in containers if each.one_off}
+    return sorted(jobs[ident] for ident in by_hand & jobs.keys())

@@ -250,7 +250,12 @@ async def _progress(call: ApiCall, *, known: int) -> PlanProgress:
         jobs = tuple(
             turns.awaited_jobs(unfiltered, stack, find_plan(unfiltered, stack, plan.id) or plan)
         )
-        progress = replace(progress, awaited_jobs=jobs, monitor=_monitor_period(call, plan))
+        progress = replace(
+            progress,
+            awaited_jobs=jobs,
+            awaited_one_offs=tuple(turns.awaited_one_offs(unfiltered, plan)),
+            monitor=_monitor_period(call, plan),
+        )
     progress = replace(
         progress,
         taken=tuple(_step_report(view, plan, taken) for taken in plan.taken[known:]),

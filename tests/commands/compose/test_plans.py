@@ -1,7 +1,11 @@
 """The leader finishes a deployment, and a stack has one writer."""
 
+from unittest import mock
+
 import pytest
+from swarmlet.control.stacks import turns
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.objects import AttachedContainer, OneOff
 
 from tests.commands.stacks.shop import Shop, error_of
 from tests.sim.cluster.laptop.connection import LOST
@@ -143,6 +147,12 @@ def test_changes_that_do_not_fit_into_one_plan_are_written_by_the_command(site, 
     assert site.status_of(command) == 0
     assert "this command must run to its end" in command.err
     assert site.versions() == {"web": 2, "worker": 2}
+
+
+def test_a_write_that_no_log_entry_can_hold_fails_its_plan(site, monkeypatch):
+    monkeypatch.setattr("swarmlet.control.stacks.plan_steps.MAX_SERVICE_BYTES", 100)
+    assert site.status_of(site.up(2)) == 8
+    site.until_runs(web=1, worker=1)
 
 
 # --- one writer ---
@@ -330,6 +340,39 @@ def test_a_users_stop_outlasts_the_migration_that_had_stopped_the_service(site):
     site.end_migration()
     assert "somebody has stopped it" in error_of(site.cluster.finish(command))
     assert site.running() == ["worker"]
+
+
+def test_a_deployment_waits_for_a_migration_that_somebody_runs_by_hand(site, monkeypatch):
+    one_off = OneOff(service_id=site.service("migrate")["ID"])
+    by_hand = AttachedContainer(id="run", node_id="n1", one_off=one_off)
+    real = turns.awaited_one_offs
+
+    def with_one_off(view, plan):
+        """A real one needs sockets and an event loop of its own."""
+        with mock.patch.object(view, "containers_on_node", return_value=[by_hand]):
+            return real(view, plan)
+
+    monkeypatch.setattr(turns, "awaited_one_offs", with_one_off)
+    command = site.up(2)
+    site.cluster.sleep(3)
+    assert "waiting for the end of a one-off of shop_migrate" in command.err
+    assert site.take_events() == []
+    monkeypatch.setattr(turns, "awaited_one_offs", real)
+    site.until_runs(migrate=2)
+
+
+def test_a_one_off_that_needs_no_other_service_does_not_wait_for_a_deployment(site, monkeypatch):
+    monkeypatch.setattr("swarmlet.cli.task.one_off.attend", mock.Mock(return_value=7))
+    site.migrating(2)
+    site.run("compose run --no-deps web sh", 7, env={"V": "2"})
+
+
+def test_the_old_version_returns_if_the_new_image_of_a_stopped_service_is_missing(site):
+    site.write(FILE.replace("configs: [site]", "configs: [site]\n    image: missing:1"))
+    command = site.migrating(2)
+    site.end_migration()
+    assert site.status_of(command) == 9
+    site.until_runs(web=1)
 
 
 def test_replicas_serve_throughout_a_migration(site):
