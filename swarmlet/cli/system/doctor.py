@@ -21,7 +21,6 @@ from swarmlet.cli.common.risks import RISKS_PATH
 from swarmlet.cli.common.table import TableRow, render_table
 from swarmlet.cli.diagnostics import (
     COLUMNS,
-    NODE_CHECK_TIMEOUT,
     ChecksFailed,
     check_all_networks,
     check_network,
@@ -53,7 +52,12 @@ from swarmlet.host.core.checks import (
     HostCheckResult,
 )
 from swarmlet.host.core.facts import HostFacts
-from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
+from swarmlet.host.core.network_checks import (
+    NODE_CHECK_TIMEOUT,
+    CheckResult,
+    CheckTarget,
+    QueryFailure,
+)
 from swarmlet.host.repair import FIXES
 from swarmlet.model.json_types import Json
 from swarmlet.model.problems import ProblemKind

@@ -3,6 +3,7 @@
 import pytest
 from swarmlet.control.stacks.cleanup import CONSENT, require_consent
 from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.removal import remove_from
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.stack_plans import Plan, PlanKind
 from swarmlet.state.plans import open_plans, running_plan
@@ -50,11 +51,12 @@ def test_a_new_leader_finishes_the_removal_of_a_killed_command(shop):
 @pytest.mark.usefixtures("running")
 def test_an_up_waits_for_a_removal_and_keeps_its_images(shop, compose):
     shop.engine.shutdown_seconds = (9, 9)
+    images = shop.images()
     shop.move_tag("db:17", "2")
     down = begin(shop, "compose down")
     assert "waiting for the removal" in compose("up -d").err
     assert shop.cluster.finish(down).status == 0
-    assert (shop.running(), shop.version("db")) == (["db", "web"], "1")
+    assert (shop.running(), shop.images()) == (["db", "web"], images)
 
 
 def test_a_removal_also_takes_what_the_replaced_deployment_has_just_created(shop):
@@ -84,7 +86,12 @@ def test_a_partial_removal_waits_and_spares_a_volume_that_was_not_in_its_questio
 
 
 def hold_at_turns(command, request):
-    if request.path.endswith("/plans"):
+    """Suspend a removal between its question and its place in line."""
+    if (
+        request.path.endswith("/plans")
+        and "removes data" in command.err
+        and "waiting" not in command.err
+    ):
         command.suspend()
 
 
@@ -103,6 +110,19 @@ def test_a_removal_spares_the_data_of_what_dockers_client_deploys_meanwhile(shop
     result = shop.cluster.finish(down)
     assert (result.status, [*shop.engine.volumes]) == (1, ["shop_data"])
     assert reason in result.err
+
+
+@pytest.mark.usefixtures("deployed")
+def test_the_record_of_a_volume_goes_although_its_nodes_answer_was_lost(shop, compose, monkeypatch):
+    async def lose_first_answer(*arguments, **options):
+        had_data = "shop_data" in shop.engine.volumes
+        await remove_from(*arguments, **options)
+        if had_data:
+            raise FailedPrecondition("the connection was lost")
+
+    monkeypatch.setattr("swarmlet.features.volumes.removal.remove_from", lose_first_answer)
+    compose("down -v --yes")
+    assert shop.cluster.world.view.volumes.get("shop_data") is None
 
 
 def test_no_volume_goes_after_its_removal_was_cancelled(shop, compose):
