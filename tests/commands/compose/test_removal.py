@@ -49,12 +49,15 @@ def test_a_new_leader_finishes_the_removal_of_a_killed_command(shop):
 
 
 @pytest.mark.usefixtures("running")
-def test_an_up_waits_for_a_removal_and_keeps_its_images(shop, compose):
+def test_an_up_waits_for_a_removal_and_keeps_its_images(shop):
     shop.engine.shutdown_seconds = (9, 9)
     images = shop.images()
     shop.move_tag("db:17", "2")
+    up = shop.hold_before_its_first_change("compose", "up", "-d")
     down = begin(shop, "compose down")
-    assert "waiting for the removal" in compose("up -d").err
+    up.resume()
+    result = shop.cluster.finish(up)
+    assert (result.status, "waiting for the removal" in result.err) == (0, True), result.err
     assert shop.cluster.finish(down).status == 0
     assert (shop.running(), shop.images()) == (["db", "web"], images)
 
