@@ -2,24 +2,20 @@
 
 import datetime as dt
 from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
 import click
-from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
+from swarmlet.cli.common.following import fetch_work, follow_work
 from swarmlet.cli.common.options import TIMEOUT, ObjectNameType, list_options
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, UsageError
-from swarmlet.client.api import if_route_is_unknown
-from swarmlet.client.typed import ask
-from swarmlet.errors import NotSupported
 from swarmlet.model.quantities import NANOS
-from swarmlet.model.work import LIST_WORK, Work, WorkQuery, WorkState
+from swarmlet.model.work import Work, WorkState
 from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.plain_text import one_line
 
@@ -33,9 +29,6 @@ _COLUMNS: Final = (
     Column("DETAILS", "Details", 3),
 )
 
-#: Further seconds between two looks at work. Each has the manager list all of it.
-_PAUSE: Final = 0.5
-
 _NAME: Final = click.argument("name", type=ObjectNameType("work"))
 
 
@@ -44,7 +37,7 @@ _NAME: Final = click.argument("name", type=ObjectNameType("work"))
 @pass_app
 def ls(app: App) -> None:
     """List the long work that is under way, has stopped halfway, or has just ended."""
-    print_table(app, _COLUMNS, [_row(work) for work in _fetch(app)], key="ID")
+    print_table(app, _COLUMNS, [_row(work) for work in fetch_work(app)], key="ID")
 
 
 @click.command(epilog=example("swarmlet work follow shop", "swarmlet work follow encryption"))
@@ -58,12 +51,12 @@ def follow(app: App, name: str, timeout: str) -> None:
     it has not. Ctrl-C does not end the work.
     """
     limit = parse_timeout(timeout)
-    listed = next(poll(app, lambda: _fetch(app, name)))
+    listed = next(poll(app, lambda: fetch_work(app, name)))
     work = _choose(listed, name)
     if work.is_open:
         app.note(one_line(f"following {_with_author(work)}"))
         try:
-            work = _await_end(app, work, listed, limit)
+            work = follow_work(app, work, limit, earlier=listed)
         except KeyboardInterrupt:
             app.note(one_line(f"{work.title} goes on"))
             raise
@@ -84,23 +77,14 @@ def cancel(app: App, name: str) -> None:
     NAME is a name or an ID from work ls. A name means the work that runs, and not what waits behind
     it. What a deployment has changed stays, unless it is atomic.
     """
-    work = _choose(_fetch(app, name), name)
+    work = _choose(fetch_work(app, name), name)
     cancellation = work.require_cancellation()
     app.client.post(cancellation.path, cancellation.body)
     app.note(one_line(f"{_with_author(work)} is cancelled; {cancellation.effect}"))
     app.out(one_line(name))
-    for after in _fetch(app, work.id):
+    for after in fetch_work(app, work.id):
         if after.state == WorkState.HALFWAY:
             app.warn(one_line(f"{after.details}; {after.advice}"))
-
-
-def _fetch(app: App, name: str = "") -> Sequence[Work]:
-    too_old = NotSupported(
-        "the manager runs an older release of swarmlet, which has no list of work",
-        advice="upgrade it; until then, see swarmlet stack history STACK and swarmlet volume ls",
-    )
-    with if_route_is_unknown(too_old):
-        return ask(app.client, LIST_WORK, WorkQuery(name)).work
 
 
 def _choose(listed: Sequence[Work], name: str) -> Work:
@@ -115,31 +99,6 @@ def _choose(listed: Sequence[Work], name: str) -> Work:
         ways = (f"{work.id} for {work.title} ({work.subject})" for work in (first, other))
         raise UsageError(f"{name} has two meanings", advice=f"give an ID: {', or '.join(ways)}")
     return first
-
-
-def _await_end(app: App, work: Work, listed: Sequence[Work], limit: float | None) -> Work:
-    """Print each step of open work, and return it as it has ended. Raises DidNotConverge."""
-    shown = ""
-    for latest in poll(app, partial(_fetch, app, work.id), limit):
-        # Scheduled work shares its ID with its previous run, whose outcome is not this one's.
-        news = [each for each in latest if each.is_open or each not in listed]
-        if not news and work.is_gone_when_done:
-            return replace(work, state=WorkState.SUCCEEDED, details="")
-        if not news:
-            details = "it was cancelled, replaced or removed"
-            return replace(work, state=WorkState.FAILED, details=details, advice="swarmlet work ls")
-        work = news[0]
-        if not work.is_open:
-            return replace(work, ended_at=Instant(0))  # its user has seen when
-        if work.details != shown:
-            shown = work.details
-            app.note(app.local_times(one_line(shown)))
-        app.sleep(_PAUSE)
-    raise DidNotConverge(
-        f"{work.title} did not end within {limit:g} s, and goes on",
-        why=one_line(work.details),
-        advice=f"swarmlet work follow {work.id}",
-    )
 
 
 def _with_author(work: Work) -> str:

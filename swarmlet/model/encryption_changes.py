@@ -1,13 +1,14 @@
-"""An admin's request to turn the encryption of all traffic on or off, and its routes."""
+"""An admin's request to turn the encryption of all traffic on or off, and its route."""
 
 from typing import Final
 
 import msgspec
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, TypedRoute
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.objects import Author
+from swarmlet.model.work import Work
 from swarmlet.runtime.clock import Instant
 
 #: The key of the one row in the table of changes.
@@ -41,16 +42,6 @@ class EncryptionRequest(ApiBody, frozen=True, kw_only=True):
     enabled: bool
 
 
-class EncryptionProgress(ApiBody, frozen=True, kw_only=True):
-    #: Stages, as in the cluster's label. ``goal`` is "" unless a change is under way.
-    stage: str
-    goal: str = ""
-    #: What has kept the latest change from turning encryption on.
-    failure: str = ""
-    advice: str = ""
-
-
-_PATH: Final = "/swarmlet/encryption"
-
-CHANGE: Final = TypedRoute("POST", f"{_PATH}/change", Permission.ADMIN, EncryptionRequest, Nothing)
-PROGRESS: Final = TypedRoute("GET", _PATH, Permission.ADMIN, Nothing, EncryptionProgress)
+CHANGE: Final = TypedRoute(
+    "POST", "/swarmlet/encryption/change", Permission.ADMIN, EncryptionRequest, Work
+)

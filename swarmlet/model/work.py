@@ -67,6 +67,8 @@ class Work(ApiBody, frozen=True, kw_only=True):
     why_it_goes_on: str = ""
     #: Its record is deleted when it succeeds. Any other work is gone because it was cancelled.
     is_gone_when_done: bool = False
+    #: Nothing was wrong with it, but somebody has cancelled or replaced it.
+    was_overtaken: bool = False
     #: The name of the service that made it fail.
     failed_service: str = ""
 

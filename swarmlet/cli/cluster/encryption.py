@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.polling import poll
+from swarmlet.cli.common.following import follow_work
 from swarmlet.cli.diagnostics import ChecksFailed, check_networks, list_check_targets
 from swarmlet.cli.errors import CliError
 from swarmlet.client.api import RemoteError, is_unknown_route
@@ -15,12 +15,12 @@ from swarmlet.host.core.network_checks import (
     CheckResult,
     tunnel_failures,
 )
-from swarmlet.model.api_routes import Nothing
 from swarmlet.model.encryption import LABEL, Encryption, encryption_of
-from swarmlet.model.encryption_changes import CHANGE, PROGRESS, SPREAD, EncryptionRequest
+from swarmlet.model.encryption_changes import CHANGE, SPREAD, EncryptionRequest
 from swarmlet.model.paths import name_some
+from swarmlet.model.work import Work, WorkState
 
-_GOES_ON: Final = "the change of encryption goes on in the cluster; repeat the command to follow it"
+_GOES_ON: Final = "the change goes on in the cluster; follow it: swarmlet work follow encryption"
 
 
 def require_support(app: App) -> None:
@@ -38,13 +38,13 @@ def set_encryption(app: App, *, enabled: bool) -> None:
         require_support(app)
     goal = Encryption.ON if enabled else Encryption.OFF
     try:
-        ask(app.client, CHANGE, EncryptionRequest(enabled=enabled))
+        work = ask(app.client, CHANGE, EncryptionRequest(enabled=enabled))
     except RemoteError as error:
         if error.status != 501 and not is_unknown_route(error):
             raise
         _step_for_older_managers(app, goal)
     else:
-        _watch(app, goal)
+        _watch(app, work)
     if not enabled:
         app.note("Traffic between nodes is encrypted only in encrypted networks, and behind NAT.")
         return
@@ -59,21 +59,19 @@ def set_encryption(app: App, *, enabled: bool) -> None:
         app.note("All traffic between nodes is encrypted.")
 
 
-def _watch(app: App, goal: Encryption) -> None:
-    reports = poll(app, lambda: ask(app.client, PROGRESS, Nothing()))
+def _watch(app: App, work: Work) -> None:
     try:
-        with app.note_if_slow("the nodes change over, stage by stage …"):
-            last = next(report for report in reports if report.goal != goal.text)
+        ended = follow_work(app, work)
     except KeyboardInterrupt:
         app.warn(_GOES_ON)
         raise
     except SwarmletError as error:
         error.outcome = _GOES_ON
         raise
-    if last.stage == goal.text and not last.goal:
+    if ended.state == WorkState.SUCCEEDED:
         return
-    if last.failure:
-        raise _not_encrypted(last.failure, last.advice)
+    if not ended.was_overtaken:
+        raise _not_encrypted(ended.details, ended.advice)
     raise CliError(
         "somebody else has changed the encryption meanwhile", advice="swarmlet audit shows who"
     )

@@ -53,7 +53,7 @@ def _encryption(view: StoreView, cluster: Cluster, now: Instant) -> Iterator[Wor
     change = latest_change(view)
     is_between = stage not in {Encryption.OFF, Encryption.ON}
     if change is not None and (change.is_open or change.stage is stage):
-        work = _leaders_change(change, stage)
+        work = encryption_work(change, stage)
         yield _stuck_at(work, stage) if is_between and not change.is_open else work
     elif is_between:
         work = cluster_outline("change of encryption", "encryption")
@@ -71,7 +71,7 @@ def _encryption(view: StoreView, cluster: Cluster, now: Instant) -> Iterator[Wor
         yield replace(work, state=WorkState.SUCCEEDED, details="it is on")
 
 
-def _leaders_change(change: EncryptionChange, stage: Encryption) -> Work:
+def encryption_work(change: EncryptionChange, stage: Encryption) -> Work:
     turns_on = change.goal is Encryption.ON
     goal = "on" if turns_on else "off"
     work = replace(
@@ -92,7 +92,13 @@ def _leaders_change(change: EncryptionChange, stage: Encryption) -> Work:
     if stage is change.goal:
         return replace(work, state=WorkState.SUCCEEDED, details=f"it is {goal}")
     reason = change.failure or "another command has turned it around"
-    return replace(work, state=WorkState.FAILED, details=reason, advice=change.advice)
+    return replace(
+        work,
+        state=WorkState.FAILED,
+        details=reason,
+        advice=change.advice,
+        was_overtaken=change.is_overtaken,
+    )
 
 
 def _stuck_at(work: Work, stage: Encryption) -> Work:

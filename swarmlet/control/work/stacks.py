@@ -6,13 +6,14 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from swarmlet.control.stacks import turns, verdict
+from swarmlet.control.stacks import rollback, turns, verdict
 from swarmlet.control.stacks.plan_verdict import PlanJudge
+from swarmlet.control.stacks.rollback_order import RollbackOrder
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.control.work.remainders import Remainder, find_remainder, undoing_of
 from swarmlet.model import plan_routes
 from swarmlet.model.objects import THE_CLUSTER
-from swarmlet.model.stack_plans import Goal, Plan, PlanKind, PlanState
+from swarmlet.model.stack_plans import FailureCause, Goal, Plan, PlanKind, PlanState
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState
 from swarmlet.model.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.runtime.clock import Instant
@@ -124,6 +125,8 @@ def _with_plan_end(work: Work, plan: Plan) -> Work:
     if not plan.steps and plan.cleanup is None:
         # It has only stood in line. As the newest work, it would hide how the one before it ends.
         work = replace(work, began_at=Instant(0), ended_at=Instant(0))
+    by_somebody = failure.cause in {FailureCause.CANCELLED, FailureCause.OVERTAKEN}
+    work = replace(work, was_overtaken=by_somebody)
     return _failed(work, failure.plain_message or failure.message, failure.service)
 
 
@@ -146,6 +149,7 @@ def _with_version(view: StoreView, work: Work, version: Deployment) -> Work:
     if work.state == WorkState.FAILED:
         return work
     if version.state is DeploymentState.SUPERSEDED:
+        work = replace(work, was_overtaken=True)
         return _failed(work, "the stack was changed again before all services ran")
     if version.state.is_open:
         return _open_version(view, work, version)
@@ -172,6 +176,9 @@ def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
     details = f"services changed so far: {len(version.changes)}"
     if is_written:
         details = worst.plain_reason or _MONITORING
+    elif version.returns_to is not None:
+        order = RollbackOrder(view, stack, rollback.remaining_steps(view, stack))
+        details = order.describe_wait() or details
     # A slow update of many replicas is no fault, and its service tells if it gets stuck.
     overdue_at = Instant(0) if is_written else _overdue_at(version.started_at, version.timeout)
     return replace(

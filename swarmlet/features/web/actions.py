@@ -65,9 +65,9 @@ async def plan_action(api: LocalApi, cluster: ClusterModel, request: ActionReque
         return await _plan_stack_rollback(api, request)
     if request.action == "cancel":
         work = await _find_work(api, request.target)
-        command = ("swarmlet", "work", "cancel", work.id)
+        words = ("swarmlet", "work", "cancel", work.id)
         # The button that only closes the dialog is named Cancel.
-        return ActionPlan(request, "End", work.title, [cancel_effect(work)], command)
+        return ActionPlan(request, "End", work.title, [cancel_effect(work)], words)
     action, is_for_node = ACTIONS[request.action], request.action in {"drain", "activate"}
     if not is_for_node:  # the API refuses, so that the audit log has the refusal
         await api.call("POST", "/swarmlet/changes/check", {"Services": [request.target]})

@@ -4,9 +4,12 @@ import json
 
 import msgspec
 import pytest
+from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.dependencies import Dependency, DependencyCondition
 from swarmlet.model.plan_routes import PlanRequest, StepRequest
+from swarmlet.model.problems import ProblemKind
+from swarmlet.state import formats
 
 from tests.sim.cluster.backups import DAY
 
@@ -86,6 +89,17 @@ def test_a_failed_migration_is_told_once_and_is_the_cause_of_a_mix(shop, worker)
     causes = {ident: problem["CausedBy"] for ident, problem in problems(shop).items()}
     job = "job-failed/shop_migrate"
     assert causes == {job: []} | ({HALFWAY: [job]} if worker == 2 else {})
+
+
+def test_a_deployment_that_is_replaced_by_one_of_a_part_has_stopped_halfway(shop):
+    leave_in_migration(shop)
+    follower = shop.cluster.start("work", "follow", "shop")
+    shop.cluster.until(lambda: follower.err)
+    part = {"services": {"worker": release(3)["services"]["worker"]}}
+    shop.deploy(part, "--as-compose", "--replace")
+    assert shop.cluster.finish(follower).status == 9
+    assert "but not shop_web" in problems(shop)[HALFWAY]["Reason"]
+    assert not is_known_in(formats.V0_5, ProblemKind.WORK_UNFINISHED), "0.5 could not read it"
 
 
 def test_a_cancelled_atomic_deployment_has_failed_although_its_rollback_succeeds(shop):
