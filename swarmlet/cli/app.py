@@ -118,7 +118,7 @@ class App:
 
     @cached_property
     def _person(self) -> str:
-        from swarmlet.cli.common.person import find_person  # noqa: PLC0415 - only changes need it
+        from swarmlet.cli.person import find_person  # noqa: PLC0415 - only changes need it
 
         return find_person()
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmlet.cli.common import git
+from swarmlet.cli import git
 from swarmlet.model.origins import Commit, Origin
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.renaming import fit_service_name

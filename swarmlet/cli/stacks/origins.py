@@ -8,9 +8,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.cli import contexts
+from swarmlet.cli import contexts, git
 from swarmlet.cli.app import App
-from swarmlet.cli.common import git
 from swarmlet.cli.errors import NotConfirmed
 from swarmlet.cli.stacks.changes import DesiredService, preserve_unmanaged_fields
 from swarmlet.cli.stacks.checkout import Checkout

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from swarmlet.cli.common import git
+from swarmlet.cli import git
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.origins import Commit
 

@@ -1,7 +1,7 @@
 """What a service depends on, which files count as missing, what ends, and which commit is older."""
 
 import pytest
-from swarmlet.cli.common import git
+from swarmlet.cli import git
 from swarmlet.cli.stacks.endings import describe_endings
 from swarmlet.cli.stacks.omissions import FileChoice, missing_files
 from swarmlet.model.origins import Origin

@@ -4,8 +4,8 @@ import json
 
 import pytest
 import trio
+from swarmlet.cli.stacks import deploy
 from swarmlet.cli.stacks.older_rollout import RecordedDeployment
-from swarmlet.cli.stacks.turn import Turn
 
 from tests.unit.cli.served import DEPLOY, run, served_cluster, write_file
 
@@ -28,7 +28,7 @@ async def test_the_history_names_the_user_at_the_socket(cluster):
 async def test_with_older_managers_a_deployment_says_that_another_began_just_before_its_end(
     cluster, monkeypatch, option, status
 ):
-    monkeypatch.setattr(Turn, "ask_for", lambda *_: None)
+    monkeypatch.setattr(deploy, "read_turns", lambda *_: None)
     mark_succeeded = RecordedDeployment.mark_succeeded
 
     def after_another(record: RecordedDeployment) -> None:

@@ -3,7 +3,7 @@
 import os
 from typing import Final
 
-from swarmlet.cli.common.git import ask_git
+from swarmlet.cli.git import ask_git
 
 #: These know better than Git's settings, which in a pipeline or after sudo are shared too.
 _BEFORE_GIT: Final = ("GIT_AUTHOR_NAME", "GITHUB_ACTOR", "GITLAB_USER_LOGIN", "SUDO_USER")
