@@ -4,10 +4,10 @@ from typing import Annotated
 
 import msgspec
 
-from swarmlet.model.api_routes import ApiBody
+from swarmlet.model.naming import docker_name
 
 
-class Commit(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+class Commit(msgspec.Struct, rename=docker_name, frozen=True, kw_only=True, omit_defaults=True):
     """The Git commit of a project's folder."""
 
     #: The pattern keeps it from being an option of git on a colleague's machine.
@@ -21,7 +21,7 @@ class Commit(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
         return f"{self.id[:7]} with edits" if self.is_edited else self.id[:7]
 
 
-class Origin(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+class Origin(msgspec.Struct, rename=docker_name, frozen=True, kw_only=True, omit_defaults=True):
     """The inputs of a deployment, or of one of its services. Viewers see it: it has no values."""
 
     #: The stack files, by their paths from the project's folder.

@@ -44,7 +44,7 @@ ENGINE_MARGIN: Final = Seconds(30.0)
 POLL_INTERVAL: Final = Seconds(0.05)
 
 
-class Turn(enum.IntEnum):
+class StopOrder(enum.IntEnum):
     """The order of the stops. A task may need the later ones to finish a request or a job."""
 
     FRONT = enum.auto()  # visitors reach it
@@ -53,14 +53,14 @@ class Turn(enum.IntEnum):
     INTERNAL_DATA = enum.auto()
 
 
-def turn_of(task: Assignment, tables: ForwardingTables) -> Turn:
+def turn_of(task: Assignment, tables: ForwardingTables) -> StopOrder:
     service = tables.services.get(task.service_id)
     if service is not None and service.routes:
-        return Turn.FRONT
+        return StopOrder.FRONT
     is_published = bool(task.ports) or (service is not None and service.is_exposed)
     if has_local_data(task.spec, task.service_labels):
-        return Turn.PUBLISHED_DATA if is_published else Turn.INTERNAL_DATA
-    return Turn.FRONT if is_published else Turn.INTERNAL
+        return StopOrder.PUBLISHED_DATA if is_published else StopOrder.INTERNAL_DATA
+    return StopOrder.FRONT if is_published else StopOrder.INTERNAL
 
 
 class TaskShutdown:
@@ -84,7 +84,7 @@ class TaskShutdown:
                 nursery.start_soon(self._persister.wait_persisted, handle)
         mains = [handle for handle in self._handles if not self._handles.get(handle.task.main_task)]
         turns = {handle: turn_of(handle.task, self._networks.tables) for handle in mains}
-        for turn in Turn:
+        for turn in StopOrder:
             async with trio.open_nursery() as nursery:
                 for handle in mains:
                     if turns[handle] is turn:

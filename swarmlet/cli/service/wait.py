@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from math import ceil, inf
-from typing import Final
+from typing import Final, Protocol
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
@@ -24,7 +24,6 @@ from swarmlet.cli.service.convergence import (
     fetch_progress,
     with_failing_checks,
 )
-from swarmlet.cli.service.progress import LiveProgress, live_progress
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import SlotProblemCause
@@ -106,7 +105,12 @@ class PlainProgress:
         self._app.note(one_line(text))
 
 
-ProgressView = PlainProgress | LiveProgress
+class ProgressView(Protocol):
+    """Bars on a terminal, or lines on a pipe."""
+
+    def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None: ...
+
+    def print_line(self, text: str) -> None: ...
 
 
 def wait_for_convergence(  # noqa: PLR0913 - options by keyword
@@ -218,6 +222,8 @@ def print_failure_log(app: App, task_ids: Iterable[str]) -> None:
 
 def progress_view(app: App) -> AbstractContextManager[ProgressView]:
     if app.is_terminal(err=True) and not app.quiet and os.environ.get("TERM") != "dumb":
+        from swarmlet.cli.service.progress import live_progress  # noqa: PLC0415 - loads rich
+
         return live_progress(color=app.uses_color(err=True))
     return nullcontext(PlainProgress(app))
 
