@@ -163,8 +163,11 @@ def story(*, breaks: dict[str, int] | None = None, reaches: tuple[str, ...] = ()
                     raise world.error
                 if failure and not guard:
                     raise failure
-                assert (failure and failure.promise) == promises.get(guard), failure
+                if failure:
+                    assert failure.promise == promises[guard], failure
+                    return  # a guard against a race is not needed with every seed
                 assert guard or all(world.counts[state] for state in reaches), reaches
+            assert not guard, "the story keeps its promises without this guard"
 
         test.guards, test.reaches = tuple(promises), reaches
         return test

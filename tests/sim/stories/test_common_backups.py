@@ -8,6 +8,8 @@ from tests.sim.stories.test_backups import back_up, latest, protect
 async def mount(world, *names: str) -> None:
     await world.keeper.deploy("writes:1", *names)
     await world.until(lambda: world.view.volumes.get("data").names == names)
+    # A backup fails while the old task is stopping.
+    await world.until(lambda: not world.view.service_by_name("store").is_updating)
 
 
 async def back_up_twice_and_split(world, machine) -> tuple[str, str]:
