@@ -9,6 +9,7 @@ import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FilterValues, list_options
+from swarmlet.cli.common.polling import POLL
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems_or_doubt
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import is_unknown_route
@@ -37,6 +38,9 @@ ROUTES_CHECK: Final = "routes"
 
 #: Timeout in seconds for the report that ends another command.
 _TIMEOUT: Final = 15.0
+
+#: Seconds for which that report waits until all proxies have loaded a change.
+_LOAD_TIMEOUT: Final = 15.0
 
 #: The most URLs that are printed for one service after a change.
 _MAX_URLS: Final = 5
@@ -199,9 +203,9 @@ def _inactive_labels(report: RoutesReport) -> Sequence[InactiveLabels]:
 
 
 def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
-    """Print the URLs of a service or a stack after a change, and warn of their problems."""
+    """Print the URLs of a service or a stack once they are served, and warn of their problems."""
     try:
-        report = fetch_report(app, service=service, stack=stack)
+        report = _fetch_when_loaded(app, service=service, stack=stack)
     except SwarmletError as error:
         if is_unknown_route(error):
             app.warn("the routes are not in effect: this swarmletd is an older release")
@@ -210,7 +214,10 @@ def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
         return
     urls: dict[str, list[str]] = {}
     for route in report.routes:
-        urls.setdefault(route.service, []).extend([] if route.redirect_to else [route.url])
+        if route.loading_nodes and not route.problems:
+            app.warn(f"{route.url}: it is not loaded yet on {name_first(route.loading_nodes)}")
+        if route.serving_nodes and not route.loading_nodes and not route.redirect_to:
+            urls.setdefault(route.service, []).append(route.url)
     for name, addresses in sorted(urls.items()):
         app.note(f"{name} has the route {name_first(addresses, _MAX_URLS)}")
     pending = {r.host for r in report.routes if r.certificate and r.certificate.state == "pending"}
@@ -218,6 +225,16 @@ def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
         app.note(f"no certificate yet for {name_first(sorted(pending))}; see swarmlet route ls")
     for line in _unlisted_findings(report, _NOTHING_LISTED):
         app.warn(line)
+
+
+def _fetch_when_loaded(app: App, *, service: str, stack: str) -> RoutesReport:
+    """Wait for the proxies, or the smoke test that follows the command would fail."""
+    deadline = app.monotonic() + _LOAD_TIMEOUT
+    while True:
+        report = fetch_report(app, service=service, stack=stack)
+        if not any(route.loading_nodes for route in report.routes) or app.monotonic() > deadline:
+            return report
+        app.sleep(POLL)
 
 
 def route_findings(app: App, listed: ProblemReport, *, cluster: bool) -> list[CheckResult]:

@@ -12,10 +12,12 @@ from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT, F
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
+from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.stacks.history import no_history, stack_path
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.stack_reports import (
     DeploymentProgress,
@@ -107,7 +109,14 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: Mapping[s
             why=outcome.message or "somebody else changed the stack meanwhile",
             advice=f"swarmlet stack ps {stack}; swarmlet stack history {stack}",
         )
+    if any(map(_may_change_routes, plan.steps)):
+        print_urls(app, stack=stack)
     app.note(f"{stack} is back at version {target}; {limits}")
+
+
+def _may_change_routes(step: ServiceStep) -> bool:
+    paths = (field.path for field in parse_fields(step.differences))
+    return step.action == Action.CREATE or any(ROUTE_PREFIX in path for path in paths)
 
 
 def _warn_of_other_meaning(app: App, stack: str, plan: RollbackPlan) -> None:

@@ -89,6 +89,8 @@ class RouteReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     #: Whether the service has no task until a request starts one.
     asleep: bool = False
     serving_nodes: tuple[str, ...] = ()
+    #: The nodes that are about to load the route, this name of it, or the name's certificate.
+    loading_nodes: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
     certificate: CertificateReport | None = None
     dns: NameReport | None = msgspec.field(default=None, name="DNS")

@@ -1,5 +1,6 @@
 """What commands print about routes."""
 
+import pytest
 from swarmlet.cli.common.problems import ProblemReport
 from swarmlet.cli.https.route import route_findings
 
@@ -28,13 +29,23 @@ def test_route_ls_counts_proxy_nodes_and_reports_failed_certificates_and_proxies
     assert "node n2 serves no routes; HAProxy is not installed" in result.err
 
 
-def test_update_ends_with_the_url_and_its_problems(shop):
+def test_update_warns_of_a_route_that_no_node_serves_and_does_not_announce_it(shop):
     publish(shop.cluster)
     shop.cluster.world.sites.haproxy["n1"] = ""
-    assert shop.run("service update --http-port 80 web").err.splitlines()[-4:-2] == [
-        "web has the route https://a.test",
-        "warning: https://a.test: no node serves it",
-    ]
+    said = shop.run("service update --http-port 80 web").err
+    assert "warning: https://a.test: no node serves it" in said
+    assert "has the route" not in said
+
+
+@pytest.mark.parametrize("outdated", [{"urls": {}}, {"certified": ()}], ids=["name", "certificate"])
+def test_a_new_name_is_announced_when_the_proxies_have_loaded_it(cluster, outdated):
+    publish(cluster)
+    cluster.world.sites.outdated = outdated
+    command = cluster.start("service", "update", "--label-add=swarmlet.http.hosts=b.test", "web")
+    cluster.until(lambda: len(cluster.sent("GET /swarmlet/routes")) > 1)
+    assert "has the route" not in command.err
+    cluster.world.sites.outdated = {}
+    assert "web has the route https://b.test" in cluster.finish(command).err
 
 
 def test_service_list_and_details_show_the_url(shop):

@@ -20,11 +20,14 @@ class Sites:
         self.haproxy = defaultdict(lambda: "3.0.11")
         #: Whether a load balancer checks the health path of the nodes.
         self.is_health_watched = False
+        #: Fields of each proxy's status that stay as they are, as before a reload.
+        self.outdated: dict = {}
 
     def replacements(self) -> list[tuple[object, str, object]]:
         def status(proxy: ProxyNode) -> ProxyStatus:
             tables = proxy._networking.tables
             shown = _status(self.haproxy[here().name], tables.services)
+            shown = replace(shown, **self.outdated)
             if self.is_health_watched and tables.own_peer:
                 return replace(shown, health=HealthStatus(tables.own_peer.drained, 0.0, True))
             return shown

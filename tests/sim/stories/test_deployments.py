@@ -37,7 +37,7 @@ async def test_people_who_deploy_in_turn_and_roll_back_get_the_versions_they_ask
         await world.until(lambda: not world.view.deployments["shop"][-1].state.is_open)
     assert set(team.versions().values()) == {3}
     assert (await team.people[0].run("stack rollback shop")).status == 0
-    assert team.versions() == {"shop_migrate": 3, "shop_web": 2, "shop_worker": 2}
+    assert team.versions() == {"shop_migrate": 2, "shop_web": 2, "shop_worker": 2}
 
 
 @story(uses="team", breaks={"plan-skips-waiting-services": 29})

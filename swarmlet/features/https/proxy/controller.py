@@ -230,6 +230,8 @@ class ProxyController:
             version=running.version if running else "",
             problem=self._problem or self._deaths.lasting,
             routes=tuple(route.name for route in layout.routes),
+            urls={r.name: tuple(map(r.record.url, r.record.names)) for r in layout.routes},
+            certified=tuple(layout.certificates.pems),
             refused_certificates=self._certificates.refused,
             closed_ports={t.task_id: tuple(ports[t.address]) for t in tasks if t.address in ports},
             restarts=self._restarts,

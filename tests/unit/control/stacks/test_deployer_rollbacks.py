@@ -68,6 +68,16 @@ def test_a_rollback_stops_when_a_grant_that_it_needs_is_withdrawn(world):
     assert "--port 8080" in world.history[-1].message
 
 
+def test_a_rollback_gives_a_job_no_earlier_spec_that_the_deployer_may_not_write(world):
+    once = {"Mode": {"ReplicatedJob": {}}}
+    host = {"Image": "done:1", "Mounts": [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]}
+    world.deploy(Service(id="shop_seed", spec=shop_spec("shop_seed", container=host, **once)))
+    world.deploy(service("shop_seed", "done:2", **once))
+    start_rollback(world, 1)
+    world.conclude()
+    assert (world.states()[-1], world.images()) == ("failed", {"shop_seed": "done:2"})
+
+
 def test_a_failed_atomic_deployment_does_not_bring_back_an_admins_spec(world):
     """The automatic rollback also undoes the admin's deployment that was interrupted."""
     world.deploy(service(**PORT))

@@ -31,6 +31,10 @@ class ProxyStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     problem: str = ""
     #: The routes that are served: each a service's ID, a dot, and its position in that service.
     routes: tuple[str, ...] = ()
+    #: The URLs of each of these routes; None from releases before 0.6.
+    urls: dict[str, tuple[str, ...]] | None = None
+    #: The host names whose certificates are served; None from releases before 0.6.
+    certified: tuple[str, ...] | None = None
     #: By host name: why its certificate is refused.
     refused_certificates: dict[str, str] = {}
     #: By task ID: the ports of routes at which the task runs without accepting connections.

@@ -10,10 +10,11 @@ from msgspec.structs import replace
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.control.https.route_notes import guard_problems
-from swarmlet.features.https.proxy.core.messages import HealthStatus, ProxyCheck
+from swarmlet.features.https.proxy.core.messages import HealthStatus, ProxyCheck, ProxyStatus
 from swarmlet.features.https.status.core.names import name_report
 from swarmlet.features.https.status.core.proxies import node_report
 from swarmlet.model.autoscaling import is_asleep
+from swarmlet.model.https.certificates import is_acme
 from swarmlet.model.https.http2 import asks_for_http2, offers_http2
 from swarmlet.model.https.reports import (
     CertificateReport,
@@ -58,6 +59,8 @@ class RouteSurvey:
         self._loaded = defaultdict[str, list[str]](list)
         self._closed = defaultdict[tuple[str, int], list[str]](list)
         self._refused = defaultdict[str, dict[str, list[str]]](dict)
+        #: By node name: the proxies that nothing keeps from loading what they lack.
+        self._sound: dict[str, ProxyStatus] = {}
         self._older = set[str]()
         self._http1 = set[str]()
         self.nodes: list[NodeProxyReport] = []
@@ -81,6 +84,10 @@ class RouteSurvey:
                 self._add_status(report.node, check)
                 if check.status.health:
                     self.health[node.id] = check.status.health
+            # Nodes before 0.4 never load a route with a guard.
+            if isinstance(check, ProxyCheck) and not node.is_before_0_4:
+                if report.state not in _NO_PROXY and not check.status.problem:
+                    self._sound[report.node] = check.status
             if node.is_before_0_4:  # these offer HTTP/2 with any HAProxy
                 self._older.add(report.node)
             elif not offers_http2(report.version):
@@ -138,7 +145,8 @@ class RouteSurvey:
         tasks = [task for task in running if task.attachments]
         routes = view.routes.of(service.id)
         for position, route in enumerate(routes):
-            serving = self._loaded.get(f"{service.id}.{position}", [])
+            name = f"{service.id}.{position}"
+            serving = self._loaded.get(name, [])
             # Nodes before 0.4 know no guards. For such a route they need an upgrade, not time.
             is_guarded = is_near_guard(route, routes, view.routes.guarded_names())
             node_problems = tuple(self._node_problems(serving, self._older if is_guarded else ()))
@@ -165,6 +173,7 @@ class RouteSurvey:
                     ready_tasks=len(tasks) - deaf,
                     asleep=is_asleep(service.spec) and not is_stopped(view, service),
                     serving_nodes=tuple(serving),
+                    loading_nodes=tuple(self._loading_nodes(view, name, route, host)),
                     certificate=None if route.plain else _certificate(view, host),
                     dns=self.name_report(host),
                 )
@@ -188,6 +197,20 @@ class RouteSurvey:
                         *certificate_problems,
                     ),
                 )
+
+    def _loading_nodes(
+        self, view: StoreView, name: str, route: RouteRecord, host: str
+    ) -> Iterator[str]:
+        needs_certificate = not route.plain and _is_certificate_at_hand(view, host)
+        for node, status in self._sound.items():
+            if status.urls is None:
+                has_url = name in status.routes
+            else:  # a route keeps its name when it gets another host name or path
+                has_url = route.url(host) in status.urls.get(name, ())
+            has_certificate = status.certified is None or host in status.certified
+            gets_certificate = needs_certificate and host not in status.refused_certificates
+            if not has_url or (gets_certificate and not has_certificate):
+                yield node
 
     def name_report(self, host: str, *, without: str = "") -> NameReport:
         """Where a name points; as if the node named ``without`` were off."""
@@ -244,6 +267,13 @@ def _task_problems(
         )
     elif nodes := {name for names in closed.values() for name in names}:
         yield f"{name_some(nodes)} cannot connect to port {route.port} of some tasks"
+
+
+def _is_certificate_at_hand(view: StoreView, host: str) -> bool:
+    """Whether a name has a certificate, or gets one without an order, which may take any time."""
+    status = certificate_status(view, host)
+    is_being_made = status.state is CertificateState.PENDING and not is_acme(status.source)
+    return is_being_made or bool(status.fingerprint)
 
 
 def _certificate(view: StoreView, host: str) -> CertificateReport:

@@ -310,6 +310,7 @@ async def test_after_a_failed_reload_the_old_routes_stay_and_still_get_task_upda
     while await rig.served_by("shop.test") != "web.2":
         await rig.controller.wait_applied()
     assert rig.controller.status().routes == ("web.0",)
+    assert rig.controller.status().urls == {"web.0": (rig.route("shop.test").url("shop.test"),)}
 
 
 @pytest.mark.parametrize("reason", ["last route", "excluded node"])

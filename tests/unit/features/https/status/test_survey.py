@@ -59,6 +59,17 @@ def test_working_route_has_no_fault(world):
     assert route.certificate.state == "pending"
 
 
+def test_a_proxy_that_has_the_route_under_its_earlier_name_is_still_loading(world):
+    def with_name(host):
+        status = replace(SERVING.status, urls={"web.0": (f"https://{host}",)}, certified=(SHOP,))
+        return ProxyCheck(status=status)
+
+    for old in list(world.store.nodes()):
+        world.nodes(replace(old, description=replace(old.description, checks_readiness=True)))
+    route, _ = survey(world, a=with_name(SHOP), b=with_name("old.example.com"))
+    assert route.loading_nodes == ("b",)
+
+
 @pytest.mark.parametrize(
     ("check", "fault"),
     [
