@@ -1,6 +1,7 @@
 """``stop``, ``start`` and ``restart``: for services, for stacks, and for names of either."""
 
 from collections.abc import Callable, Container, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 import click
@@ -80,7 +81,22 @@ def stop_services(
             together = [service for service in members if service.spec.name in stage]
             _set_all(app, together, stopped=True)
             if not waiting.detach:
-                _wait(app, together, waiting.timeout)
+                _await_stop(app, together, waiting.timeout)
+
+
+def _await_stop(app: App, services: Sequence[ApiService], timeout: float | None) -> None:
+    """A deployment that has waited for a job starts it anew. That run is not waited for."""
+    statuses = wait.wait_for_convergence(
+        app,
+        [service.id for service in services],
+        timeout=timeout,
+        follow=_FOLLOW,
+        until=lambda status: status.converged or not status.stopped,
+    )
+    wait.print_results(app, [status for status in statuses if status.stopped])
+    for status in statuses:
+        if not status.stopped:
+            app.warn(f"{status.name} was started again meanwhile; see swarmlet work ls")
 
 
 def start_services(
@@ -126,6 +142,8 @@ def restart_services(app: App, services: Sequence[ApiService], waiting: Waiting)
         if turn is None:
             _restart_one_by_one(app, to_start, to_replace, waiting)
         else:
+            # The deployment before it may leave a canary, which a restart would promote.
+            turn.check_again = partial(_to_replace, app, to_replace)
             steps = tuple(ordered.restarting_steps(to_start, to_replace))
             _carry_out(app, turn, PlanRequest(kind=turn.kind, steps=steps), waiting)
 

@@ -52,6 +52,7 @@ class StepRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     spec: Json = None
     #: Without a spec: the service gets new tasks.
     restarts: bool = False
+    reruns_if_ended: bool = False
     registry_auth: str = ""
 
 

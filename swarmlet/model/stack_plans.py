@@ -106,6 +106,8 @@ class PlanStep(_Record, frozen=True, kw_only=True):
     registry_auth: str = ""
     #: It was stopped when the plan began. A later stop is somebody's wish, and is not undone.
     starts: bool = False
+    #: That start runs it again if it had ended before its stop, as in Compose.
+    reruns_if_ended: bool = False
 
 
 class TakenStep(_Record, frozen=True):

@@ -14,10 +14,12 @@ from swarmlet.model.access.grants import KINDS, SECRET, VOLUME, GrantKind
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL, VERSION_LABEL
 from swarmlet.model.objects import Secret
+from swarmlet.model.stack_plans import Plan
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import commands
+from swarmlet.state.plans import running_plan
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels
 
@@ -26,6 +28,7 @@ def require_own_command(view: StoreView, caller: Caller, command: commands.AnyCo
     """Raise NotAllowed unless a deployer's command stays in its stacks. ``view`` is unfiltered."""
     if caller.role is not ClientRole.DEPLOYER:
         raise NotAllowed(f"client {caller.name} is a {caller.role}, and may change nothing")
+    _require_admins_plan_spared(view, caller, command)
     match command:
         case commands.BeginDeployment():
             require_own_stack(caller, command.stack)
@@ -155,6 +158,29 @@ def require_own_stack(caller: Caller, stack: str) -> None:
             advice=f"choose another name: {stack_patterns.RULE}",
         )
     raise _outside(caller, f"this request is for stack {stack[:80]}")
+
+
+def require_may_end(caller: Caller, stack: str, plan: Plan) -> None:
+    """A deployer must not leave an admin's work half done."""
+    if not (caller.is_admin or plan.by_deployer):
+        raise NotAllowed(
+            f"an admin's {plan.kind} of {stack} is under way",
+            advice="wait for its end, or ask an admin to cancel it",
+        )
+
+
+def _require_admins_plan_spared(
+    view: StoreView, caller: Caller, command: commands.AnyCommand
+) -> None:
+    """A rollback, and each other change of a stack's history, can end the running plan."""
+    match command:
+        case (
+            commands.BeginDeployment()
+            | commands.SetDeploymentState()
+            | commands.DeleteDeployments()
+        ):
+            if caller.has_stack(command.stack) and (plan := running_plan(view, command.stack)):
+                require_may_end(caller, command.stack, plan)
 
 
 def _names_in(view: StoreView, command: commands.BeginDeployment) -> list[str]:

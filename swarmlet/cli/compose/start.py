@@ -3,7 +3,8 @@
 Under Compose, a container that starts again reads the present files of its project's folder.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 
 import click
 
@@ -65,13 +66,18 @@ def restart(app: App, names: tuple[str, ...], *, no_deps: bool) -> None:
     if not no_deps:
         dependents = with_dependents(project.outline, chosen, restarting=True)
         chosen = [name for name in dependents if name in project.deployed]
+    _require_decided(app, project, chosen)
+    options = deploying.waiting_options(wait=False, wait_timeout=0)._replace(kind=PlanKind.RESTART)
+    options = options._replace(check_again=partial(_require_decided, app, project, chosen))
+    _deploy_as_they_are(app, project, dict.fromkeys(chosen, Treatment.RESTART), options)
+
+
+def _require_decided(app: App, project: ComposeProject, chosen: Sequence[str]) -> None:
     for name in chosen:
         _, status = fetch_progress(app.client, project.deployed[name].details.id)
         # If no task runs, there is none to spare, and the restart may bring the corrected file.
         if status.running or status.step:
             lifecycle.require_decided(status, retry="swarmlet compose up -d")
-    options = deploying.waiting_options(wait=False, wait_timeout=0)._replace(kind=PlanKind.RESTART)
-    _deploy_as_they_are(app, project, dict.fromkeys(chosen, Treatment.RESTART), options)
 
 
 def _is_down(app: App, project: ComposeProject, name: str) -> bool:

@@ -1,6 +1,6 @@
 """What a caller asks of a deployment, besides the stack itself."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from swarmlet.cli.service.registry import PinnedImage
@@ -31,6 +31,8 @@ class DeployOptions(NamedTuple):
     is_confirmed: bool = False
     #: The manager's answer, if the command has asked for it after it has read the services.
     turns: StackTurns | None = None
+    #: See :attr:`.Turn.check_again`.
+    check_again: Callable[[], object] = lambda: None
 
     #: Services of the stack that are not obsolete, although this deployment lacks them.
     spared: Collection[str] = ()

@@ -37,6 +37,7 @@ class Handover:
     def run(self) -> Outcome:
         """Raises SwarmletError, or PlanTooLarge before any service has changed."""
         app, turn, options = self._app, self._turn, self._options
+        turn.check_again = options.check_again
         first = turn.hand_over(self._work_out, replaces=options.replaces, timeout=options.timeout)
         for other in turn.ahead if options.replaces else ():
             app.warn(f"this replaces {describe(other)}")
@@ -94,7 +95,7 @@ class Handover:
 
     def _explain(self, error: SwarmletError, watcher: PlanWatcher) -> None:
         for name in sorted(self._held):
-            self._app.warn(f"{name} starts again when no job of the stack runs any more")
+            self._app.warn(f"{name} starts again when no job that it waits for runs any more")
         desired = self.change.desired
         written = {name: desired[name].spec for name in desired if watcher.has_changed(name)}
         Aftermath(self._app, self._turn.stack, written).explain(error, self._turn.id)

@@ -81,6 +81,7 @@ def _step(change: StackChange, name: str, options: DeployOptions) -> StepRequest
         after=tuple(change.after.get(name, ())),
         stops_for=tuple(jobs) if jobs and not reason_to_serve(service.spec) else (),
         spec=service.spec_json if service.existing is None else service.changed,
+        reruns_if_ended=service.is_as_compose,
         registry_auth=next(iter(service.headers.values()), ""),
     )
 

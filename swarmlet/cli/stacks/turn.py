@@ -53,6 +53,8 @@ class Turn:
         self.has_waited = False
         #: The jobs that other deployments have run meanwhile.
         self.jobs_run: tuple[str, ...] = ()
+        #: Repeats the command's own checks after a wait. It may raise SwarmletError.
+        self.check_again: Callable[[], object] = lambda: None
         self._app = app
         self._asked_at = turns.now
         self._is_in_line = False
@@ -74,6 +76,7 @@ class Turn:
             with self._leaving_line_on(BaseException):
                 if (self.ahead or self.has_waited) and not replaces:
                     self._wait(timeout)
+                    self.check_again()
                 request = replace(work_out(), asked_at=self._asked_at)
             with self._leaving_line_on(RemoteError):
                 if progress := self._send(request):

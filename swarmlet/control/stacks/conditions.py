@@ -9,6 +9,7 @@ from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, TaskCause, TaskState
 from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
+from swarmlet.state.stacks import stack_services
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
 
@@ -96,5 +97,19 @@ def is_at_work(view: StoreView, service: Service) -> bool:
     """Whether a job without a schedule has a task that runs, or may start at any moment."""
     if not service.spec.is_job or has_schedule(service.spec.labels):
         return False
+    if any(task.running_at and may_run(view, task) for task in view.stopping_tasks(service.id)):
+        return True  # it may write until its grace period ends
     tasks = view.active_tasks(service.id)
     return any(task.desired is TaskState.RUNNING and may_run(view, task) for task in tasks)
+
+
+def running_migrations(view: StoreView, stack: str) -> list[str]:
+    """The jobs at work for which services stay stopped. An export that takes hours is none."""
+    jobs = sorted(s.spec.name for s in stack_services(view, stack) if is_at_work(view, s))
+    steps = [step for plan in view.plans.get(stack, ()) for step in plan.steps]
+    awaited = {job for step in steps for job in step.stops_for}
+    if not awaited:
+        return jobs  # the plan that would tell is forgotten
+    needs = (need for step in steps for need in step.after)
+    awaited.update(n.service for n in needs if n.condition is DependencyCondition.COMPLETED)
+    return [job for job in jobs if job in awaited]

@@ -12,9 +12,9 @@ from swarmlet.control.autoscaling.edits import edited_spec
 from swarmlet.control.images import logins
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.errors import AlreadyExists, InvalidInput, NotAllowed, NotFound
-from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.releases import PROMOTE, STEPS
+from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
@@ -55,10 +55,20 @@ def writes_of(view: StoreView, plan: Plan, step: PlanStep, new_id: str, now: Ins
     if step.action is StepAction.IDLE:
         return StepWrites(StepEffect.UNCHANGED)
     effect, writes = _update(view, plan, step, old, now)
-    if step.starts or old.id in view.held_for_jobs:
+    if step.starts or old.id in view.held_for_jobs or _was_cut_for(view, plan, old):
         # After the update, or the old version would run once more.
         writes += (SetStopped(id=old.id, is_stopped=False),)
     return StepWrites(effect, writes)
+
+
+def _was_cut_for(view: StoreView, plan: Plan, job: Service) -> bool:
+    """Whether a user has stopped a job's earlier run, so that this deployment need not wait."""
+    if plan.kind is not PlanKind.DEPLOYMENT or job.id not in view.stopped:
+        return False
+    if not job.spec.is_job or has_schedule(job.spec.labels):
+        return False
+    changed = (task for task in view.tasks_of_service(job.id) if task.version > plan.began_index)
+    return not all(map(restart.ended_by_itself, changed))
 
 
 def _end(view: StoreView, plan: Plan, step: PlanStep) -> StepWrites:
@@ -97,7 +107,8 @@ def _next_spec(view: StoreView, plan: Plan, step: PlanStep, old: Service) -> Ser
     if is_at_work(view, old):
         return None  # a plan with another version of the job has waited for its end
     if not step.writes:
-        return _restarted(old.spec) if step.starts and _has_ended(view, old) else None
+        reruns = step.starts and step.reruns_if_ended and _has_ended(view, old)
+        return _restarted(old.spec) if reruns else None
     spec = decode_spec(step.spec)
     is_outdated = plan.kind is not PlanKind.DEPLOYMENT and old.written > plan.began_index
     if spec is None or is_outdated:
@@ -115,8 +126,8 @@ def _restarted(spec: ServiceSpec) -> ServiceSpec:
 
 
 def _has_ended(view: StoreView, service: Service) -> bool:
-    """Whether a stopped service had ended before its stop. Compose would start it again."""
-    if AS_COMPOSE_LABEL not in service.spec.labels or service.spec.is_job:
+    """Whether a stopped service had ended before its stop."""
+    if service.spec.is_job:
         return False
     slots = map(view.tasks_in_slot, view.unsteady_slots(service.id))
     attempts = filter(None, map(restart.newest_attempt, slots))

@@ -5,14 +5,13 @@ from typing import Final
 
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.stacks import turns
-from swarmlet.control.stacks.conditions import is_at_work
+from swarmlet.control.stacks.conditions import running_migrations
 from swarmlet.control.stacks.plan_runner import PlanRunner, PlanTimers
 from swarmlet.model.objects import Service
 from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, EndPlan, SetStopped
 from swarmlet.state.plans import open_plans, running_plan
-from swarmlet.state.stacks import stack_services
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import ChangeSet, StoreView
 
@@ -85,7 +84,7 @@ def _may_start_again(view: StoreView, stack: str) -> bool:
     """Whether the services that a failed plan has left stopped can serve as they did before."""
     if running_plan(view, stack) or turns.unfinished_version(view, stack):
         return False
-    return not any(is_at_work(view, service) for service in stack_services(view, stack))
+    return not running_migrations(view, stack)
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:

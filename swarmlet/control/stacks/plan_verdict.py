@@ -52,6 +52,9 @@ class PlanJudge:
             return Verdict(Readiness.STARTING, "its turn has not come")
         own = self.of_step(need.service)
         service = self._view.service_by_name(need.service)
+        main = main_of(self._view, service) if service else None
+        if step.action is StepAction.STOP and main and main.spec.name in self.pending:
+            return Verdict(Readiness.RUNNING)  # it ends only with that one, which may wait for this
         if service is None or step.action is not StepAction.RUN:
             return own
         if (self._plan.kind, self._plan.goal) == (PlanKind.RESTART, Goal.SERVING):

@@ -33,6 +33,7 @@ class RollbackOrder:
         self._pending = self._held | {step.name for step in steps if step.action in rollback.WRITES}
         services = list(stack_services(view, stack))
         self._jobs = sorted(s.spec.name for s in services if conditions.is_at_work(view, s))
+        self._migrations = conditions.running_migrations(view, stack)
         present = {service.spec.name: service.spec for service in services}
         replaced = {name: decode_spec(change.before) for name, change in self._changes.items()}
         self._undone_needs = _needs_of({**present, **replaced})
@@ -46,7 +47,8 @@ class RollbackOrder:
         follows = {n.service for n in needs if n.condition is DependencyCondition.COMPLETED}
         for job in self._jobs:
             is_needed = any(need.service == name for need in _all_needs(self._undone_needs, job))
-            if is_needed or name in self._held or (job in follows and name not in self._removed):
+            is_held = name in self._held and job in self._migrations
+            if is_needed or is_held or (job in follows and name not in self._removed):
                 return job
         return ""
 

@@ -3,11 +3,14 @@
 from itertools import takewhile
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.model.dependencies import dependencies_in
 from swarmlet.model.schedules.labels import has_schedule
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState, decode_spec
 from swarmlet.runtime.clock import SECOND, Instant
@@ -83,11 +86,17 @@ def awaited_jobs(view: StoreView, stack: str, plan: Plan) -> list[str]:
             continue
         spec = decode_spec(pending[name].spec) if name in pending else None
         # With the same spec, the run that is under way is the one that the plan asks for.
-        is_replaced = name in disturbed and not (spec and is_same_version(spec, job.spec))
+        is_replaced = name in disturbed and not (spec and _only_runs_again(job.spec, spec))
         needs = dependencies_in(job.spec.labels)
         if is_replaced or any(need.service in disturbed for need in needs):
             names.append(name)
     return sorted(names)
+
+
+def _only_runs_again(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """A job at work is not written, so even a new label would be lost without a wait."""
+    template = replace(new.task_template, force_update=old.task_template.force_update)
+    return replace(new, task_template=template) == old
 
 
 def awaited_one_offs(view: StoreView, plan: Plan) -> list[str]:

@@ -103,12 +103,15 @@ def _admit_step(call: ApiCall, request: PlanRequest, asked: StepRequest) -> Plan
         after=asked.after,
         stops_for=asked.stops_for,
         writes=asked.restarts,
+        reruns_if_ended=asked.reruns_if_ended,
         registry_auth=asked.registry_auth,
     )
     old = _member(call, asked.service)
     is_ending = asked.action in {StepAction.STOP, StepAction.REMOVE}
     if old is None:
-        if asked.spec is None and not is_ending:
+        # A start that has waited behind a removal must not bring the services back.
+        may_create = asked.spec is not None and request.kind is PlanKind.DEPLOYMENT
+        if not may_create and not is_ending:
             raise NotFound(f"service {asked.service} not found")
         return step
     starts = asked.action is StepAction.RUN and old.id in view.stopped

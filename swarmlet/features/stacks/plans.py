@@ -7,7 +7,7 @@ from typing import Final
 import trio
 from msgspec.structs import asdict, replace
 
-from swarmlet.api.access.ownership import require_own_stack
+from swarmlet.api.access.ownership import require_may_end, require_own_stack
 from swarmlet.api.core import shapes
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routes import admission, service_history, services
@@ -20,7 +20,6 @@ from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.errors import (
     FailedPrecondition,
     InvalidInput,
-    NotAllowed,
     NotFound,
     NotSupported,
     OutOfSequence,
@@ -160,7 +159,7 @@ def _replaced_plans(call: ApiCall, view: StoreView, request: PlanRequest) -> tup
     # Those in line were asked for earlier, and would undo this one.
     others = [plan for plan in open_plans(view, stack) if plan.id != ident]
     for plan in others:
-        _require_may_end(call, plan)
+        require_may_end(call.caller, stack, plan)
         require_replaceable(call, plan)
     return tuple(plan.id for plan in others)
 
@@ -180,7 +179,7 @@ async def cancel_plan(call: ApiCall, _: Nothing) -> Nothing:
     """``POST /swarmlet/stacks/{name}/plans/{id}/cancel``: let a plan take no further step."""
     await _supported_view(call)
     plan = _find(call)
-    _require_may_end(call, plan)
+    require_may_end(call.caller, call.params["name"], plan)
     if not plan.is_open:
         raise FailedPrecondition(f"the {plan.kind} has ended already")
     author = await service_history.identify_author(call)
@@ -210,21 +209,13 @@ def _require_new_id(call: ApiCall, view: StoreView) -> None:
     stack, ident = call.params["name"], call.params["id"]
     require_own_stack(call.caller, stack)
     if known := find_plan(view, stack, ident):
-        _require_may_end(call, known)
+        require_may_end(call.caller, stack, known)
     elif not re.fullmatch(r"[a-z0-9]{1,64}", ident):
         raise InvalidInput("the ID of a plan has up to 64 lower-case letters and digits")
     elif any(
         d.id == ident for history in call.unfiltered.view().deployments.values() for d in history
     ):
         raise InvalidInput(f"the ID {ident} was used before")
-
-
-def _require_may_end(call: ApiCall, plan: Plan) -> None:
-    if not (call.caller.is_admin or plan.by_deployer):
-        raise NotAllowed(
-            f"an admin's {plan.kind} of {call.params['name']} is under way",
-            advice="wait for its end, or ask an admin to cancel it",
-        )
 
 
 def _find(call: ApiCall) -> Plan:

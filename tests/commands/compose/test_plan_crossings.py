@@ -1,0 +1,107 @@
+"""Plans beside running jobs, releases in steps, sidecars, removals and deployers."""
+
+import pytest
+from swarmlet.model.access.roles import Caller, ClientRole
+
+from tests.commands.compose.test_plans import FILE, Site
+from tests.commands.stacks.shop import error_of
+
+JOB = "services: {job: {image: 'app:1', deploy: {mode: replicated-job, labels: {%s}}}}"
+
+
+@pytest.fixture
+def site(cluster):
+    return Site(cluster)
+
+
+def test_a_deployment_goes_on_when_the_job_that_it_waits_for_is_cut_as_it_advises(site):
+    site.migrating(2)
+    correction = site.up(3, "--replace")
+    site.cluster.until(lambda: "to cut it short: swarmlet stop shop_migrate" in correction.err)
+    site.engine.shutdown_seconds = (3, 3)
+    site.run("stop --timeout 20s shop_migrate")
+    site.until_runs(migrate=3)
+    site.end_migration()
+    assert site.status_of(correction) == 0, correction.err
+    assert site.versions() == {"web": 3, "worker": 3}
+
+
+@pytest.mark.parametrize("atomic", ["false", "true"])
+def test_an_unrelated_job_does_not_keep_a_service_stopped_after_a_failed_migration(site, atomic):
+    export = "  export: {<<: *app, deploy: {mode: replicated-job}}\n"
+    site.write(FILE.replace("  worker:", f"{export}  worker:"))
+    site.migrating(2, env={"ATOMIC": atomic})
+    site.until_runs(export=2)
+    site.end_migration(1)
+    site.until_runs(web=1, export=2)
+
+
+def test_a_job_that_runs_gets_its_new_labels_after_its_end(shop):
+    shop.deploy(JOB % "", "--detach")
+    [job] = shop.cluster.until(shop.containers)
+    command = shop.start_deploying(JOB % "swarmlet.schedule: '0 3 * * *'")
+    shop.cluster.sleep(2)
+    shop.engine.end(job["Id"], 0)
+    assert shop.cluster.finish(command).status == 0
+    assert "swarmlet.schedule" in shop.spec("job")["Labels"]
+
+
+@pytest.mark.parametrize("line", ["restart shop", "compose restart"])
+def test_a_restart_that_has_waited_does_not_promote_the_release_before_it(shop, compose, line):
+    text = """
+    services:
+      db: {image: "app:N", restart: always, pull_policy: never}
+      web:
+        image: app:N
+        restart: always
+        pull_policy: never
+        depends_on: [db]
+        deploy: {replicas: 2, labels: {swarmlet.update.steps: "50%:manual,100%"}}
+    """
+    shop.write(text.replace("N", "1"))
+    compose("up -d")
+    shop.engine.shutdown_seconds = (5, 5)
+    shop.write(text.replace("N", "2"))
+    release = shop.cluster.start("compose", "up", "-d")
+    shop.cluster.until(lambda: "shop_db  updated" in release.err)
+    assert "a release in progress" in error_of(shop.run(line, 1))
+    assert "app:1" in shop.running_images("web")
+
+
+def test_a_stack_stops_although_a_sidecar_depends_on_a_client_of_its_main_service(shop, compose):
+    shop.write("""
+    services:
+      db: {image: "db:17", restart: always}
+      web: {image: "app:latest", restart: always, depends_on: [db]}
+      probe: {image: "app:latest", restart: always, network_mode: "service:db", depends_on: [web]}
+    """)
+    compose("up -d")
+    shop.run("stop --timeout 20s shop")
+    assert shop.running() == []
+    shop.run("start --timeout 20s shop")
+
+
+def test_a_deployer_cannot_end_an_admins_deployment_by_a_rollback(site):
+    site.run("grant add shop --managers")
+    site.migrating(2)
+    bob = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("shop",))
+    assert "an admin's deployment" in site.run("stack rollback -d shop", 7, caller=bob).err
+
+
+def test_only_compose_start_runs_a_service_again_that_had_ended_before_its_stop(shop, compose):
+    shop.write("services: {db: {image: 'db:17'}, seed: {image: 'completes:2', pull_policy: never}}")
+    compose("up -d")
+    for line, starts in [("start shop", ["db"]), ("compose start", ["db", "seed"])]:
+        shop.run("stop shop")
+        shop.take_events()
+        shop.run(line)
+        assert sorted(shop.take_starts()) == starts
+
+
+@pytest.mark.usefixtures("running")
+def test_a_start_that_has_waited_for_a_removal_creates_no_service(shop, compose):
+    shop.engine.shutdown_seconds = (5, 5)
+    down = shop.cluster.start("compose", "down")
+    shop.cluster.until(lambda: "Removing service" in down.err)
+    assert "waiting for the removal" in compose("start", 3).err
+    assert shop.services() == []
