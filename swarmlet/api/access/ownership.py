@@ -181,6 +181,8 @@ def _require_admins_plan_spared(
         ):
             if caller.has_stack(command.stack) and (plan := running_plan(view, command.stack)):
                 require_may_end(caller, command.stack, plan)
+        case _:
+            pass
 
 
 def _names_in(view: StoreView, command: commands.BeginDeployment) -> list[str]:
