@@ -28,7 +28,7 @@ _SHOWN_WITH_VALUES: Final = {
     "Mode.Replicated.Replicas": "replicas",
 }
 #: A counter whose only effect is that a change replaces the tasks.
-_FORCED: Final = "TaskTemplate.ForceUpdate"
+FORCED: Final = "TaskTemplate.ForceUpdate"
 
 
 def parse_fields(differences: Iterable[Json]) -> list[FieldDiff]:
@@ -47,7 +47,7 @@ def summarize_fields(changed: Iterable[FieldDiff]) -> str:
         for path, word in _SHOWN_WITH_VALUES.items()
         if path in by_path
     ]
-    forced = ["tasks restarted"] if by_path.pop(_FORCED, None) else []
+    forced = ["tasks restarted"] if by_path.pop(FORCED, None) else []
     return ", ".join([*with_values, *forced, *_short_field_names(by_path)])
 
 

@@ -41,6 +41,8 @@ from swarmlet.model.service_guards import bypassed_guards
 from swarmlet.model.service_labels import set_since_0_5
 from swarmlet.model.sidecars import OF, main_name
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
+from swarmlet.model.stack_plans import PlanKind
+from swarmlet.model.stacks import stack_of
 from swarmlet.model.validate.specs import (
     service_change_problems,
     service_problems,
@@ -48,8 +50,9 @@ from swarmlet.model.validate.specs import (
 )
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.state import formats
+from swarmlet.state.plans import running_plan
 from swarmlet.state.sidecars import main_of
-from swarmlet.state.stopping import is_held, is_stopped
+from swarmlet.state.stopping import is_held, is_stopped, waits_for_job
 from swarmlet.state.store import StoreView
 
 # The API version that added swap limits for services.
@@ -139,6 +142,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *state_warnings(call.backend.view(), admitted.requested, before, in_stack=in_stack),
         *_loosened_guards(call, admitted, before),
         *_stays_stopped(call, old),
+        *_may_be_undone(call, admitted.spec),
     ]
 
 
@@ -195,10 +199,27 @@ def _stays_stopped(call: ApiCall, old: Service | None) -> list[SpecNotice]:
         return []
     if is_held(view, main_of(view, old) or old):
         return [SpecNotice(f"the recovery starts service {old.spec.name} once its data is back")]
+    if waits_for_job(view, old):  # a start by hand would run the old program during a migration
+        return [SpecNotice(f"service {old.spec.name} is stopped until a job ends")]
     name = main_name(old.spec) or old.spec.name
     return [
         SpecNotice(f"service {old.spec.name} stays stopped until: swarmlet service start {name}")
     ]
+
+
+def _may_be_undone(call: ApiCall, spec: ServiceSpec) -> list[SpecNotice]:
+    """A deployment names the changes that it undoes, but knows none from after its handover."""
+    stack = stack_of(spec)
+    plan = running_plan(call.unfiltered.view(), stack)
+    if plan is None or plan.kind is not PlanKind.DEPLOYMENT:
+        return []
+    if not any(step.writes and step.service == spec.name for step in plan.pending()):
+        return []
+    text = (
+        f"a deployment has yet to write service {spec.name}, and may undo this change; "
+        f"check it after: swarmlet work follow {stack}"
+    )
+    return [SpecNotice(text)]
 
 
 def _with_group_labels(

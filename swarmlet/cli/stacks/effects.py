@@ -11,7 +11,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.client.api import quote_segment
-from swarmlet.display.changes import author_cells, parse_fields, summarize_fields
+from swarmlet.display.changes import FORCED, author_cells, parse_fields, summarize_fields
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
@@ -39,7 +39,8 @@ def find_effects(app: App, service: EditableService, desired: Json) -> Effects:
     if not changes:
         return Effects()
     losses = []
-    open_changes = {change.path: change for change in changes}
+    # A restart does not undo an earlier one.
+    open_changes = {change.path: change for change in changes if change.path != FORCED}
     for revision in _changes_by_hand(app, service.details.id):
         undone = []
         for by_hand in _by_variable(parse_fields(revision["Differences"] or ())):
@@ -101,7 +102,7 @@ def _summarize(changes: Sequence[FieldDiff]) -> str:
     """Such as ``changed: replicas 5 → 2, Env.MODE; removed: Env.DEBUG``."""
     groups: dict[str, list[FieldDiff]] = {"changed": [], "added": [], "removed": []}
     for change in changes:
-        if change.before is None:
+        if change.before is None and change.path != FORCED:
             groups["added"].append(change)
         elif change.after is None:
             groups["removed"].append(change)

@@ -12,8 +12,8 @@ from swarmlet.cli.stacks.steps import StackChange, describe_migrations, plan_req
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import Outcome, PlanWatcher
 from swarmlet.errors import SwarmletError
-from swarmlet.model.plan_routes import MAX_PLAN_BYTES, PlanRequest, StepReport
-from swarmlet.model.stack_plans import PlanKind, StepEffect
+from swarmlet.model.plan_routes import MAX_PLAN_BYTES, FailureReport, PlanRequest, StepReport
+from swarmlet.model.stack_plans import FailureCause, PlanKind, StepEffect
 
 
 class PlanTooLarge(Exception):
@@ -48,7 +48,7 @@ class Handover:
             outcome = watcher.watch(first)
         except SwarmletError as error:
             if watcher.progress is not None and watcher.progress.failure is not None:
-                self._explain(error, watcher)
+                self._explain(error, watcher.progress.failure, watcher)
             raise
         left = {service.spec.name for service in outcome.deployed}
         for name in self._request.obsolete:
@@ -93,8 +93,9 @@ class Handover:
         elif step.was_started:
             app.warn(f"service {name} was stopped by hand, and is started")
 
-    def _explain(self, error: SwarmletError, watcher: PlanWatcher) -> None:
-        for name in sorted(self._held):
+    def _explain(self, error: SwarmletError, failure: FailureReport, watcher: PlanWatcher) -> None:
+        # What has replaced the plan, such as a stop, decides on the services that it has held.
+        for name in () if failure.cause == FailureCause.OVERTAKEN else sorted(self._held):
             self._app.warn(f"{name} starts again when no job that it waits for runs any more")
         desired = self.change.desired
         written = {name: desired[name].spec for name in desired if watcher.has_changed(name)}

@@ -49,6 +49,12 @@ def default_target(view: StoreView, stack: str) -> int:
     return candidates[0]
 
 
+def last_good_before(view: StoreView, stack: str, number: int) -> int | None:
+    """The newest version before this one that has worked, if the history has any."""
+    worked = (d.number for d in history_as_reported(view, stack) if d.state in _WORKED)
+    return max((each for each in worked if each < number), default=None)
+
+
 def history_as_reported(view: StoreView, stack: str) -> list[Deployment]:
     """The history, in which a superseded version has succeeded if its command has said so."""
     plans = view.plans.get(stack, ())

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from swarmlet.control.stacks import cleanup, rollback, verdict
+from swarmlet.control.stacks.rollback_target import last_good_before
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.paths import name_first
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
@@ -66,20 +67,22 @@ def _candidates(view: StoreView, stack: str) -> Iterator[Remainder]:
 
 
 def _services_reached(plan: Plan) -> set[str]:
-    return {step.service for step in plan.steps} - {step.service for step in plan.pending()}
+    # An idle service only gets a one-off, and keeps its version.
+    acted_on = {step.service for step in plan.steps if step.action is not StepAction.IDLE}
+    return acted_on - {step.service for step in plan.pending()}
 
 
 # --- deployments and rollbacks --------------------------------------------------------------------
 
 
 def _is_taken_back(history: Sequence[Deployment], version: Deployment) -> bool:
-    """Whether a rollback has followed, or is about to. What that leaves is its own remainder."""
+    """Whether a rollback has undone it, or is about to. What that leaves is its own remainder."""
     if version.needs_rollback and version.id == history[-1].id:
         return True
     return any(
-        later.returns_to is not None and (later.changes or later.state != DeploymentState.FAILED)
+        later.changes or later.state != DeploymentState.FAILED
         for later in history
-        if later.number > version.number
+        if later.returns_to is not None and later.returns_to < version.number < later.number
     )
 
 
@@ -103,8 +106,10 @@ def _of_deployment(
     is_redeployed = completed.issuperset(done)
     left = [step.service for step in steps if _is_missed(view, step, is_redeployed=is_redeployed)]
     advice = "deploy it again"
-    if version.number > 1:
-        advice += f"; or, if the earlier version suits its data: swarmlet stack rollback {stack}"
+    if target := last_good_before(view, stack, version.number):
+        # Without --to, a rollback after further changes would return to the mix.
+        undo = f"swarmlet stack rollback --to {target} {stack}"
+        advice += f"; or, if the earlier version suits its data: {undo}"
     yield Remainder(version.id, "changed", done, left, advice, is_uncertain=plan is None)
 
 
@@ -120,7 +125,7 @@ def _deployed_since(view: StoreView, stack: str, version: Deployment) -> tuple[s
             if not any(plan.pending()):
                 completed |= _services_reached(plan)
     for later in view.deployments[stack]:
-        if later.number > version.number and later.id not in plans:
+        if later.number > version.number and later.id not in plans and later.returns_to is None:
             reached.update(later.changes)
             if later.state is DeploymentState.SUCCEEDED:
                 completed.update(later.services)

@@ -1,5 +1,7 @@
 """Plans beside running jobs, releases in steps, sidecars, removals and deployers."""
 
+from unittest import mock
+
 import pytest
 from swarmlet.model.access.roles import Caller, ClientRole
 
@@ -12,6 +14,41 @@ JOB = "services: {job: {image: 'app:1', deploy: {mode: replicated-job, labels: {
 @pytest.fixture
 def site(cluster):
     return Site(cluster)
+
+
+def test_a_one_off_of_a_service_that_has_stayed_old_does_not_hide_that(site, monkeypatch):
+    monkeypatch.setattr("swarmlet.cli.task.one_off.attend", mock.Mock(return_value=0))
+    site.migrating(2)
+    site.end_migration(1)
+    site.until_runs(web=1)
+    one_off = site.cluster.start("compose", "run", "web", "sh", env={"V": "2"})
+    site.end_migration()
+    assert site.status_of(one_off) == 0, one_off.err
+    assert site.versions() == {"web": 1, "worker": 2}
+    assert "but not shop_web" in site.run("status", 9).out
+
+
+def test_a_change_by_hand_is_told_that_a_remaining_step_may_undo_it(site):
+    site.migrating(2)
+    told = site.run("service update -d --env-add DEBUG=1 shop_web").err
+    assert "has yet to write service shop_web, and may undo this change" in told
+    assert "service start" not in told, "that would run the old program during the migration"
+    assert "undo" not in site.run("service update -d --env-add DEBUG=1 shop_worker").err
+
+
+@pytest.mark.parametrize("line", ["stop shop", "compose down"])
+def test_a_deployment_that_a_stop_or_a_removal_ends_promises_no_start(site, line):
+    command = site.migrating(2)
+    site.run(line)
+    assert site.status_of(command) == 9
+    assert "starts again" not in command.err
+
+
+def test_a_second_restart_does_not_call_the_first_a_lost_change(site):
+    for _ in range(2):
+        told = site.run("compose restart worker").err
+        assert "added:" not in told
+        assert "loses" not in told
 
 
 def test_a_deployment_goes_on_when_the_job_that_it_waits_for_is_cut_as_it_advises(site):

@@ -82,6 +82,19 @@ def test_a_cancelled_deployment_is_a_problem_until_it_is_mended(shop, cure):
     assert HALFWAY not in problems(shop)
 
 
+def test_a_rollback_into_a_mix_keeps_its_problem_and_the_advised_one_ends_it(shop):
+    leave_in_migration(shop)
+    shop.run("work cancel shop")
+    end_migration(shop)
+    for value in (1, 2):
+        shop.run(f"service update --env-add DEBUG={value} shop_worker")
+    shop.run("stack rollback shop")
+    assert shop.images()["worker"] == "app:2"
+    assert "swarmlet stack rollback --to 1 shop" in shop.run("status", 9).out
+    shop.run("stack rollback --to 1 shop")
+    assert HALFWAY not in problems(shop)
+
+
 @pytest.mark.parametrize("worker", [1, 2])
 def test_a_failed_migration_is_told_once_and_is_the_cause_of_a_mix(shop, worker):
     shop.deploy(release(1), "--as-compose")
