@@ -1,6 +1,6 @@
 """``/services``: lists, inspects, creates, updates, stops, starts and removes services."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from operator import attrgetter
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -65,7 +65,7 @@ async def list_services(call: ApiCall) -> ApiResponse:
 
 
 def list_entries(
-    view: StoreView, services: Iterable[Service], *, with_status: bool = False, with_health: bool
+    view: StoreView, services: list[Service], *, with_status: bool = False, with_health: bool
 ) -> Iterator[Json | None]:
     """Encode services for a list. Yields None between short steps."""
     for service in sorted(services, key=attrgetter("id")):

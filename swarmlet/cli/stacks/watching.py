@@ -99,7 +99,8 @@ class PlanWatcher:
             for progress in self._reports(first):
                 self.progress = progress
                 if progress.taken or [*_waits_of(progress)] != self._waits:
-                    if not isinstance(view, wait.PlainProgress):
+                    if view is not None and not isinstance(view, wait.PlainProgress):
+                        view.show((), stable_in=None)  # or outdated bars would stay on the screen
                         screen.close()  # lines must not be printed into the bars
                         view = None
                     self._show_news(progress)

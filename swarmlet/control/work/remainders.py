@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from swarmlet.control.stacks import cleanup, rollback, verdict
 from swarmlet.control.stacks.rollback_target import last_good_before
+from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.paths import name_first
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
@@ -101,8 +102,12 @@ def _of_deployment(
     if not steps:
         return
     reached, completed = _deployed_since(view, stack, version)
+    # A version also records what others have written to the services of its remaining steps.
+    unwritten = {step.service for step in steps}
+    reached.update(_released_in(version))
     steps = [step for step in steps if step.service not in reached]
-    done = [name for name in version.changes if _is_changed(view, version, name)] if steps else []
+    written = (name for name in version.changes if name not in unwritten)
+    done = [name for name in written if _is_changed(view, version, name)] if steps else []
     is_redeployed = completed.issuperset(done)
     left = [step.service for step in steps if _is_missed(view, step, is_redeployed=is_redeployed)]
     advice = "deploy it again"
@@ -126,10 +131,28 @@ def _deployed_since(view: StoreView, stack: str, version: Deployment) -> tuple[s
                 completed |= _services_reached(plan)
     for later in view.deployments[stack]:
         if later.number > version.number and later.id not in plans and later.returns_to is None:
-            reached.update(later.changes)
+            reached.update(_released_in(later) if later.inferred else later.changes)
             if later.state is DeploymentState.SUCCEEDED:
                 completed.update(later.services)
     return reached | completed, completed
+
+
+def _released_in(version: Deployment) -> Iterator[str]:
+    """The changed services, except those that were only adjusted by hand, and so are still old.
+
+    A deployment by Docker's client differs from that in that it drops the label of ``depends_on``.
+    """
+    for name, change in version.changes.items():
+        before = decode_spec(change.before)
+        after = decode_spec(change.after)
+        is_adjusted = (
+            before is not None
+            and after is not None
+            and DEPENDS_ON.name in after.labels
+            and before.task_template.container.image == after.task_template.container.image
+        )
+        if not is_adjusted:
+            yield name
 
 
 def _is_changed(view: StoreView, version: Deployment, name: str) -> bool:

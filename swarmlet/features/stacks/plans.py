@@ -257,7 +257,8 @@ async def _progress(call: ApiCall, *, known: int) -> PlanProgress:
         stopping=stopping_tasks(view, plan),
         successor=_successor(view, stack, plan),
     )
-    entries = services.list_entries(view, stack_services(view, stack), with_health=True)
+    members = list(stack_services(view, stack))  # the table may change before the first step
+    entries = services.list_entries(view, members, with_health=True)
     return replace(progress, services=tuple(await run_steps(entries)))
 
 

@@ -3,7 +3,9 @@
 from unittest import mock
 
 import pytest
+import trio
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.runtime.pacing import run_steps
 
 from tests.commands.compose.test_plans import FILE, Site
 from tests.commands.stacks.shop import error_of
@@ -26,6 +28,16 @@ def test_a_one_off_of_a_service_that_has_stayed_old_does_not_hide_that(site, mon
     assert site.status_of(one_off) == 0, one_off.err
     assert site.versions() == {"web": 1, "worker": 2}
     assert "but not shop_web" in site.run("status", 9).out
+
+
+def test_a_busy_manager_reports_on_a_plan_while_services_are_created(shop, monkeypatch):
+    async def after_other_tasks(steps):
+        await trio.sleep(1)
+        return await run_steps(steps)
+
+    monkeypatch.setattr("swarmlet.features.stacks.plans.run_steps", after_other_tasks)
+    shop.deploy("services: {a: {image: 'app:1'}, b: {image: 'app:1', depends_on: [a]}}")
+    assert shop.running() == ["a", "b"]
 
 
 def test_a_change_by_hand_is_told_that_a_remaining_step_may_undo_it(site):

@@ -82,6 +82,25 @@ def test_a_cancelled_deployment_is_a_problem_until_it_is_mended(shop, cure):
     assert HALFWAY not in problems(shop)
 
 
+@pytest.mark.parametrize("is_during", [True, False])
+@pytest.mark.parametrize(
+    ("change", "mends"),
+    [
+        ("--env-add DEBUG=1", False),
+        ("--image app:2", True),
+        ("--env-add V=2 --label-rm swarmlet.depends-on", True),  # as docker stack deploy does
+    ],
+)
+def test_only_another_release_of_the_old_service_ends_a_mix(shop, change, mends, is_during):
+    leave_in_migration(shop)
+    lines = [f"service update -d {change} shop_web", "work cancel shop"]
+    for line in lines if is_during else reversed(lines):
+        shop.run(line)
+    found = problems(shop)
+    assert (HALFWAY not in found) == mends
+    assert mends or found[HALFWAY]["Reason"].count("shop_web") == 1
+
+
 def test_a_rollback_into_a_mix_keeps_its_problem_and_the_advised_one_ends_it(shop):
     leave_in_migration(shop)
     shop.run("work cancel shop")
