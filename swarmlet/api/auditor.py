@@ -110,7 +110,9 @@ class AuditedRequest:
         """Add the commands' object and fields to the entry, then commit them."""
         for command in commands:
             self._note_command(command)
-        plans = (command.plan for command in commands if isinstance(command, BeginPlan))
+        plans = [command.plan for command in commands if isinstance(command, BeginPlan)]
+        for plan in plans:
+            self.entry.action = audit_actions.PLAN_ACTIONS[plan.kind]
         steps = [e for plan in plans for step in plan.steps for e in self._entries_of(step)]
         await self._backend.propose(*commands)
         for entry in steps:

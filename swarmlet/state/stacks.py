@@ -103,7 +103,8 @@ def _begin_deployment(store: Store, command: BeginDeployment, now: Instant) -> O
         new = command.deployment
         if new.author == THE_CLUSTER:
             return STALE  # it would leave a stop or a restart half done
-        if new.returns_to is None and (plan.cleanup or any(plan.pending())):
+        # A rollback replaces a plan, but must not start services on volumes that are being removed.
+        if plan.cleanup or (new.returns_to is None and any(plan.pending())):
             message = (
                 f"a {plan.kind} of stack {command.stack} by {plan.author.name} is under way; "
                 "repeat the command after its end"

@@ -10,6 +10,8 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
+from swarmlet.model.stack_plans import PlanKind
+
 # The paths of GET requests that hand out keys or files, or open a terminal.
 _RECORDED_GET: Final = re.compile(
     rb"/(?:swarm|swarm/unlockkey|swarmlet/backup|archive|export|get|attach/ws)/*$"
@@ -55,6 +57,15 @@ _SHOWN: Final = {
 PROGRESS_ACTIONS: Final = frozenset(
     {"image.build", "image.load", "image.pull", "image.push", "plugin.pull", "plugin.push"}
 )
+
+#: The action of a handover, once its plan is admitted. All kinds come by one route.
+PLAN_ACTIONS: Final = {
+    PlanKind.DEPLOYMENT: "stack.deploy",
+    PlanKind.RESTART: "stack.restart",
+    PlanKind.START: "stack.start",
+    PlanKind.STOP: "stack.stop",
+    PlanKind.REMOVAL: "stack.remove",
+}
 
 #: The action of ``GET /swarm``, whose response has the join tokens.
 READ_TOKENS: Final = "token.read"

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.control.access.ownership import Owners, specs_in_use
 from swarmlet.model.access import grants
+from swarmlet.model.https.acme_settings import AcmeSettings
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.naming import PATH_MEMORY, STACK_LABEL, VERSION_LABEL
 from swarmlet.model.objects import Config, Secret
@@ -15,8 +16,10 @@ from swarmlet.state.store import StoreView
 
 
 def needed_files(view: StoreView, specs: Iterable[ServiceSpec]) -> set[str]:
-    """The IDs of the secrets and configs of these specs, and of the passwords of backups."""
+    """The IDs of the secrets and configs of these specs, of backups, and for certificates."""
     keys = {BACKUP_SECRET.get(service.spec.labels, "") for service in view.services()}
+    acme = AcmeSettings.of(view.cluster_labels, "")
+    keys.update((acme.eab_secret, *(dns.secret for dns in acme.dns)))
     ids = {secret.id for secret in view.secrets.all() if keys & {secret.id, secret.spec.name}}
     for spec in specs:
         container = spec.task_template.container
@@ -50,5 +53,8 @@ def _specs_of(view: StoreView, stack: str) -> Iterator[ServiceSpec]:
     yield from earlier_specs(view, stack)
     for service in stack_services(view, stack):
         yield from specs_in_use(service)
+        # A task is kept if its secret only gets another name, and goes on mounting the old one.
+        templates = {task.spec_version: task.spec for task in view.active_tasks(service.id)}
+        yield from (ServiceSpec(task_template=template) for template in templates.values())
         if service.previous_spec:  # without its files, ``service rollback`` would fail
             yield service.previous_spec

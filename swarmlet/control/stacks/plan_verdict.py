@@ -62,6 +62,9 @@ class PlanJudge:
             if own.progress is Readiness.RUNNING and not self.has_run_for(service, MONITOR):
                 return Verdict(Readiness.STARTING, "it must keep running")
             return own
+        if self._plan.kind is PlanKind.START and not need.required:
+            if own.progress is Readiness.CRASH_LOOP:
+                return own._replace(progress=Readiness.FAILED)  # else its clients would stay down
         health = self.health(service)
         return conditions.judge_condition(self._view, need.condition, service, health, own)
 

@@ -47,7 +47,7 @@ def unfinished_version(view: StoreView, stack: str) -> Deployment | None:
 
 
 def later_deployment(view: StoreView, stack: str, plan: Plan, now: Instant) -> Plan | None:
-    """A deployment that was asked for after a plan, and has succeeded, which the plan would undo.
+    """A successful deployment or removal that was asked for after a plan, which would undo it.
 
     A laptop has then slept before its handover, or an older pipeline has had the slower build.
     """
@@ -59,8 +59,10 @@ def later_deployment(view: StoreView, stack: str, plan: Plan, now: Instant) -> P
     for other in view.plans.get(stack, ()):
         # A time ahead of now is from a wrong clock, and would refuse every deployment until then.
         is_later = plan.asked_at + AT_ONCE < other.asked_at <= now
-        if is_later and (other.kind, other.state) == (PlanKind.DEPLOYMENT, PlanState.SUCCEEDED):
-            if any(step.writes and step.service in changed for step in other.steps):
+        is_version = other.kind in {PlanKind.DEPLOYMENT, PlanKind.REMOVAL}
+        if is_later and is_version and other.state is PlanState.SUCCEEDED:
+            steps = (s for s in other.steps if s.writes or s.action is StepAction.REMOVE)
+            if any(step.service in changed for step in steps):
                 return other
     return None
 

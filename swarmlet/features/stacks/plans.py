@@ -127,8 +127,8 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
     later = turns.later_deployment(call.unfiltered.view(), stack, admitted.plan, call.backend.now())
     if later is not None and not request.replaces:
         raise FailedPrecondition(
-            f"{later.author.name} began a deployment of {stack} later than this command, and was "
-            "first; nothing was changed, since that would undo it",
+            f"{later.author.name} began a {later.kind} of {stack} later than this command, and "
+            "was first; nothing was changed, since that would undo it",
             advice=f"see swarmlet stack history {stack}; to undo it, repeat the command",
         )
     command = BeginPlan(

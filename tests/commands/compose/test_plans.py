@@ -203,6 +203,15 @@ def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_one(sit
     assert site.versions() == {"web": 3, "worker": 3}
 
 
+def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_removal(site):
+    sleeper = site.hold_before_its_first_change("compose", "up", "-d", "--yes")
+    site.cluster.sleep(6)
+    site.run("compose down")
+    sleeper.resume()
+    assert "began a removal of shop later" in error_of(site.cluster.finish(sleeper))
+    assert site.services() == []
+
+
 def test_replace_fails_the_first_command_and_spares_its_migration(site):
     first = site.migrating(2)
     second = site.up(3, "--replace")
@@ -414,3 +423,28 @@ def test_a_container_that_can_never_start_fails_the_command_before_its_timeout(
 ):
     shop.write({"services": {"web": {"image": image, "restart": "always"}}})
     assert "within" not in error_of(compose("up -d --wait-timeout 30", 9))
+
+
+def test_a_start_goes_on_without_a_dependency_that_keeps_crashing(compose, shop):
+    shop.write("""
+        services:
+          db: {image: "app:2", restart: always, healthcheck: {test: check, interval: 2s}}
+          web: {image: "app:1", restart: always, depends_on: {db: {condition: service_healthy}}}
+    """)
+    compose("up -d")
+    shop.run("stop shop")
+    shop.engine.programs["app:2"] = "crashes"
+    shop.run("start --detach shop")
+    shop.cluster.until(lambda: "web" in shop.running())
+
+
+def test_the_audit_log_names_each_plan_and_what_it_asks_of_each_service(site):
+    site.run("stop shop")
+    site.cluster.sleep(1)
+    lines = site.run("audit --format {{.Action}}:{{.Object}}").out.split()
+    assert {
+        "stack.deploy:shop",
+        "service.create:shop_web",
+        "stack.stop:shop",
+        "service.stop:shop_web",
+    } <= set(lines)
