@@ -1,5 +1,7 @@
 """Waits until a stack has no other writer, and hands a plan over to the leader."""
 
+import signal
+import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Final
@@ -151,7 +153,8 @@ class Turn:
     @contextmanager
     def _leaving_line_on(self, kind: type[BaseException]) -> Generator[None]:
         try:
-            yield
+            with interrupted_by_sigterm():
+                yield
         except kind:
             self._leave_line()
             raise
@@ -162,6 +165,19 @@ class Turn:
             self._is_in_line = False
             with suppress(SwarmletError):
                 self.ask(plan_routes.CANCEL, Nothing())
+
+
+@contextmanager
+def interrupted_by_sigterm() -> Generator[None]:
+    """A cancelled pipeline sends SIGTERM, and must leave the line, or say what goes on."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
 
 
 def describe(work: PlanSummary) -> str:

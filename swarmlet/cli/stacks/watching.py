@@ -1,7 +1,5 @@
 """Shows how the leader carries out a plan, and turns the leader's verdict into the command's."""
 
-import signal
-import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
@@ -15,7 +13,7 @@ from swarmlet.cli.service import one_shots, wait
 from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem, parse_progress
 from swarmlet.cli.service.wait import ServiceDidNotConverge, StillStarting
 from swarmlet.cli.stacks.aftermath import print_failed_log
-from swarmlet.cli.stacks.turn import Turn, describe
+from swarmlet.cli.stacks.turn import Turn, describe, interrupted_by_sigterm
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
 from swarmlet.model import plan_routes
 from swarmlet.model.plan_routes import (
@@ -230,7 +228,7 @@ class PlanWatcher:
 def going_on_alone(app: App, turn: Turn) -> Generator[None]:
     """If the block that watches a plan breaks off, say that the plan does not."""
     try:
-        with _interrupted_by_sigterm():
+        with interrupted_by_sigterm():
             yield
     except KeyboardInterrupt:
         app.warn(f"the {turn.kind} goes on in the cluster; {turn.ways_on}")
@@ -238,19 +236,6 @@ def going_on_alone(app: App, turn: Turn) -> Generator[None]:
     except SwarmletError as error:
         error.outcome = f"the outcome is not known; {turn.ways_on}"
         raise
-
-
-@contextmanager
-def _interrupted_by_sigterm() -> Generator[None]:
-    """A cancelled pipeline sends SIGTERM, and its log must say too that the work goes on."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, handler)
 
 
 def _waits_of(progress: PlanProgress) -> Iterator[str]:

@@ -1,5 +1,6 @@
 """Plans beside running jobs, releases in steps, sidecars, removals and deployers."""
 
+import signal
 from unittest import mock
 
 import pytest
@@ -38,6 +39,19 @@ def test_a_busy_manager_reports_on_a_plan_while_services_are_created(shop, monke
     monkeypatch.setattr("swarmlet.features.stacks.plans.run_steps", after_other_tasks)
     shop.deploy("services: {a: {image: 'app:1'}, b: {image: 'app:1', depends_on: [a]}}")
     assert shop.running() == ["a", "b"]
+
+
+def test_a_command_in_line_takes_sigterm_as_ctrl_c_and_leaves_the_line(site, request):
+    first = site.migrating(2)
+    first.interrupt()
+    site.cluster.finish(first)
+    handler = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, handler))
+    waiting = site.in_line(3)
+    assert signal.getsignal(signal.SIGTERM) is signal.default_int_handler
+    waiting.interrupt()
+    assert site.status_of(waiting) == 130
+    assert "waiting" not in site.run("work ls").out
 
 
 def test_a_change_by_hand_is_told_that_a_remaining_step_may_undo_it(site):
