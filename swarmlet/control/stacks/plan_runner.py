@@ -317,6 +317,9 @@ class PlanRunner:
         return self._fail(late, FailureCause.TIMEOUT)
 
     def _fail(self, verdict: Verdict, cause: FailureCause = FailureCause.SERVICE) -> EndPlan:
+        if self._is_overtaken():
+            # To repeat the command, as after another failure, would undo a colleague's work.
+            cause = FailureCause.OVERTAKEN
         failure = PlanFailure(cause, verdict.reason, verdict.service, verdict.plain_reason)
         return self._end(DeploymentState.FAILED, failure)
 

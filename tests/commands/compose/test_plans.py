@@ -278,6 +278,13 @@ def test_dockers_deployment_wins_whole_over_one_that_is_under_way(site):
     site.until_runs(web=3, worker=3)
 
 
+def test_a_command_does_not_advise_to_repeat_it_after_docker_has_removed_a_service(site):
+    command = site.migrating(2, caller=Caller(role=ClientRole.ADMIN, name="ann"))
+    site.cluster.delete("/services/shop_migrate")
+    assert site.status_of(command) == 9
+    assert "repeat the command" not in command.err
+
+
 def test_a_change_by_hand_of_one_service_does_not_keep_the_others_old(site):
     command = site.migrating(2)
     site.write_as_docker("worker", 3)
