@@ -126,8 +126,10 @@ async def test_an_only_task_that_starts_unreported_gets_no_second_copy(world, n2
 
 async def cut_off_while_starting(world, machine, seconds):
     """Isolate the node of ``db`` just before it can report that the task runs."""
-    await create_on(world, machine, service_spec("db", "serves:1"))
-    await world.until(lambda: has_state(world, "db", TaskState.STARTING), every=0.001)
+    # After a quick start, the node would report only that the task runs.
+    with slow_engines({"POST /containers/": 0.5}):
+        await create_on(world, machine, service_spec("db", "serves:1"))
+        await world.until(lambda: has_state(world, "db", TaskState.STARTING), every=0.01)
     with world.isolated(machine):
         await trio.sleep(seconds)
         assert machine in world.running("db")
