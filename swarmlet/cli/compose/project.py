@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from swarmlet.cli.stacks.config import StackInputs
 
 #: The key under which a command keeps the path of its saved input.
-_STDIN_COPY: Final = "swarmlet.stdin-copy"
+_STDIN_COPY: Final = "copy of stdin"
 
 
 class ComposeProject:

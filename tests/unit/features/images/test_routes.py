@@ -55,7 +55,7 @@ async def test_the_engine_pulls_an_image_whose_registry_refuses_the_manager(
     puller = ImagePuller(engine)
     service = Mock(volumes_in_registry=AsyncMock(side_effect=ConnectionLost("HTTP 429")))
     call = Mock(query=query, flag=query.__contains__)
-    call.exchange.request.header.return_value = "login"
+    call.registry_auth = "login"
     call.backend.part.return_value = Mock(service=AsyncMock(return_value=service), puller=puller)
     monkeypatch.setattr(lookups, "fresh_view", AsyncMock(return_value=view))
     monkeypatch.setattr(lookups, "_volumes_in_engines", AsyncMock(return_value=None))
