@@ -41,9 +41,8 @@ from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL, docker_name
 from swarmlet.model.objects import Cluster, Task
-from swarmlet.model.specs import NodeSpec
+from swarmlet.model.specs import NodeSpec, decode_spec
 from swarmlet.model.stack_plans import PlanStep, StepAction
-from swarmlet.model.stacks import decode_spec
 from swarmlet.obs.audit_entry import MAX_FIELDS, AuditEntry, AuditResult, clip
 from swarmlet.obs.audit_log import AuditLog, AuditSeries, to_datetime
 from swarmlet.runtime.clock import format_time

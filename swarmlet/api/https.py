@@ -28,8 +28,7 @@ from swarmlet.model.https.routes import (
 )
 from swarmlet.model.https.settings import PROXY_PROTOCOL
 from swarmlet.model.objects import Secret, Service
-from swarmlet.model.specs import ClusterSpec, ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ClusterSpec, ServiceSpec, stack_of
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.security import ca
 from swarmlet.security.dates import TOLERANCE

@@ -22,7 +22,7 @@ from swarmlet.errors import NotAllowed, SwarmletError
 from swarmlet.model.access.grants import CPUS, MEMORY
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.objects import ApiClient, Cluster
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import api_certificates, tls
 

@@ -121,9 +121,9 @@ ROOT: Final[CommandTree] = {
             ),
             "edit": _entry("service.change:edit_by_hand", "Change a service in your editor"),
             "scale": _entry("service.change:scale", "Set the number of replicas"),
-            "restart": _entry("lifecycle:service_restart", "Replace the tasks of services"),
-            "stop": _entry("lifecycle:service_stop", "Stop services until you start them"),
-            "start": _entry("lifecycle:service_start", "Start stopped services"),
+            "restart": _entry("stacks.lifecycle:service_restart", "Replace the tasks of services"),
+            "stop": _entry("stacks.lifecycle:service_stop", "Stop services until you start them"),
+            "start": _entry("stacks.lifecycle:service_start", "Start stopped services"),
             "promote": _entry("service.change:promote", "Take a release to its next step"),
             "rollback": _entry(
                 "service.change:rollback", "Return to an earlier version of a service"
@@ -226,9 +226,9 @@ ROOT: Final[CommandTree] = {
             "ls": _entry("stacks.commands:ls", "List stacks"),
             "ps": _entry("stacks.commands:ps", "List the tasks of a stack"),
             "logs": _entry("logs:stack", "Show the logs of all tasks of a stack"),
-            "restart": _entry("lifecycle:stack_restart", "Replace the tasks of stacks"),
-            "stop": _entry("lifecycle:stack_stop", "Stop stacks until you start them"),
-            "start": _entry("lifecycle:stack_start", "Start stopped stacks"),
+            "restart": _entry("stacks.lifecycle:stack_restart", "Replace the tasks of stacks"),
+            "stop": _entry("stacks.lifecycle:stack_stop", "Stop stacks until you start them"),
+            "start": _entry("stacks.lifecycle:stack_start", "Start stopped stacks"),
             "services": _entry("stacks.commands:services", "List the services of a stack"),
             "rm": _entry("stacks.commands:rm", "Remove stacks"),
             "validate": _entry("stacks.config:validate", "Check stack files without a cluster"),
@@ -305,9 +305,9 @@ ROOT: Final[CommandTree] = {
     "cp": _entry("task.cp:copy", "Copy files into a task, or out of it"),
     "forward": _entry("task.forward:forward", "Bring a service's port to this machine"),
     "logs": _entry("logs:logs", "Show the logs of services or stacks"),
-    "restart": _entry("lifecycle:restart", "Replace the tasks of services or stacks"),
-    "stop": _entry("lifecycle:stop", "Stop services or stacks until you start them"),
-    "start": _entry("lifecycle:start", "Start stopped services or stacks"),
+    "restart": _entry("stacks.lifecycle:restart", "Replace the tasks of services or stacks"),
+    "stop": _entry("stacks.lifecycle:stop", "Stop services or stacks until you start them"),
+    "start": _entry("stacks.lifecycle:start", "Start stopped services or stacks"),
     "client": GroupEntry(
         "Give access to a colleague or a pipeline",
         {

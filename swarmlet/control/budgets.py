@@ -18,8 +18,7 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.model import causes, older_texts
 from swarmlet.model.budgets import MIN_AVAILABLE, NAME
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
-from swarmlet.model.specs import Labels
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import Labels, stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.budgets import member_of, serving_slots
 from swarmlet.state.commands import TaskChange

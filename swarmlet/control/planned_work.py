@@ -15,7 +15,7 @@ from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.reboots import turn_of
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes.labels import exclusive_sources
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import Instant

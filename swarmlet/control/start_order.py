@@ -7,9 +7,8 @@ from swarmlet.control import evictions, restart
 from swarmlet.control.updater import is_unschedulable
 from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in
 from swarmlet.model.objects import Service, Task, TaskCause
-from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.start_order import ends_wait
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
@@ -61,7 +60,7 @@ def awaited_tasks(
     other = view.service_by_name(need.service)
     if other is None or is_stopped(view, other):
         return
-    if other.spec.is_job and has_schedule(other.spec.labels):
+    if other.spec.is_job and view.schedule(other.id) is not None:
         return
     if need.condition is DependencyCondition.COMPLETED:
         # Replicas that serve throughout a migration are also repaired during it.

@@ -8,13 +8,13 @@ what a zero value means. Durations are nanoseconds, memory is bytes, CPU is bill
 
 import enum
 from collections.abc import Sequence
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model import host_access, runtimes
-from swarmlet.model.naming import docker_name
+from swarmlet.model.naming import STACK_LABEL, docker_name
 
 
 class Spec(
@@ -548,3 +548,16 @@ class ClusterSpec(Spec, frozen=True):
     ca_config: CaConfig | None = None
     encryption_config: EncryptionConfig | None = None
     task_defaults: TaskDefaults | None = None
+
+
+_decoder: Final = msgspec.msgpack.Decoder(ServiceSpec)
+
+
+def decode_spec(encoded: bytes) -> ServiceSpec | None:
+    """Decode a spec that a history or a plan holds; None if it is empty."""
+    return _decoder.decode(encoded) if encoded else None
+
+
+def stack_of(spec: ServiceSpec | None) -> str:
+    """The name of a service's stack; "" if it belongs to none."""
+    return spec.labels.get(STACK_LABEL, "") if spec else ""

@@ -6,16 +6,13 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author
 from swarmlet.model.origins import Origin
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.runtime.clock import SECOND, Instant
 
 #: Default timeout of a deployment, in nanoseconds.
 DEFAULT_TIMEOUT: Final = 600 * SECOND
-
-_decoder: Final = msgspec.msgpack.Decoder(ServiceSpec)
 
 
 class DeploymentState(enum.StrEnum):
@@ -77,11 +74,6 @@ def edit_encoded(edit: Callable[[ServiceSpec], ServiceSpec], encoded: bytes) -> 
     return msgspec.msgpack.encode(edit(spec)) if (spec := decode_spec(encoded)) else encoded
 
 
-def decode_spec(encoded: bytes) -> ServiceSpec | None:
-    """Decode a spec that a history holds; None if it is empty."""
-    return _decoder.decode(encoded) if encoded else None
-
-
 class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """One version of a stack. ``number`` counts from 1; ``version`` is the index of the last write.
 
@@ -127,8 +119,3 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     def needs_rollback(self) -> bool:
         """Whether the deployment is atomic and has failed."""
         return self.atomic and self.state is DeploymentState.FAILED
-
-
-def stack_of(spec: ServiceSpec | None) -> str:
-    """The name of a service's stack; "" if it belongs to none."""
-    return spec.labels.get(STACK_LABEL, "") if spec else ""

@@ -14,8 +14,7 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.network_policies.labels import with_closed_host
 from swarmlet.model.objects import THE_CLUSTER, Service, Task
 from swarmlet.model.placement import AFFINITY_LABELS
-from swarmlet.model.specs import Role, ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import Role, ServiceSpec, stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import claims, formats
 from swarmlet.state.commands import STALE, Outcome, PutGrants, PutService, Refusal

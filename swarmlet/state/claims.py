@@ -11,8 +11,7 @@ from typing import Final
 from swarmlet.model.access.grants import ALIAS, BACKUP, HOST, IMAGE, SECRET, VOLUME, GrantKind
 from swarmlet.model.https.routes import declared_routes, route_secrets
 from swarmlet.model.images.store import ImageReference
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import decode_spec, stack_of
+from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
 from swarmlet.model.volumes import labels as volume_labels
 from swarmlet.state import formats
 from swarmlet.state.store import Store, StoreView

@@ -14,8 +14,8 @@ from swarmlet.model.access.grants import MANAGERS, OPEN_HOST, WORKERS_ONLY, Stac
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.network_policies.labels import HOST, closes_host, with_closed_host
 from swarmlet.model.objects import THE_CLUSTER, Revision, Service
-from swarmlet.model.specs import ServiceSpec, TaskSpec
-from swarmlet.model.stacks import decode_spec, edit_encoded, stack_of
+from swarmlet.model.specs import ServiceSpec, TaskSpec, decode_spec, stack_of
+from swarmlet.model.stacks import edit_encoded
 from swarmlet.state import access
 from swarmlet.state.store import Store
 

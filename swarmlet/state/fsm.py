@@ -47,14 +47,12 @@ from swarmlet.state import (
     images,
     ingress,
     notifications,
-    plan_commands,
     recovery,
     repositories,
     schedules,
     secrets,
     serving,
     sidecars,
-    stacks,
     stopping,
     task_claims,
     volume_uses,
@@ -64,6 +62,7 @@ from swarmlet.state import (
 from swarmlet.state.attachments import allocate_attachments
 from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
 from swarmlet.state.https import certificates, routes
+from swarmlet.state.stacks import deployments, plan_commands
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 from swarmlet.state.tables import NamedTable
@@ -84,7 +83,7 @@ FEATURES: Final = (
     recovery,
     repositories,
     schedules,
-    stacks,
+    deployments,
     volumes,
     web,
 )
@@ -223,13 +222,13 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
         return STALE  # it may use a grant that was withdrawn, or quota that another write took
     if refusal := _name_refusal(store, new, old):
         return refusal
-    if refusal := stacks.write_refusal(store, command):
+    if refusal := deployments.write_refusal(store, command):
         return refusal  # a slow client would change a stack that was rolled back meanwhile
     if refusal := secrets.missing_references(store, new, old):
         return refusal  # its tasks could never start
 
     # The allocation changes the store, and nothing undoes that. So no refusal may come after it.
-    may_displace = partial(stacks.may_displace, store, command)
+    may_displace = partial(deployments.may_displace, store, command)
     is_confined = access.is_confined(store, command, old)
     endpoint = allocator.allocate_endpoint(store, new, old, may_displace, is_confined=is_confined)
     if isinstance(endpoint, Refusal):
@@ -259,7 +258,7 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
 
     # A name may be on its way to a service that the deployment has yet to write. If this service
     # gave it up now, clients would get a 404 until then.
-    is_deploying = stacks.applying_deployment(store, command) is not None
+    is_deploying = deployments.applying_deployment(store, command) is not None
     routes.assign_routes(store, new, endpoint.routes, keeps_leftovers=is_deploying)
     if old is not None:
         _stop_abandoned_canaries(store, old, new, now)
@@ -269,7 +268,7 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
     if command.author is not None:
         by_hand = old is not None and command.author != THE_CLUSTER and not command.deployment
         history.record_revision(store, new, old, command.author, command.reason, by_hand=by_hand)
-    stacks.record_write(store, command, old, new.spec)
+    deployments.record_write(store, command, old, new.spec)
     access.record_write(store, command, old, is_confined=is_confined)
     return None
 
@@ -485,12 +484,12 @@ def _delete_service(store: Store, command: commands.DeleteService, now: Instant)
     old = store.service(command.id)
     if old is None:
         return Refusal(NotFound.code, f"service {command.id} not found")
-    if refusal := stacks.write_refusal(store, command):
+    if refusal := deployments.write_refusal(store, command):
         return refusal
     labels = access.enforced_spec(store, old).labels
     store.delete_service(command.id)
     routes.assign_routes(store, old, ())
-    stacks.record_write(store, command, old, None)
+    deployments.record_write(store, command, old, None)
     _refresh_groups(store, now, old)
     tasks = store.tasks_of_service(command.id)
     if store.effective_format >= formats.V0_2 and tasks:

@@ -7,8 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.objects import Author, Revision, Service, UpdateState
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import decode_spec
+from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.state import formats
 from swarmlet.state.store import Store, StoreView
 

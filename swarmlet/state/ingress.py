@@ -20,8 +20,7 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_POOL, NetworkSpec
 from swarmlet.model.objects import Network, Service
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import Refusal

@@ -5,9 +5,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanFailure, PlanState
-from swarmlet.model.stacks import decode_spec
 from swarmlet.state.store import Store, StoreView
 
 #: So many ended plans of a stack are kept, for commands that wake up and ask for their outcome.

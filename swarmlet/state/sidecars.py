@@ -10,8 +10,13 @@ from msgspec.structs import replace
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import GroupMember, Service, Task, TaskGroup, TaskState
 from swarmlet.model.sidecars import is_sidecar, main_name
-from swarmlet.model.specs import ResourceRequirements, Resources, ServiceSpec, total_resources
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import (
+    ResourceRequirements,
+    Resources,
+    ServiceSpec,
+    stack_of,
+    total_resources,
+)
 from swarmlet.model.volumes import labels as volume_labels
 from swarmlet.model.volumes.records import slot_volumes
 from swarmlet.state import formats

@@ -5,7 +5,7 @@ what a rollback returns to, nor any history, and an unfinished update goes on af
 """
 
 from swarmlet.model.objects import Service
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 

@@ -18,7 +18,7 @@ from swarmlet.features.all import FEATURE_ROUTES
 from swarmlet.features.volumes.client import VOLUME
 from swarmlet.model.access.roles import LOCAL_ADMIN, Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes.requests import NodeVolume, RemoveVolumes, VolumeReply
 from swarmlet.state import claims
 

@@ -14,7 +14,7 @@ ROOT: Final = Path(__file__).parents[2]
 LISTED: Final = Path(__file__).with_name("feature_imports.txt")
 
 #: These decide whether and where a task runs or stops, so they count as core.
-ORCHESTRATION: Final = {"access", "budgets", "placement", "sidecars", "volumes"}
+ORCHESTRATION: Final = {"access", "budgets", "encryption", "placement", "sidecars", "volumes"}
 
 #: Modules whose job is to name all features, packages that show all of them, the import of a
 #: Compose project, which deploys a stack with its images, and the setup that restores them all.
@@ -48,6 +48,7 @@ MAY_IMPORT_ANY: Final = (
 NAMESAKES: Final = {
     "swarmlet.api.routes.images",
     "swarmlet.cli.swarm_import.images",
+    "swarmlet.model.work",  # the notion of long work, which all features share
     "swarmlet.playground.images",
     "swarmlet.stack.problems",
 }
@@ -69,6 +70,8 @@ def optional_features_of(module: str) -> set[str]:
         return set()
     if module.startswith("swarmlet.cli.compose."):  # the commands of stacks, in Compose's words
         return {"stacks"}
+    if module.startswith("swarmlet.features.encryption."):  # only turns it on and off
+        return {"encryption"}
     return OPTIONAL & set(module.split("."))
 
 

@@ -14,8 +14,8 @@ from swarmlet.model.access.grants import KINDS, SECRET, VOLUME, GrantKind
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL, VERSION_LABEL
 from swarmlet.model.objects import Secret
+from swarmlet.model.specs import stack_of
 from swarmlet.model.stack_plans import Plan
-from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import commands

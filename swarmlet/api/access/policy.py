@@ -31,8 +31,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec, stack_of
 from swarmlet.model.volumes.labels import KEEP, REPOSITORY
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import Seconds

@@ -40,9 +40,8 @@ from swarmlet.model.secret_files import has_archives
 from swarmlet.model.service_guards import bypassed_guards
 from swarmlet.model.service_labels import set_since_0_5
 from swarmlet.model.sidecars import OF, main_name
-from swarmlet.model.specs import ResourceRequirements, ServiceSpec
+from swarmlet.model.specs import ResourceRequirements, ServiceSpec, stack_of
 from swarmlet.model.stack_plans import PlanKind
-from swarmlet.model.stacks import stack_of
 from swarmlet.model.validate.specs import (
     service_change_problems,
     service_problems,

@@ -41,8 +41,9 @@ from swarmlet.model.objects import Network, Task
 from swarmlet.model.validate.network import PREDEFINED, network_problems, network_warnings
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
-from swarmlet.state import commands, lookup, stacks
+from swarmlet.state import commands, lookup
 from swarmlet.state import ingress as ingress_state
+from swarmlet.state.stacks import deployments
 from swarmlet.state.store import StoreView
 
 # Seconds beyond their grace period that a network's removal waits for its last tasks to stop:
@@ -381,7 +382,7 @@ async def prune_networks(call: ApiCall) -> ApiResponse | None:
 def _prunable(call: ApiCall, view: StoreView, criteria: filters.Filters) -> list[Network]:
     """The unused networks that match the prune filters; never an ingress network."""
     before = filters.parse_until(criteria, call.backend.now())
-    kept_for_rollback = stacks.earlier_networks(view)
+    kept_for_rollback = deployments.earlier_networks(view)
     return [
         network
         for network in sorted(view.networks(), key=lambda n: n.spec.name)

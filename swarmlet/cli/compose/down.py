@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import click
 
-from swarmlet.cli import contexts, lifecycle
+from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.limited_access import require_allowed
@@ -17,7 +17,7 @@ from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.cli.service.convergence import fetch_progress
-from swarmlet.cli.stacks import pulled_images, secrets
+from swarmlet.cli.stacks import lifecycle, pulled_images, secrets
 from swarmlet.cli.stacks.config import load_stack
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove

@@ -8,13 +8,13 @@ from functools import partial
 
 import click
 
-from swarmlet.cli import lifecycle
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.compose import deploying
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.service.convergence import fetch_progress
+from swarmlet.cli.stacks import lifecycle
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.treatments import Treatment

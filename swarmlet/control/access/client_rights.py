@@ -11,7 +11,7 @@ from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.objects import ApiClient, Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.quantities import quote_input
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.state import formats
 from swarmlet.state.access import has_deployer, own_grants, selected_services
 from swarmlet.state.store import StoreView

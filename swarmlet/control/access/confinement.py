@@ -9,8 +9,7 @@ from swarmlet.control.access.denials import grant_remedy
 from swarmlet.model.access.grants import ALIAS, MANAGERS, OPEN_HOST
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.objects import Node, Service
-from swarmlet.model.specs import Role, ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import Role, ServiceSpec, stack_of
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.state import formats, ingress, volumes
 from swarmlet.state.access import enforced_attachments, grants_of, is_by_deployer, lost_aliases

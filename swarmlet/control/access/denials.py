@@ -6,8 +6,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.control.access.ownership import Owners
 from swarmlet.model.access.grants import GrantKind
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.state.access import grants_of
 from swarmlet.state.store import StoreView
 

@@ -18,7 +18,7 @@ from swarmlet.model.naming import AS_COMPOSE_LABEL, IMAGE_LABEL, STACK_LABEL, VE
 from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.network_policies.labels import PolicyPeer
 from swarmlet.model.service_labels import PREFIX
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes import labels as volume_labels
 
 #: Judges the text of a label; the second argument is its path.

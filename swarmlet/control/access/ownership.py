@@ -15,8 +15,7 @@ from swarmlet.model.access.grants import GrantKind
 from swarmlet.model.images.store import HUB, ImageReference
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Config, Network, Secret, Service
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.state import claims
 from swarmlet.state.access import granting_patterns, grants_of, own_grants, selected_services
 from swarmlet.state.store import StoreView

@@ -5,7 +5,7 @@ from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
 from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import IMAGE
 from swarmlet.model.images.store import ImageReference
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 
 
 def has_repository(scope: StackScope, name: str) -> bool:

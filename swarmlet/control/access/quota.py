@@ -22,8 +22,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.quantities import parse_cpus, parse_size
 from swarmlet.model.schedules.labels import schedule_policy
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.specs import Resources, ServiceSpec, total_resources
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import Resources, ServiceSpec, stack_of, total_resources
 from swarmlet.state.access import granting_patterns, is_by_deployer, own_grants, selected_services
 from swarmlet.state.store import StoreView
 

@@ -17,8 +17,7 @@ from swarmlet.model.constraints import node_matches, parse_constraint
 from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
-from swarmlet.model.specs import NetworkAttachment, ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import NetworkAttachment, ServiceSpec, stack_of
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.state import formats
 from swarmlet.state.access import grants_of, is_bound_to_managers, lost_aliases, short_names

@@ -5,7 +5,7 @@ from swarmlet.control.access.confinement import avoids_managers, is_manager
 from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.access import grants
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes.records import CLUSTER_KEY, OperationKind, VolumeGroup, VolumeOperation
 
 

@@ -12,7 +12,7 @@ from swarmlet.model.autoscaling import CURRENT_LABEL
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.cluster_name import UNNAMED
 from swarmlet.model.objects import StoredImage
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes import backup_secrets, labels
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.records import VolumeGroup

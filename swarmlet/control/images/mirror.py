@@ -7,7 +7,7 @@ from swarmlet.control.images.store import holder_notes, live_holders, settings
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.images.store import STORE_ADDRESSES, ImageReference
 from swarmlet.model.objects import Node, Service, StoredImage
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 

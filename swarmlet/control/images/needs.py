@@ -10,7 +10,7 @@ from swarmlet.model.naming import IMAGE_ID
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.history import spec_changes
 from swarmlet.state.plans import planned_specs
-from swarmlet.state.stacks import earlier_specs
+from swarmlet.state.stacks.deployments import earlier_specs
 from swarmlet.state.store import StoreView
 
 #: A service's image and those before it, to which a rollback needs no registry.

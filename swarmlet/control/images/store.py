@@ -7,8 +7,7 @@ from swarmlet.control.images.needs import RECENT_IMAGES, ImageUse, image_uses
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.images.store import INDEX_TYPES, ImageReference, ImageSettings, read_settings
 from swarmlet.model.objects import ImageSource, Service, StoredImage, TaskState
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.state import formats, history
 from swarmlet.state.commands import ImageChange
 from swarmlet.state.store import StoreView

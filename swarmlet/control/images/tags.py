@@ -2,8 +2,7 @@
 
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.objects import Service, StoredImage
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.state.history import spec_changes
 from swarmlet.state.store import StoreView
 

@@ -24,13 +24,13 @@ from swarmlet.model.network_policies.labels import (
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.sidecars import is_sidecar, main_name
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import DeploymentState, stack_of
+from swarmlet.model.specs import ServiceSpec, stack_of
+from swarmlet.model.stacks import DeploymentState
 from swarmlet.state import formats
 from swarmlet.state.access import enforced_spec, grants_of, has_deployer
 from swarmlet.state.lookup import older_node_names
 from swarmlet.state.sidecars import main_of, sidecars_of
-from swarmlet.state.stacks import latest
+from swarmlet.state.stacks.deployments import latest
 from swarmlet.state.store import StoreView
 
 _ADVICE: Final = "upgrade swarmlet on all nodes, or remove those that will not return"

@@ -6,7 +6,7 @@ from typing import Final
 from swarmlet.model.notifications.receiver_urls import HIDDEN
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.runtime.plain_text import one_line, remove_escape_sequences
-from swarmlet.state.stacks import stack_services
+from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.store import StoreView
 
 #: The limit of a reason in a message, in bytes.

@@ -23,8 +23,7 @@ from swarmlet.control.work.listing import find_work
 from swarmlet.model.notifications.records import ReceiverForm
 from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind
-from swarmlet.model.specs import Role
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import Role, stack_of
 from swarmlet.model.volumes.labels import is_local_volume
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.runtime.clock import Instant

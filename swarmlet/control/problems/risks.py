@@ -19,8 +19,7 @@ from swarmlet.model.notifications.records import NotificationReceiver
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.paths import name_first
 from swarmlet.model.risks import ACCEPTED, Risk, RiskKind
-from swarmlet.model.specs import Mount, Role
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import Mount, Role, stack_of
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.default_policy import SETTING as DEFAULT_POLICY

@@ -43,7 +43,8 @@ from swarmlet.model.quantities import format_age
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.stacks import Deployment, stack_of
+from swarmlet.model.specs import stack_of
+from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import volumes

@@ -10,7 +10,7 @@ from swarmlet.model.problems import (
     ClusterProblem,
     ProblemKind,
 )
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 

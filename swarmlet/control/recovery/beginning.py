@@ -15,7 +15,7 @@ from swarmlet.model.reboots import PROGRESS
 from swarmlet.model.recovery import LostNode, Recovery
 from swarmlet.model.schedules.labels import schedule_policy
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes.records import VolumeGroup, repository_key
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import (

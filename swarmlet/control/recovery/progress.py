@@ -17,8 +17,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.recovery import Chore, Recovery, VolumeGap
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.specs import Role
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import Role, stack_of
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.state.lookup import node_name
 from swarmlet.state.stopping import held_services, is_held, is_stopped_since_loss

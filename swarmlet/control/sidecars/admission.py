@@ -17,8 +17,7 @@ from swarmlet.model.sidecars import (
     main_name,
     release_problem,
 )
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.state import formats
 from swarmlet.state.access import grants_of
 from swarmlet.state.lookup import older_node_names

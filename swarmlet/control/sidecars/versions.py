@@ -12,12 +12,13 @@ from swarmlet.control import restart, updater
 from swarmlet.control.releases.status import steps_of
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, UpdateState
 from swarmlet.model.sidecars import is_companion
-from swarmlet.model.stacks import DeploymentState, decode_spec, stack_of
+from swarmlet.model.specs import decode_spec, stack_of
+from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService, SetUpdateStatus
 from swarmlet.state.sidecars import main_of
-from swarmlet.state.stacks import is_same_version, latest
+from swarmlet.state.stacks.deployments import is_same_version, latest
 from swarmlet.state.store import StoreView
 
 #: How long a client that writes a stack may take from a sidecar to its main service.

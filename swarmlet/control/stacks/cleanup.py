@@ -10,7 +10,7 @@ from swarmlet.model.objects import Config, Network, Secret
 from swarmlet.model.stack_plans import Cleanup, Plan
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import claims
-from swarmlet.state.stacks import stack_services
+from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
 

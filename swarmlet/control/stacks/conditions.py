@@ -9,7 +9,7 @@ from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, TaskCause, TaskState
 from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
-from swarmlet.state.stacks import stack_services
+from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
 

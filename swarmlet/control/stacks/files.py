@@ -11,7 +11,7 @@ from swarmlet.model.objects import Config, Secret
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
 from swarmlet.state.commands import DeleteConfig, DeleteSecret
-from swarmlet.state.stacks import earlier_specs, stack_services
+from swarmlet.state.stacks.deployments import earlier_specs, stack_services
 from swarmlet.state.store import StoreView
 
 

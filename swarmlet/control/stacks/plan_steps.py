@@ -16,14 +16,13 @@ from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
-from swarmlet.model.stacks import decode_spec, stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.access import grants_of
 from swarmlet.state.commands import DeleteService, PutService, ServiceWrite, SetStopped
 from swarmlet.state.sidecars import main_of
-from swarmlet.state.stacks import latest
+from swarmlet.state.stacks.deployments import latest
 from swarmlet.state.store import StoreView
 
 #: A larger service fits into no entry of the log, and its step would be proposed for ever.

@@ -29,15 +29,8 @@ from swarmlet.model.objects import THE_CLUSTER, Config, Secret, Service
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.specs import NetworkAttachment, ServiceSpec
-from swarmlet.model.stacks import (
-    Action,
-    Deployment,
-    DeploymentState,
-    ServiceChange,
-    decode_spec,
-    stack_of,
-)
+from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
+from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
 from swarmlet.model.validate.specs import service_change_problems
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator

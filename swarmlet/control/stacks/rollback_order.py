@@ -13,9 +13,9 @@ from swarmlet.model.dependencies import (
     deployment_stages,
 )
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import Action, decode_spec
-from swarmlet.state.stacks import stack_services
+from swarmlet.model.specs import ServiceSpec, decode_spec
+from swarmlet.model.stacks import Action
+from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 

@@ -9,9 +9,9 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.releases import PROMOTE
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Goal, PlanKind, PlanState, StepAction
-from swarmlet.model.stacks import Deployment, DeploymentState, decode_spec
+from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.state.plans import find_plan
 from swarmlet.state.store import StoreView
 

@@ -19,7 +19,8 @@ from swarmlet.control.stacks.verdict import MONITOR, Readiness, Verdict
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.stacks import DEFAULT_TIMEOUT, Action, Deployment, DeploymentState, stack_of
+from swarmlet.model.specs import stack_of
+from swarmlet.model.stacks import DEFAULT_TIMEOUT, Action, Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import (
@@ -30,7 +31,7 @@ from swarmlet.state.commands import (
     SetStopped,
 )
 from swarmlet.state.plans import running_plan
-from swarmlet.state.stacks import SAME_DEPLOYMENT, is_removed, latest
+from swarmlet.state.stacks.deployments import SAME_DEPLOYMENT, is_removed, latest
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import ChangeSet, StoreView
 

@@ -10,12 +10,12 @@ from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.model.dependencies import dependencies_in
 from swarmlet.model.schedules.labels import has_schedule
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
-from swarmlet.model.stacks import Deployment, DeploymentState, decode_spec
+from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.plans import open_plans
-from swarmlet.state.stacks import is_same_version, latest, stack_services
+from swarmlet.state.stacks.deployments import is_same_version, latest, stack_services
 from swarmlet.state.store import StoreView
 
 #: Commands that began within this time of each other may take their turns in either order.

@@ -12,9 +12,10 @@ from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import NOT_UPDATED, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec
+from swarmlet.model.specs import decode_spec
+from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state.stacks import is_same_version, stack_services
+from swarmlet.state.stacks.deployments import is_same_version, stack_services
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 

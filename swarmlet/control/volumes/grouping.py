@@ -12,7 +12,7 @@ from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.defaults import failure_timeouts
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Task, TaskState
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import (
     BackupRecord,

@@ -11,10 +11,11 @@ from swarmlet.control.stacks.rollback_target import last_good_before
 from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.paths import name_first
+from swarmlet.model.specs import decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
-from swarmlet.model.stacks import Deployment, DeploymentState, decode_spec
+from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.state.plans import KEPT
-from swarmlet.state.stacks import is_same_version, stack_services
+from swarmlet.state.stacks.deployments import is_same_version, stack_services
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 

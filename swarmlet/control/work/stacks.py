@@ -17,7 +17,7 @@ from swarmlet.model.stack_plans import FailureCause, Goal, Plan, PlanKind, PlanS
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState
 from swarmlet.model.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.runtime.clock import Instant
-from swarmlet.state.stacks import is_removed
+from swarmlet.state.stacks.deployments import is_removed
 from swarmlet.state.store import StoreView
 
 #: Work is overdue after this many times its timeout, or the default timeout if that is longer.

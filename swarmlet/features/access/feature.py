@@ -29,9 +29,8 @@ from swarmlet.model.images.store import ImageReference
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Network, Service, UpdateState, UpdateStatus
-from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
+from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec, stack_of
 from swarmlet.model.stack_reports import DeniedSetting, StackCheck
-from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.access import own_grants

@@ -22,7 +22,7 @@ from swarmlet.features.images.downloads import Downloader, Downloads
 from swarmlet.features.images.messages import ImageProgress, ImageReply
 from swarmlet.model.images.store import DIGEST, MAX_BLOBS, TAG, is_repository
 from swarmlet.model.objects import StoredImage
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.runtime.setbacks import Setbacks

@@ -20,7 +20,7 @@ from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import StoredImage
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.state.lookup import find_service
 

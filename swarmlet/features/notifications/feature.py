@@ -23,7 +23,7 @@ from swarmlet.model.notifications.records import (
     Silence,
     SilenceScope,
 )
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import AddReceiver, DeleteReceiver, PutSilence

@@ -17,7 +17,7 @@ from swarmlet.model.cluster_backups import layout
 from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.encryption import encryption_of
 from swarmlet.model.recovery import FoundBackup, FoundVolume, Recovery, RecoveryRequest
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes.checks import rebuild_advice
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state import fsm, snapshot

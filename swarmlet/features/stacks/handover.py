@@ -19,9 +19,9 @@ from swarmlet.model.dependencies import deployment_stages
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.objects import Service
 from swarmlet.model.plan_routes import PlanRequest, StepRequest
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
-from swarmlet.model.stacks import Deployment, DeploymentState, stack_of
+from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import secrets
 from swarmlet.state.sidecars import main_of

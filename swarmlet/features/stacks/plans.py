@@ -57,7 +57,7 @@ from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
 from swarmlet.state.commands import BeginPlan, EndPlan, JoinLine
 from swarmlet.state.plans import find_plan, open_plans
-from swarmlet.state.stacks import latest, service_versions, stack_services
+from swarmlet.state.stacks.deployments import latest, service_versions, stack_services
 from swarmlet.state.store import StoreView
 
 #: Seconds for which a handover waits for the end of its plan. One that changes nothing ends sooner,

@@ -19,8 +19,7 @@ from swarmlet.model.logs.settings import select_log_labels
 from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
 from swarmlet.model.secret_files import payloads_of
 from swarmlet.model.serving import ServingRule, moved_targets, rule_of
-from swarmlet.model.specs import ClusterSpec, NetworkAttachment, Role, TaskSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ClusterSpec, NetworkAttachment, Role, TaskSpec, stack_of
 from swarmlet.rpc.core.messages import Assignment, Payloads, SessionSettings
 from swarmlet.security import ca_rotation
 from swarmlet.state import formats

@@ -9,7 +9,7 @@ from functools import partial
 from swarmlet.control.start_order import awaited_tasks, start_needs
 from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.objects import NodeState, Service, Task
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.start_order import LONGEST_WAIT
 from swarmlet.rpc.core.messages import StartOrder
 from swarmlet.state.store import ChangeSet, StoreView

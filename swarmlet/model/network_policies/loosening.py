@@ -22,8 +22,7 @@ from swarmlet.model.publish_addresses import (
     PublishAddresses,
     publish_addresses,
 )
-from swarmlet.model.specs import PortConfig, ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import PortConfig, ServiceSpec, stack_of
 
 
 def loosened_policy(name: str, old: ServiceSpec, new: ServiceSpec) -> Iterator[Loosening]:

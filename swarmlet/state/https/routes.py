@@ -31,8 +31,7 @@ from swarmlet.model.https.routes import (
     unnumbered,
 )
 from swarmlet.model.objects import Service
-from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.state import formats
 from swarmlet.state.commands import Refusal
 from swarmlet.state.store import Store, StoreView

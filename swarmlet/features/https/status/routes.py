@@ -12,7 +12,7 @@ from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.model.https.reports import InactiveLabels, RoutesReport
 from swarmlet.model.https.routes import has_routes
 from swarmlet.model.node_reports import NodeVisitors
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import lookup
 

@@ -10,8 +10,7 @@ from swarmlet.control.service_notes import service_notes
 from swarmlet.control.volumes import grouping
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author, ScalingStatus, Service, TaskState
-from swarmlet.model.specs import Role
-from swarmlet.model.stacks import decode_spec
+from swarmlet.model.specs import Role, decode_spec
 from swarmlet.model.volumes.requests import NodeVolume
 from swarmlet.state import commands, formats
 from swarmlet.state.access import grants_of

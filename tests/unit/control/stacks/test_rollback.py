@@ -12,7 +12,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Placement, Platform, PortConfig, UpdateConfig
 from swarmlet.state.commands import DeleteNetwork, DeleteSecret, PutImage, PutService
-from swarmlet.state.stacks import earlier_networks
+from swarmlet.state.stacks.deployments import earlier_networks
 
 from tests.fakes.scaling import scale_labels
 from tests.fakes.stacks import StackWorld, member

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.objects import THE_CLUSTER, UpdateState, UpdateStatus
-from swarmlet.model.specs import PortConfig
-from swarmlet.model.stacks import Deployment, decode_spec
+from swarmlet.model.specs import PortConfig, decode_spec
+from swarmlet.model.stacks import Deployment
 from swarmlet.model.stacks import DeploymentState as State
-from swarmlet.state import formats, stacks
+from swarmlet.state import formats
 from swarmlet.state.commands import (
     BeginDeployment,
     DeleteDeployments,
@@ -15,6 +15,7 @@ from swarmlet.state.commands import (
     SetDeploymentState,
 )
 from swarmlet.state.https import routes as http_routes
+from swarmlet.state.stacks import deployments
 
 from tests.fakes.routes import route_labels, routed
 from tests.fakes.stacks import ANN, member
@@ -120,7 +121,7 @@ def test_a_write_for_an_ended_deployment_is_refused_with_the_reason_why_it_ended
 )
 def test_a_history_is_cut_at_its_limits(world, monkeypatch, limit, value, returns_to, numbers):
     world.ok(*(begin(f"d{number}", author=ANN) for number in range(5)))
-    monkeypatch.setattr(stacks, limit, value)
+    monkeypatch.setattr(deployments, limit, value)
     world.ok(begin("last", returns_to=returns_to))
     assert [deployment.number for deployment in history(world)] == numbers
 
@@ -130,7 +131,7 @@ def test_a_history_is_cut_at_its_limits(world, monkeypatch, limit, value, return
 
 @pytest.mark.parametrize(
     ("gap", "count"),
-    [(-1, 2), (0, 1), (stacks.SAME_DEPLOYMENT, 1), (stacks.SAME_DEPLOYMENT + 1, 2)],
+    [(-1, 2), (0, 1), (deployments.SAME_DEPLOYMENT, 1), (deployments.SAME_DEPLOYMENT + 1, 2)],
 )
 def test_writes_outside_a_deployment_form_one_version_if_they_follow_closely(world, gap, count):
     write(world, member("web"))
@@ -193,10 +194,10 @@ def test_a_deployment_records_each_services_previous_spec_and_networks_for_a_rol
     write(world, member("web", "app:3"), "first")
     write(world, member("new"), "first")
     assert history(world)[-1].changes["web"].was_updating is (state is UpdateState.PAUSED)
-    assert list(stacks.earlier_specs(world.store, "shop")) == [old.spec]
-    assert stacks.earlier_networks(world.store) == {"id-net"}
+    assert list(deployments.earlier_specs(world.store, "shop")) == [old.spec]
+    assert deployments.earlier_networks(world.store) == {"id-net"}
     world.ok(*(DeleteService(id=name, author=ANN) for name in ("web", "new")))
-    assert list(stacks.earlier_specs(world.store, "shop")) == []
+    assert list(deployments.earlier_specs(world.store, "shop")) == []
 
 
 # --- routes ---------------------------------------------------------------------------------------
@@ -478,7 +479,7 @@ def test_a_write_for_a_deleted_deployment_adds_a_stack_version(world):
 def test_failed_atomic_deployments_and_rollbacks_do_not_count_for_the_history_limit(
     world, monkeypatch, fields
 ):
-    monkeypatch.setattr(stacks, "KEPT", 1)
+    monkeypatch.setattr(deployments, "KEPT", 1)
     world.ok(begin("real"), tell("real", State.SUCCEEDED))
     for ident in "abc":
         world.ok(begin(ident, **fields), tell(ident, State.FAILED))
@@ -487,7 +488,7 @@ def test_failed_atomic_deployments_and_rollbacks_do_not_count_for_the_history_li
 
 def test_a_stack_counts_as_removed_once_a_client_has_deleted_its_last_service(world):
     def is_removed():
-        return stacks.is_removed(world.store, "shop")
+        return deployments.is_removed(world.store, "shop")
 
     assert not is_removed()
     write(world, member("web"))

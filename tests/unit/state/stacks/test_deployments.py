@@ -3,9 +3,10 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.stacks import Deployment
-from swarmlet.state import fsm, stacks
+from swarmlet.state import fsm
 from swarmlet.state.commands import BeginDeployment, PutService, decode, encode
 from swarmlet.state.snapshot import restore_store, snapshot_store
+from swarmlet.state.stacks import deployments
 
 from tests.fakes.stacks import ANN, StackWorld, member
 
@@ -92,7 +93,7 @@ def test_a_new_stack_of_the_same_name_has_a_history_of_its_own(world):
 def test_a_rollback_keeps_the_versions_that_it_undoes(world, monkeypatch):
     for number in range(6):
         world.deploy(member("web", f"app:{number}"))
-    monkeypatch.setattr(stacks, "SPEC_BYTES", 1)
+    monkeypatch.setattr(deployments, "SPEC_BYTES", 1)
     world.roll_back_stack(2)
     assert world.images() == {"web": "app:1"}
 
@@ -110,7 +111,7 @@ def test_stack_history_is_limited_by_count_and_size_but_keeps_the_last_versions(
         world.send(member("web", f"app:{number}"))
     assert [deployment.number for deployment in world.history] == list(range(10, 31))
     for letter in "abcd":
-        world.send(member("web", labels={"large": letter * stacks.SPEC_BYTES}))
+        world.send(member("web", labels={"large": letter * deployments.SPEC_BYTES}))
     assert [deployment.number for deployment in world.history] == [32, 33, 34]
 
 

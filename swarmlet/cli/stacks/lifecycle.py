@@ -25,8 +25,8 @@ from swarmlet.model.dependencies import deployment_stages
 from swarmlet.model.plan_routes import PlanRequest
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name_in
+from swarmlet.model.specs import stack_of
 from swarmlet.model.stack_plans import PlanKind, StepAction
-from swarmlet.model.stacks import stack_of
 
 _FOLLOW: Final = "swarmlet service ls"
 

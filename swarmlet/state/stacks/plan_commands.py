@@ -31,9 +31,9 @@ from swarmlet.state.commands import (
     SetDeploymentState,
     TakeSteps,
 )
-from swarmlet.state.origins import record_origins
 from swarmlet.state.plans import close_plan, find_plan, open_plans, running_plan, store_plan
-from swarmlet.state.stacks import latest, service_versions, stack_services
+from swarmlet.state.stacks.deployments import latest, service_versions, stack_services
+from swarmlet.state.stacks.origins import record_origins
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 
 #: The most plans of one stack that run or wait.

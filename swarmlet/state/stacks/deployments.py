@@ -14,16 +14,9 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import RouteRecord, with_routes_of
 from swarmlet.model.objects import THE_CLUSTER, Author, Service, UpdateState
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stack_plans import FailureCause, PlanFailure, PlanKind
-from swarmlet.model.stacks import (
-    DEFAULT_TIMEOUT,
-    Deployment,
-    DeploymentState,
-    ServiceChange,
-    decode_spec,
-    stack_of,
-)
+from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState, ServiceChange
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import (
@@ -37,8 +30,8 @@ from swarmlet.state.commands import (
     SetDeploymentState,
 )
 from swarmlet.state.https.routes import as_format_reads, is_leftover, settle_routes
-from swarmlet.state.origins import record_origins, with_inherited_origins
 from swarmlet.state.plans import close_plan, running_plan
+from swarmlet.state.stacks.origins import record_origins, with_inherited_origins
 from swarmlet.state.store import Store, StoreView, applies
 
 #: How many versions of a stack are kept, and how many bytes of specs. The last two always stay.
