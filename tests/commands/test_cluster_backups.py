@@ -366,6 +366,12 @@ def test_a_volume_is_named_if_a_returned_repository_displaces_its_latest_backup(
     cluster.sleep(15)
     store.files.update(lost)
     remedy = f"volume backup --to {PLACE}/volumes data"
-    assert remedy in cluster.ok(*ENABLE).err
-    cluster.ok(*remedy.split())
+    assert remedy in cluster.run(*ENABLE).err
+    assert cluster.run("backup", "now").status == 1
+    assert "its latest backup cannot be restored" in cluster.run("status").out
+    for words in (("backups",), ("restore", "--as", "back")):
+        result = cluster.ok("volume", *words, "data")
+        assert "is no longer in the repository" in result.out + result.err
+    cluster.ok("volume", "backup", "data")
+    assert "cannot be restored" not in cluster.run("status").out
     assert remedy not in cluster.ok("backup", "ls").err

@@ -271,13 +271,24 @@ def after_backup(
     return after_use(view, check, found, needs_check=needs_check or bool(check.failures))
 
 
-def missing_latest(record: BackupRecord | None, name: str, newest_id: str) -> list[str]:
+def displaced_latest(group: VolumeGroup, record: BackupRecord) -> BackupRecord | None:
+    """A later backup that was in the same place, until the earlier repository was put back."""
+    in_place = (other for other in group.replaced_backups if other.repository == record.repository)
+    later = (other for other in in_place if other.data_at > record.data_at)
+    return max(later, key=lambda other: other.data_at, default=None)
+
+
+def missing_latest(
+    group: VolumeGroup, record: BackupRecord | None, name: str, newest_id: str
+) -> list[str]:
     """A warning if a volume's newest backup in the repository is not the last that was made."""
     if record is None:
         return []
     if name not in record.names:
         return []  # it has joined the group since, so its latest backup is another one
-    if newest_id[:SHORT_ID] not in record.kept[:-1]:
+    if displaced := displaced_latest(group, record):
+        record = displaced
+    elif newest_id[:SHORT_ID] not in record.kept[:-1]:
         return []
     latest = f"{record.backup_id[:SHORT_ID]} of {format_time(record.data_at)}"
     return [f"the latest backup, {latest}, is no longer in the repository"]
@@ -292,8 +303,10 @@ def skipped_latest(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> 
         return []
     name = op.backup.sources.get(op.names[0], op.names[0])  # it may get another name
     group = view.volumes.get(name)
-    record = group.backup_record(op.backup.repository) if group else None
-    return missing_latest(record, name, reply.record.backup_id)
+    if group is None:
+        return []
+    record = group.backup_record(op.backup.repository)
+    return missing_latest(group, record, name, reply.record.backup_id)
 
 
 def after_failed_read(

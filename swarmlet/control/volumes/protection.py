@@ -254,11 +254,14 @@ def earlier_volume_problem(view: StoreView, group: VolumeGroup) -> Problem | Non
 
 def has_lost_latest(view: StoreView, group: VolumeGroup) -> bool:
     """Whether the backup that a restore would take is known to be damaged, or gone."""
-    if not any(check.damage or check.given_up for check in view.repository_checks.values()):
+    has_damage = any(check.damage or check.given_up for check in view.repository_checks.values())
+    if not has_damage and not group.replaced_backups:
         return False
     record = checks.usual_record(view, group)
     if record is None:
         return False
+    if checks.displaced_latest(group, record):
+        return True
     return check_of(view, record.repository, record.repository_id).is_lost(record.backup_id)
 
 

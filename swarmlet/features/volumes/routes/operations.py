@@ -357,7 +357,7 @@ async def list_backups(call: ApiCall) -> ApiResponse:
         for other in group.backups
         if other not in (record, usual)
     ]
-    warnings = checks.missing_latest(record, name, backups[-1].id) if backups else []
+    warnings = checks.missing_latest(group, record, name, backups[-1].id) if backups else []
     if record and (warnings or not backups) and not check.is_lost(record.backup_id):
         await report_damage(call, name, backup.repository, None)
     return ApiResponse(
