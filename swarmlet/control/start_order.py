@@ -1,53 +1,51 @@
 """Applies the rule of :mod:`swarmlet.model.start_order` to the state of the cluster."""
 
 from collections.abc import Callable, Iterator
-from typing import Final
 
 from swarmlet.control import evictions, restart
 from swarmlet.control.updater import is_unschedulable
-from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in
+from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in, reachable
 from swarmlet.model.objects import Service, Task, TaskCause
+from swarmlet.model.service_health import CRASH_LOOP
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import stack_of
 from swarmlet.model.start_order import ends_wait
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
-#: A slot whose last tasks have all ended early is not on its way up.
-_CRASHES: Final = 3
-
 
 def start_needs(view: StoreView, service: Service) -> tuple[Dependency, ...]:
     """What a service's tasks may have to wait for, except services that would wait for them."""
-    found: dict[Dependency, None] = {}
-    unseen = list(dependencies_in(service.spec.labels))
-    while unseen:
-        need = unseen.pop()
+
+    def needs_of(waiting: Service) -> Iterator[Dependency]:
+        for need in dependencies_in(waiting.spec.labels):
+            other = view.service_by_name(need.service)
+            if other is None or stack_of(other.spec) != stack_of(service.spec):
+                continue
+            # A sidecar follows its main task by rules of its own.
+            is_main = need.service == main_name(service.spec)
+            if not is_main and service.spec.name not in with_all_needed(view, other):
+                yield need
+
+    def needs_behind_job(need: Dependency) -> Iterator[Dependency]:
+        # An application often names only its migration, which does not run again.
         other = view.service_by_name(need.service)
-        if need in found or other is None or stack_of(other.spec) != stack_of(service.spec):
-            continue
-        # A sidecar follows its main task by rules of its own.
-        if need.service == main_name(service.spec) or _waits_for(view, other, service):
-            continue
-        found[need] = None
-        if other.spec.is_job:
-            # An application often names only its migration, which does not run again.
-            unseen += dependencies_in(other.spec.labels)
-    return tuple(found)
+        if other is not None and other.spec.is_job:
+            yield from needs_of(other)
+
+    return tuple(reachable(needs_of(service), needs_behind_job))
 
 
-def _waits_for(view: StoreView, first: Service, last: Service) -> bool:
-    """Whether a chain of dependencies and main services leads from one service to another."""
-    seen: set[str] = set()
-    unseen = [first.spec.name]
-    while unseen:
-        name = unseen.pop()
-        service = view.service_by_name(name)
-        if service is not None and name not in seen:
-            seen.add(name)
-            unseen += (need.service for need in dependencies_in(service.spec.labels))
-            unseen.append(main_name(service.spec))
-    return last.spec.name in seen
+def with_all_needed(view: StoreView, first: Service) -> list[str]:
+    """The names of a service and of all to which its dependencies and main services lead."""
+
+    def needed_by(name: str) -> Iterator[str]:
+        if service := view.service_by_name(name):
+            yield from (need.service for need in dependencies_in(service.spec.labels))
+            if main := main_name(service.spec):
+                yield main
+
+    return reachable([first.spec.name], needed_by)
 
 
 def awaited_tasks(
@@ -78,7 +76,7 @@ def _may_come_up(view: StoreView, task: Task, condition: DependencyCondition) ->
         return True  # the crashes before it are history
     earlier = (other for other in view.tasks_in_slot(task.slot_key) if not other.is_active)
     # A service that has just crashed has started, which is all that this condition asks.
-    limit = 1 if condition is DependencyCondition.STARTED else _CRASHES
+    limit = 1 if condition is DependencyCondition.STARTED else CRASH_LOOP
     last = sorted(earlier, key=lambda other: other.created_at)[-limit:]
     return sum(_is_early_crash(other, task) for other in last) < limit
 

@@ -1,10 +1,10 @@
 """Which services of a stack wait for others. A label tells the cluster of ``depends_on``."""
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import StrEnum
 from graphlib import TopologicalSorter
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import quote_input
+
+_T = TypeVar("_T")
 
 
 class DependencyCondition(StrEnum):
@@ -76,6 +78,18 @@ def dependencies_in(labels: Mapping[str, str]) -> tuple[Dependency, ...]:
     stack = labels.get(STACK_LABEL)
     needs = DEPENDS_ON.get(labels, ()) if stack else ()
     return tuple(replace(need, service=f"{stack}_{need.service}") for need in needs)
+
+
+def reachable(first: Iterable[_T], further: Callable[[_T], Iterable[_T]]) -> list[_T]:
+    """The ``first`` items and all to which ``further`` leads from them. Cycles do no harm."""
+    found: dict[_T, None] = {}
+    unseen = list(first)
+    while unseen:
+        item = unseen.pop()
+        if item not in found:
+            found[item] = None
+            unseen += further(item)
+    return list(found)
 
 
 def deployment_stages(

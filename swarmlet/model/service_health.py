@@ -8,6 +8,9 @@ import msgspec
 #: An update that goes on after failures may end with only the old tasks.
 NOT_UPDATED: Final = "no task runs the new version"
 
+#: This many exits of one slot's tasks are a crash loop.
+CRASH_LOOP: Final = 3
+
 
 class ServiceState(enum.StrEnum):
     """The overall state of a service. The first member that applies is reported."""

@@ -116,6 +116,15 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
         return any(change.before != change.after for change in self.changes.values())
 
     @property
+    def kind(self) -> str:
+        return "deployment" if self.returns_to is None else "rollback"
+
+    @property
+    def began_at(self) -> Instant:
+        """The time of its start, under the name that plans and other work use."""
+        return self.started_at
+
+    @property
     def needs_rollback(self) -> bool:
         """Whether the deployment is atomic and has failed."""
         return self.atomic and self.state is DeploymentState.FAILED

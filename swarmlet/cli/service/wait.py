@@ -26,7 +26,7 @@ from swarmlet.cli.service.convergence import (
 )
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.model.quantities import NANOS
-from swarmlet.model.service_health import SlotProblemCause
+from swarmlet.model.service_health import CRASH_LOOP, SlotProblemCause
 from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT, is_optional
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime import console
@@ -44,8 +44,6 @@ NO_NODE: Final = 5.0
 PROGRESS_DEADLINE: Final = 120.0
 #: The same limit for an update, which skips tasks without a node while it replaces the others.
 UPDATE_DEADLINE: Final = 600.0
-#: The number of task exits in one slot that counts as a crash loop.
-CRASH_LOOP: Final = 3
 
 
 class ServiceDidNotConverge(DidNotConverge):

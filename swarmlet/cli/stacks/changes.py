@@ -18,7 +18,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL, IMAGE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.publish_addresses import ANY_IPV4, named_addresses, names_single_ports
-from swarmlet.model.schedules.labels import SCHEDULE, has_schedule
+from swarmlet.model.schedules.labels import SCHEDULE, is_unscheduled_job
 from swarmlet.model.sidecars import change_warning, main_name_in
 from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.model.specs import ServiceSpec
@@ -240,7 +240,7 @@ _PLACEMENT: Final = "TaskTemplate.Placement"
 
 def runs_again(spec: ServiceSpec) -> bool:
     """Whether the service is a job that any update runs again, even with the same spec."""
-    if not spec.is_job or has_schedule(spec.labels):
+    if not is_unscheduled_job(spec):
         return False
     return spec.labels.get(RERUN.name) != ON_CHANGE
 

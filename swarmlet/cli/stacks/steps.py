@@ -9,7 +9,7 @@ from swarmlet.cli.stacks.changes import DesiredService, replaces_tasks
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.defaults import update_policy
-from swarmlet.model.dependencies import Dependency, DependencyCondition
+from swarmlet.model.dependencies import Dependency, DependencyCondition, reachable
 from swarmlet.model.origins import Origin
 from swarmlet.model.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.quantities import NANOS
@@ -96,18 +96,17 @@ def migrations_of(change: StackChange, name: str) -> list[str]:
     return sorted(job for job in _awaited_jobs(change, name) if _is_changed(change.desired[job]))
 
 
-def _awaited_jobs(change: StackChange, name: str) -> set[str]:
+def _awaited_jobs(change: StackChange, name: str) -> list[str]:
     """The jobs that must complete before a service, and those that must before them."""
-    found: set[str] = set()
-    needs = list(change.after.get(name, ()))
-    while needs:
-        need = needs.pop()
-        job = change.desired.get(need.service)
-        is_awaited = need.condition is DependencyCondition.COMPLETED and need.service not in found
-        if is_awaited and job is not None and job.spec.is_job and not job.is_idle:
-            found.add(need.service)
-            needs += change.after.get(need.service, ())
-    return found
+
+    def jobs_before(waiting: str) -> Iterator[str]:
+        for need in change.after.get(waiting, ()):
+            job = change.desired.get(need.service)
+            is_awaited = need.condition is DependencyCondition.COMPLETED
+            if is_awaited and job is not None and job.spec.is_job and not job.is_idle:
+                yield need.service
+
+    return reachable(jobs_before(name), jobs_before)
 
 
 def _is_changed(job: DesiredService) -> bool:

@@ -13,7 +13,7 @@ from swarmlet.model.networks import find_overlap
 from swarmlet.model.objects import Service
 from swarmlet.model.reboots import PROGRESS
 from swarmlet.model.recovery import LostNode, Recovery
-from swarmlet.model.schedules.labels import schedule_policy
+from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes.records import VolumeGroup, repository_key
@@ -55,7 +55,7 @@ def begin(view: StoreView, new: Recovery, backups: ClusterBackups | None) -> lis
 
 
 def _is_job_of_half_deployment(view: StoreView, service: Service) -> bool:
-    if not service.spec.is_job or schedule_policy(service.spec) is not None:
+    if not is_unscheduled_job(service.spec):
         return False
     stack = stack_of(service.spec)
     plan = running_plan(view, stack)
@@ -70,7 +70,7 @@ def _must_hold(view: StoreView, service: Service) -> bool:
         # What a user has stopped stays so. What an earlier recovery has left, this one takes over.
         # So it does with what a plan has stopped for a job, since that plan does not go on.
         return is_held(view, service) or service.id in view.held_for_jobs
-    if service.spec.is_job and schedule_policy(service.spec) is None:
+    if is_unscheduled_job(service.spec):
         return not has_completed(view, service)  # else it will not run again, and needs nothing
     return True
 

@@ -12,6 +12,7 @@ from swarmlet.control.start_order import start_needs
 from swarmlet.control.volumes import sources
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.constraints import Constraint, node_matches, parse_constraint
+from swarmlet.model.dependencies import reachable
 from swarmlet.model.naming import FORMER_LABELS
 from swarmlet.model.objects import Service
 from swarmlet.model.problems import ClusterProblem, ProblemKind
@@ -59,18 +60,17 @@ def _lacks_data(view: StoreView, service: Service) -> bool:
 
 def _dependency_without_data(view: StoreView, service: Service) -> Service | None:
     """A held service that lacks its data, and that this one requires, also through others."""
-    seen: set[str] = set()
-    unseen = [service]
-    while unseen:
-        required = (need.service for need in start_needs(view, unseen.pop()) if need.required)
-        for other in filter(None, map(view.service_by_name, required)):
-            if other.id in seen or not is_held(view, other):
-                continue
-            if _lacks_data(view, other):
-                return other
-            seen.add(other.id)
-            unseen.append(other)
-    return None
+
+    def held_needs(name: str) -> Iterator[str]:
+        waiting = view.service_by_name(name)
+        for need in start_needs(view, waiting) if waiting else ():
+            other = view.service_by_name(need.service)
+            if need.required and other is not None and is_held(view, other):
+                yield need.service
+
+    names = reachable(held_needs(service.spec.name), held_needs)
+    required = filter(None, map(view.service_by_name, names))
+    return next((other for other in required if _lacks_data(view, other)), None)
 
 
 def services_with_loading_volumes(view: StoreView) -> Iterator[tuple[Service, str]]:

@@ -9,7 +9,6 @@ would need the same ports, and an image that cannot be pulled must cost no repli
 
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Final
 
 from swarmlet.control import fallback, restart, trial, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
@@ -21,15 +20,13 @@ from swarmlet.control.slot_status import is_running
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task, TaskState, WaitCause
+from swarmlet.model.service_health import CRASH_LOOP
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, PutService, TaskChange
 from swarmlet.state.sidecars import main_of, sidecars_of, tasks_beside
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
-
-#: After this many exits of a sidecar, an update gives up a main task whose group has not come up.
-CRASH_LOOP: Final = 3
 
 
 def decide(

@@ -7,7 +7,7 @@ from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.dependencies import DependencyCondition
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, TaskCause, TaskState
-from swarmlet.model.schedules.labels import has_schedule
+from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.store import StoreView
@@ -95,7 +95,7 @@ def _count_wanted(service: Service, health: ServiceHealth) -> int:
 
 def is_at_work(view: StoreView, service: Service) -> bool:
     """Whether a job without a schedule has a task that runs, or may start at any moment."""
-    if not service.spec.is_job or has_schedule(service.spec.labels):
+    if not is_unscheduled_job(service.spec):
         return False
     if any(task.running_at and may_run(view, task) for task in view.stopping_tasks(service.id)):
         return True  # it may write until its grace period ends

@@ -14,7 +14,7 @@ from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.errors import AlreadyExists, InvalidInput, NotAllowed, NotFound
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.releases import PROMOTE, STEPS
-from swarmlet.model.schedules.labels import has_schedule
+from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
@@ -64,7 +64,7 @@ def _was_cut_for(view: StoreView, plan: Plan, job: Service) -> bool:
     """Whether a user has stopped a job's earlier run, so that this deployment need not wait."""
     if plan.kind is not PlanKind.DEPLOYMENT or job.id not in view.stopped:
         return False
-    if not job.spec.is_job or has_schedule(job.spec.labels):
+    if not is_unscheduled_job(job.spec):
         return False
     changed = (task for task in view.tasks_of_service(job.id) if task.version > plan.began_index)
     return not all(map(restart.ended_by_itself, changed))

@@ -4,10 +4,10 @@ from typing import Final
 
 from swarmlet.control.health import ServiceHealth, SlotProblem
 from swarmlet.control.stacks import conditions, verdict
-from swarmlet.control.stacks.verdict import CRASH_LOOP, MONITOR, Readiness, Verdict
+from swarmlet.control.stacks.verdict import MONITOR, Readiness, Verdict
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.objects import Service, TaskState
-from swarmlet.model.service_health import ServiceState, SlotProblemCause
+from swarmlet.model.service_health import CRASH_LOOP, ServiceState, SlotProblemCause
 from swarmlet.model.stack_plans import Goal, Plan, PlanKind, StepAction
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.sidecars import main_of

@@ -27,7 +27,7 @@ from swarmlet.model.https.routes import (
 )
 from swarmlet.model.objects import THE_CLUSTER, Config, Secret, Service
 from swarmlet.model.releases import PROMOTE, STEPS
-from swarmlet.model.schedules.labels import has_schedule
+from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
@@ -161,7 +161,8 @@ def _undoing_step(
     spec = decode_spec(first.before)
     if service is not None and spec is None and stack_of(service.spec) != stack:
         return Step(name, Action.KEEP, None)
-    if _runs_once(spec or (service.spec if service else None)):
+    known = spec or (service.spec if service else None)
+    if known and is_unscheduled_job(known):
         return _job_step(view, name, service, first, last)
     if spec is None:
         return Step(name, Action.REMOVE if service else Action.KEEP, service)
@@ -185,10 +186,6 @@ def stays_sidecar(step: Step) -> bool:
     """Whether a step takes a sidecar back to a version with the same main service."""
     main = main_name(step.spec) if step.spec else ""
     return bool(main) and step.service is not None and main_name(step.service.spec) == main
-
-
-def _runs_once(spec: ServiceSpec | None) -> bool:
-    return spec is not None and spec.is_job and not has_schedule(spec.labels)
 
 
 def _job_step(

@@ -11,6 +11,7 @@ from swarmlet.model.dependencies import (
     DependencyCondition,
     dependencies_in,
     deployment_stages,
+    reachable,
 )
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, decode_spec
@@ -100,11 +101,4 @@ def _first_without_cycle(*choices: _Needs) -> _Needs:
 
 def _all_needs(needs: _Needs, name: str) -> list[Dependency]:
     """Also the indirect ones: an application often names only its migration, which is not run."""
-    found: dict[Dependency, None] = {}
-    unseen = list(needs.get(name, ()))
-    while unseen:
-        need = unseen.pop()
-        if need not in found:
-            found[need] = None
-            unseen += needs.get(need.service, ())
-    return [*found]
+    return reachable(needs.get(name, ()), lambda need: needs.get(need.service, ()))

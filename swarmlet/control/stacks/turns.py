@@ -9,7 +9,7 @@ from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.model.dependencies import dependencies_in
-from swarmlet.model.schedules.labels import has_schedule
+from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState
@@ -106,7 +106,7 @@ def awaited_one_offs(view: StoreView, plan: Plan) -> list[str]:
     written = filter(
         None, (view.service(step.service_id) for step in plan.pending() if step.writes)
     )
-    jobs = {s.id: s.spec.name for s in written if s.spec.is_job and not has_schedule(s.spec.labels)}
+    jobs = {s.id: s.spec.name for s in written if is_unscheduled_job(s.spec)}
     if not jobs:
         return []
     live = (node for node in view.nodes() if node.id not in view.down_nodes())

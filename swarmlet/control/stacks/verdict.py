@@ -10,7 +10,7 @@ from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import older_texts
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.service_health import NOT_UPDATED, ServiceState, SlotProblemCause
+from swarmlet.model.service_health import CRASH_LOOP, NOT_UPDATED, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange
@@ -19,8 +19,6 @@ from swarmlet.state.stacks.deployments import is_same_version, stack_services
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
-#: This many exits of one slot's tasks are a crash loop.
-CRASH_LOOP: Final = 3
 #: Services must keep running this long, or for a longer ``monitor`` of their update.
 MONITOR: Final = 5 * SECOND
 

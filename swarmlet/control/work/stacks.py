@@ -58,19 +58,13 @@ def _has_last_word(plan: Plan | None, version: Deployment) -> bool:
 
 
 def _outline(stack: str, record: Plan | Deployment) -> Work:
-    if isinstance(record, Plan):
-        kind = str(record.kind)
-        began_at = record.began_at
-    else:
-        kind = "deployment" if record.returns_to is None else "rollback"
-        began_at = record.started_at
     return Work(
         id=work_id(WorkSubject.STACK, stack, record.id),
-        kind=kind,
+        kind=str(record.kind),
         subject=WorkSubject.STACK,
         name=stack,
         author="the cluster" if record.author == THE_CLUSTER else record.author.name,
-        began_at=began_at,
+        began_at=record.began_at,
         ended_at=record.ended_at,
     )
 

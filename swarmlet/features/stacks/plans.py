@@ -46,7 +46,6 @@ from swarmlet.model.stack_plans import (
     Goal,
     Plan,
     PlanFailure,
-    PlanKind,
     PlanState,
     StepAction,
     StepEffect,
@@ -267,13 +266,9 @@ def _ahead(view: StoreView, stack: str, plan_id: str) -> tuple[PlanSummary, ...]
 
 
 def _summary(view: StoreView, work: Plan | Deployment) -> PlanSummary:
-    if isinstance(work, Plan):
-        kind, began_at = str(work.kind), work.began_at
-    else:
-        kind = PlanKind.DEPLOYMENT if work.returns_to is None else "rollback"
-        began_at = work.started_at
+    began_at = shapes.rfc3339(work.began_at)
     author = service_history.author_to_json(work.author, view)
-    return PlanSummary(id=work.id, kind=kind, author=author, began_at=shapes.rfc3339(began_at))
+    return PlanSummary(id=work.id, kind=str(work.kind), author=author, began_at=began_at)
 
 
 def _jobs_run_since(view: StoreView, stack: str, waiting: Plan) -> Iterator[str]:

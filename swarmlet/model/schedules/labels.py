@@ -123,6 +123,11 @@ def has_schedule(labels: dict[str, str]) -> bool:
     return SCHEDULE.name in labels or bool(is_cronjob)
 
 
+def is_unscheduled_job(spec: ServiceSpec) -> bool:
+    """Whether a service is a job that runs when it is deployed, as a migration does."""
+    return spec.is_job and not has_schedule(spec.labels)
+
+
 def is_cronjob_tool(spec: ServiceSpec) -> bool:
     name = spec.task_template.container.image.partition("@")[0].rpartition("/")[2]
     return name.partition(":")[0] == "swarm-cronjob" and (spec.is_global or spec.replicas > 0)
