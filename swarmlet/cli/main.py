@@ -31,6 +31,7 @@ from swarmlet.cli.errors import (
     render_error,
 )
 from swarmlet.cli.headings import command_sections, option_sections, write_sections
+from swarmlet.cli.interruption import Terminated
 from swarmlet.cli.tree import (
     ALIASES,
     COMPLETING,
@@ -198,6 +199,7 @@ def _unsupported_command(path: str, reason: str) -> click.Command:
 # --- entry point --------------------------------------------------------------------------------
 
 INTERRUPTED: Final = 130
+TERMINATED: Final = 143
 
 #: The error numbers of a write to a full or failing disk.
 _WRITE_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
@@ -327,7 +329,8 @@ def report_error(error: Exception | KeyboardInterrupt, args: Sequence[str]) -> i
         return error.exit_code
     if isinstance(error, KeyboardInterrupt | click.Abort):
         console.echo("interrupted", err=True)
-        return INTERRUPTED
+        interruption = error.__cause__ if isinstance(error, click.Abort) else error
+        return TERMINATED if isinstance(interruption, Terminated) else INTERRUPTED
     if isinstance(error, click.ClickException):
         error = from_click(error)
     if isinstance(error, SwarmletError):

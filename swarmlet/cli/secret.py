@@ -1,6 +1,7 @@
 """``secret`` and ``config``: shared commands; the data of a secret is never shown."""
 
 import base64
+import re
 import sys
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
@@ -32,6 +33,7 @@ from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import AlreadyExists, InvalidInput, SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.origins import DOTENV_SUFFIX
 from swarmlet.model.volumes import backup_secrets
 from swarmlet.runtime import console
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
@@ -162,7 +164,11 @@ def _create(kind: FileObjectKind) -> click.Command:
                 app.note("type the data, then press ctrl-d on an empty line")
             data = read_data(file)
         body = create_body(name, data, labels, template_driver)
-        with _advising(AlreadyExists, f"a {kind.noun} cannot change; create one with another name"):
+        way_out = "create one with another name"
+        if kind is CONFIG and name.endswith(DOTENV_SUFFIX):
+            way_out = f"remove it first: swarmlet config rm {name}"
+            _warn_of_unused_dotenv(app, name, data, labels)
+        with _advising(AlreadyExists, f"a {kind.noun} cannot change; {way_out}"):
             created = app.client.post(f"{kind.path}/create", body)
         warn_of_ignored_labels(app, labels, kind.noun)
         if kind is SECRET and (problem := _backup_problem(data)):
@@ -170,6 +176,17 @@ def _create(kind: FileObjectKind) -> click.Command:
         app.out(str(created["ID"]))
 
     return create
+
+
+def _warn_of_unused_dotenv(app: App, name: str, data: bytes, labels: Mapping[str, str]) -> None:
+    """Say what deployments will not take from a config that is named like a stack's ``.env``."""
+    if STACK_LABEL in labels:
+        app.warn(f"deployments read {name} only if an admin creates it, without --stack")
+    if re.search(rb"(?m)^(export )?COMPOSE_PROJECT_NAME\b", data):
+        app.warn(
+            "COMPOSE_PROJECT_NAME has no effect here, so a clone in another folder would deploy a "
+            f"second stack; write name: {name.removesuffix(DOTENV_SUFFIX)} into the Compose file"
+        )
 
 
 def _ls(kind: FileObjectKind) -> click.Command:

@@ -1,10 +1,12 @@
 """What a stack was deployed from, as its command has told it. No right depends on that."""
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
 from swarmlet.model.naming import docker_name
+
+DOTENV_SUFFIX: Final = ".swarmlet.env"
 
 
 class Commit(msgspec.Struct, rename=docker_name, frozen=True, kw_only=True, omit_defaults=True):
@@ -35,4 +37,4 @@ class Origin(msgspec.Struct, rename=docker_name, frozen=True, kw_only=True, omit
 
 def dotenv_config(stack: str) -> str:
     """The name of the config that is read in place of a stack's ``.env``."""
-    return f"{stack}.swarmlet.env"
+    return stack + DOTENV_SUFFIX

@@ -1,6 +1,5 @@
 """``compose up`` without ``-d``: shows the logs until the services end, and stops them at ^C."""
 
-import signal
 import socket
 import threading
 from collections.abc import Callable, Sequence
@@ -12,6 +11,7 @@ from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.compose.down import stop_in_order
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.cli.logs import LogOptions, show_service_logs
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.client.api import Client, RemoteError
@@ -35,16 +35,14 @@ def attend(
     names = list(map(project.full_name, attached))
     awaited = list(map(project.full_name, project.named or project.enabled))
     # A supervisor ends this command by SIGTERM, and means the services.
-    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        _deploy(app, deploy, names, log)
-        _follow(app, names, awaited, log)
-    except KeyboardInterrupt:
-        app.note("stopping the services; press Ctrl-C again not to wait for that")
-        stop_in_order(app, ComposeProject(app), project.named or project.enabled)
-        raise
-    finally:
-        signal.signal(signal.SIGTERM, handler)
+    with interrupted_by_sigterm():
+        try:
+            _deploy(app, deploy, names, log)
+            _follow(app, names, awaited, log)
+        except KeyboardInterrupt:
+            app.note("stopping the services; press Ctrl-C again not to wait for that")
+            stop_in_order(app, ComposeProject(app), project.named or project.enabled)
+            raise KeyboardInterrupt from None  # supervisors expect status 130 for both signals
     for status in _statuses(app.client, awaited):
         if status.failed:
             advice = f"swarmlet service why {status.name}"

@@ -92,7 +92,7 @@ def _require_running(app: App, task: str, service: str, path: str) -> None:
 
 def _task(app: App, service: str, index: int) -> str:
     """The name by which ``exec`` and ``cp`` find a task of a service. Raises NoSuchObject."""
-    project = ComposeProject(app, [service])
+    project = ComposeProject(app, [service], needs_settings=False)
     if project.named[0] not in project.deployed:
         raise NoSuchObject(
             f"the service {service} is not deployed",

@@ -24,7 +24,7 @@ from swarmlet.model.json_types import Json
 @pass_app
 def logs(app: App, /, names: tuple[str, ...], *, no_log_prefix: bool, **how: Json) -> None:
     """Show the logs of services, from all nodes, also of containers that were replaced."""
-    project = ComposeProject(app, names)
+    project = ComposeProject(app, names, needs_settings=False)
     options = LogOptions(**how, raw=no_log_prefix, merges_streams=True)
     if project.named:
         show_service_logs(app, list(map(project.full_name, project.named)), options)

@@ -3,6 +3,7 @@
 import os
 import tempfile
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -37,10 +38,18 @@ _STDIN_COPY: Final = "copy of stdin"
 class ComposeProject:
     """The project of the running command. Its services have the short names of its files.
 
+    Without ``needs_settings``, the cluster is asked for its ``.env`` only to find a file.
     Raises SwarmletError if it is not found, or if one of the ``named`` services is unknown.
     """
 
-    def __init__(self, app: App, named: Iterable[str] = (), *, needs_cluster: bool = True) -> None:
+    def __init__(
+        self,
+        app: App,
+        named: Iterable[str] = (),
+        *,
+        needs_cluster: bool = True,
+        needs_settings: bool = True,
+    ) -> None:
         self._app = app
         self._deployed: dict[str, EditableService] | None = None
         self._locate: Locator = str
@@ -49,10 +58,14 @@ class ComposeProject:
         try:
             self.found = find(click.get_current_context())
             self.name = self.found.name
-            if self.found.files:
-                self._take_stored_dotenv(needs_cluster=needs_cluster)
             #: Empty for a project that is known only by its name.
-            self.outline = read_outline(self.found)
+            self.outline: Outline = {}
+            if not needs_settings:
+                with suppress(StackError):
+                    self.outline = read_outline(self.found)
+            if self.found.files and not self.outline:
+                self._take_stored_dotenv(needs_cluster=needs_cluster)
+                self.outline = read_outline(self.found)
         except StackError:
             from swarmlet.cli.stacks import config  # noqa: PLC0415 - ps needs no schema
 

@@ -44,7 +44,7 @@ _EXITED: Final = ("complete", "failed", "shutdown", "orphaned")
 @pass_app
 def ps(app: App, /, names: tuple[str, ...], wanted: FilterValues, **how: Json) -> None:
     """List the containers of services, on all nodes. With -q, exec and cp take what it prints."""
-    project = ComposeProject(app, names)
+    project = ComposeProject(app, names, needs_settings=False)
     members = {
         service.details.id: service.details
         for name, service in project.deployed.items()

@@ -17,7 +17,7 @@ from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks.changes import preserve_unmanaged_fields
 from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack
-from swarmlet.cli.stacks.deploy import OTHER_INPUTS
+from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.task.run import ENTRYPOINT, WRITE_VOLUMES, parse_entrypoint, run_one_off
@@ -47,7 +47,7 @@ _IN_THE_FILE: Final = "write it into compose.swarmlet.yml, below the service"
 @flags.PULL
 @flags.REGISTRY_AUTH
 @flags.REMOVE_ORPHANS
-@OTHER_INPUTS
+@ACCEPT_INPUTS
 @SEND
 @NO_SEND
 @HUSH
@@ -93,7 +93,7 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int
         auth=how["auth"],
         atomic=False,
         goal=Goal.WRITTEN,
-        is_confirmed=how["yes"],
+        accepts_inputs=how["accept_inputs"],
     )
     images = deploying.ImageChoice(how["pull"], builds_all=how["build"])
     loaded, options = deploying.choose_images(app, project, loaded, options, images)

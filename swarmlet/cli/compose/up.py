@@ -14,7 +14,7 @@ from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue, UsageError, parse_option
 from swarmlet.cli.logs import LogOptions
 from swarmlet.cli.stacks.config import NO_SEND, SEND
-from swarmlet.cli.stacks.deploy import OTHER_INPUTS, REPLACE
+from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS, REPLACE
 from swarmlet.cli.stacks.origins import announce
 from swarmlet.cli.stacks.selection import with_replicas
 from swarmlet.cli.stacks.treatments import Treatment
@@ -47,7 +47,7 @@ _RUN_IT: Final = "swarmlet compose run SERVICE ends with that service, and has i
 @flags.REMOVE_ORPHANS
 @click.option("--scale", multiple=True, metavar="SERVICE=N", help="Run N replicas this time.")
 @REPLACE
-@OTHER_INPUTS
+@ACCEPT_INPUTS
 @SEND
 @NO_SEND
 @click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
@@ -62,7 +62,7 @@ _RUN_IT: Final = "swarmlet compose run SERVICE ends with that service, and has i
 @flags.NO_LOG_PREFIX
 @flags.NO_COLOR
 @flags.STOP_TIMEOUT
-@ignored("--quiet-pull", "--quiet-build", "--menu")
+@ignored("-y", "--yes", "--quiet-pull", "--quiet-build", "--menu")
 @refused("--abort-on-container-failure", "--abort-on-container-exit", way=_RUN_IT)
 @refused("--exit-code-from", way=_RUN_IT, takes_value=True)
 @refused("--no-start", way="start only what you need: swarmlet compose up -d SERVICE")
@@ -100,7 +100,7 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> None:
         dry=how["dry_run"],
         auth=how["auth"],
         replaces=how["replace"],
-        is_confirmed=how["yes"],
+        accepts_inputs=how["accept_inputs"],
     )
     images = deploying.ImageChoice(how["pull"], how["build"], how["no_build"])
     loaded, options = deploying.choose_images(app, project, loaded, options, images)

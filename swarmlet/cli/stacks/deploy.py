@@ -24,7 +24,7 @@ from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.handover import Handover, PlanTooLarge
-from swarmlet.cli.stacks.origins import warn_of_unread_dotenv
+from swarmlet.cli.stacks.origins import announce, warn_of_unread_dotenv
 from swarmlet.cli.stacks.planning import Planner
 from swarmlet.cli.stacks.ports import describe_published_ports
 from swarmlet.cli.stacks.steps import StackChange, describe_migrations
@@ -40,9 +40,9 @@ REPLACE: Final = click.option(
     is_flag=True,
     help="End a deployment that is under way, in place of waiting for it.",
 )
-OTHER_INPUTS: Final = click.option(
-    "-y",
-    "--yes",
+#: It is not --yes, which pipelines give to every ``compose up``, and so would never be stopped.
+ACCEPT_INPUTS: Final = click.option(
+    "--accept-inputs",
     is_flag=True,
     help="Go on with other files, or fewer variables, than the last deployment had.",
 )
@@ -87,7 +87,7 @@ OTHER_INPUTS: Final = click.option(
     default="always", show_default=True, help="When to ask a registry for the digest of an image.",
 )  # fmt: skip
 @REPLACE
-@OTHER_INPUTS
+@ACCEPT_INPUTS
 @ENV_FILE
 @PROFILE
 @DETACH
@@ -120,7 +120,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         resolve=how["when"],
         goal=Goal.WRITTEN if how["detach"] else Goal.SERVING,
         replaces=how["replace"],
-        is_confirmed=how["yes"],
+        accepts_inputs=how["accept_inputs"],
         timeout=parse_timeout(timeout),
         is_default_timeout=source is ParameterSource.DEFAULT,
     )
@@ -139,6 +139,9 @@ def _deploy_files(app: App, sources: StackInputs, name: str, options: DeployOpti
         load(sources)  # the mistakes of a file are reported even without a cluster
         raise
     loaded = load(config.with_stored_dotenv(sources._replace(existing=existing), turns))
+    # Else nothing would say where the values come from, which may be those of a removed stack.
+    if loaded.checkout and turns and turns.dotenv is not None:
+        announce(app, name, loaded.checkout)
     deploy_stack(app, loaded, name, existing, options._replace(turns=turns))
 
 

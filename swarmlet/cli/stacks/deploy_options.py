@@ -28,7 +28,7 @@ class DeployOptions(NamedTuple):
     timeout: float | None = 600.0
     is_default_timeout: bool = True
     #: Whether it may change services with other files, or fewer variables, than they had.
-    is_confirmed: bool = False
+    accepts_inputs: bool = False
     #: The manager's answer, if the command has asked for it after it has read the services.
     turns: StackTurns | None = None
     #: See :attr:`.Turn.check_again`.

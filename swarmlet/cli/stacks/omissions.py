@@ -8,7 +8,8 @@ from swarmlet.model.origins import Origin
 from swarmlet.stack.inputs import ServiceInputs
 
 _OVERRIDE: Final = ".override"
-_ROLES: Final = (_OVERRIDE, ".swarmlet")
+_CLUSTER: Final = ".swarmlet"
+_ROLES: Final = (_OVERRIDE, _CLUSTER)
 
 
 class FileChoice(NamedTuple):
@@ -58,6 +59,11 @@ def missing_variables(
     """
     lacking = inputs.lacking.union(dropped) if inputs.takes_dotenv else inputs.lacking
     return [name for name in earlier.variables if name in lacking and name not in inputs.given]
+
+
+def is_cluster_file(file: str) -> bool:
+    """Whether a file has the settings for the cluster, as ``compose.swarmlet.yml`` has."""
+    return _role(file) == _CLUSTER
 
 
 def _role(file: str) -> str:

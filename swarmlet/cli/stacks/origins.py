@@ -16,6 +16,7 @@ from swarmlet.cli.stacks.checkout import Checkout
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.omissions import (
     FileChoice,
+    is_cluster_file,
     missing_files,
     missing_variables,
     unasked_overrides,
@@ -55,6 +56,8 @@ class _Omission(NamedTuple):
     service: str
     subject: str
     remedy: str
+    #: Whether the command asks for the effect in so many words, so that a warning is enough.
+    is_asked_for: bool = False
 
 
 class OriginCheck:
@@ -70,20 +73,24 @@ class OriginCheck:
 
     def require_same_inputs(self, stack: str, change: StackChange) -> None:
         """Raise NotConfirmed if a service would change for lack of a file or a variable."""
-        found = [] if self._options.is_confirmed else list(self._omissions(stack, change))
+        found = [] if self._options.accepts_inputs else list(self._omissions(stack, change))
+        for each in found:
+            if each.is_asked_for:
+                self._app.warn(f"{each.service} is an orphan: it was deployed {each.subject}")
+        found = [each for each in found if not each.is_asked_for]
         if not found:
             return
         subjects = ", and ".join(dict.fromkeys(each.subject for each in found))
         services = ", ".join(sorted({each.service for each in found}))
         message = one_line(f"{stack} was deployed {subjects}; this command would change {services}")
         if self._options.dry:
-            self._app.warn(f"{message}, so it needs --yes")
+            self._app.warn(f"{message}, so it needs --accept-inputs")
             return
         remedies = "; ".join(dict.fromkeys(each.remedy for each in found))
         raise NotConfirmed(
             message,
             why="no service was changed",
-            advice=f"{remedies}; if you mean the change, add --yes",
+            advice=f"{remedies}; if you mean the change, add --accept-inputs",
         )
 
     def _omissions(self, stack: str, change: StackChange) -> Iterator[_Omission]:
@@ -100,7 +107,11 @@ class OriginCheck:
             found = []
             for file in missing_files(earlier, choice):
                 remedy = "give the same files, with compose -f or stack deploy -c"
-                found.append(_Omission(name, f"with {file}, which is missing", remedy))
+                # To leave a file out and prune is how scripts remove its services. But compose
+                # reads the cluster's file unasked, so whoever lacks it may not know of it.
+                is_asked_for = name in removed and not is_cluster_file(file)
+                subject = f"with {file}, which is missing"
+                found.append(_Omission(name, subject, remedy, is_asked_for))
             for file in inputs.files.intersection(overrides):
                 remedy = f"leave it out with compose -f {checkout.files[0]}"
                 found.append(_Omission(name, f"without {file}, which is read here", remedy))
@@ -137,7 +148,7 @@ class OriginCheck:
 
     def _new_origin(self, service: str) -> Origin:
         origin = self._checkout.origin_of(service)
-        if self._options.is_confirmed or service not in self._earlier:
+        if self._options.accepts_inputs or service not in self._earlier:
             return origin
         # The lack of a build's argument changes nothing now, but would at the next build.
         inputs = self._checkout.services.get(service, ServiceInputs())

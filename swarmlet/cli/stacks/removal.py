@@ -14,6 +14,7 @@ from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import going_on_alone
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
 from swarmlet.model import plan_routes
+from swarmlet.model.origins import dotenv_config
 from swarmlet.model.plan_routes import FailureReport, PlanProgress, PlanRequest, ProgressQuery
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.stack_plans import (
@@ -66,6 +67,11 @@ def remove(
         last = _follow(app, turn, first, asked, detach=waiting.detach)
     if last.failure is not None:
         raise _error_of(stack, asked.cleanup, last.failure, last.stopping)
+    if asked.cleanup.is_whole and turn.has_stored_dotenv:
+        app.note(
+            f"the cluster keeps the .env of {stack} for its next deployment; "
+            f"an admin removes it with: swarmlet config rm {dotenv_config(stack)}"
+        )
 
 
 def _follow(
@@ -96,9 +102,8 @@ def _error_of(stack: str, cleanup: Cleanup, failure: FailureReport, stopping: in
     if failure.cause == FailureCause.REFUSED:
         return REFUSALS.get(failure.code, FailedPrecondition)(failure.message)
     if failure.cause == FailureCause.VOLUMES:
-        message, _, why = failure.message.partition(": ")
         advice = older_removal.volume_advice(stack, is_all=cleanup.all_volumes)
-        return PartialFailure(message, why=why, advice=advice)
+        return PartialFailure(failure.message, advice=advice)
     if failure.cause == FailureCause.TIMEOUT and stopping:
         return DidNotConverge(f"{stack} still has {stopping} tasks", advice="swarmlet task ls")
     return DidNotConverge(

@@ -1,7 +1,5 @@
 """Waits until a stack has no other writer, and hands a plan over to the leader."""
 
-import signal
-import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Final
@@ -12,6 +10,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.polling import ATTEMPTS, poll
 from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.client.api import RemoteError
 from swarmlet.client.typed import ask
 from swarmlet.display.changes import author_cells
@@ -51,6 +50,7 @@ class Turn:
         self.kind = kind
         self.id = turns.next_id
         self.ahead = turns.ahead
+        self.has_stored_dotenv = turns.dotenv is not None
         #: Whether the stack may have changed since the command has read it.
         self.has_waited = False
         #: The jobs that other deployments have run meanwhile.
@@ -165,19 +165,6 @@ class Turn:
             self._is_in_line = False
             with suppress(SwarmletError):
                 self.ask(plan_routes.CANCEL, Nothing())
-
-
-@contextmanager
-def interrupted_by_sigterm() -> Generator[None]:
-    """A cancelled pipeline sends SIGTERM, and must leave the line, or say what goes on."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, handler)
 
 
 def describe(work: PlanSummary) -> str:

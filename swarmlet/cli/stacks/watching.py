@@ -9,11 +9,12 @@ from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.output import print_notices
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.cli.service import one_shots, wait
 from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem, parse_progress
 from swarmlet.cli.service.wait import ServiceDidNotConverge, StillStarting
 from swarmlet.cli.stacks.aftermath import print_failed_log
-from swarmlet.cli.stacks.turn import Turn, describe, interrupted_by_sigterm
+from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
 from swarmlet.model import plan_routes
 from swarmlet.model.plan_routes import (

@@ -27,6 +27,7 @@ EXIT_STATUSES: Final = (
     ("9", "accepted, but what runs is not what was asked for; of status: a problem"),
     ("16", "Docker supports this, swarmlet does not; the message says why"),
     ("130", "interrupted"),
+    ("143", "ended by SIGTERM"),
 )
 
 ENVIRONMENT: Final = (

@@ -23,8 +23,8 @@ def test_deployment_without_the_second_file_stops_until_it_is_confirmed(compose,
     with shop.unchanged():
         refusal = shop.run("stack deploy -c compose.yml shop", 7).err
         assert "with compose.swarmlet.yml, which is missing" in refusal
-        assert "needs --yes" in compose("up --dry-run").err
-    assert "the route shop.test of shop_web ends" in compose("up -d --yes").err
+        assert "needs --accept-inputs" in compose("up --dry-run").err
+    assert "the route shop.test of shop_web ends" in compose("up -d --accept-inputs").err
     compose("-f - up -d", stdin=shop.file.read_text(), env=BLUE)
     assert shop.history()[0]["Origin"] == {"Files": ["stdin"], "Variables": ["COLOUR"]}
 
@@ -35,7 +35,7 @@ def test_variable_is_remembered_through_other_commands_and_a_rollback(compose, s
     compose("up -d --no-recreate")
     shop.run("service update -d --env-add A=1 shop_db")
     assert "with COLOUR (here missing or empty)" in compose("up -d", 7).err
-    compose("up -d --yes")
+    compose("up -d --accept-inputs")
     shop.run("stack rollback --to 1 shop")
     compose("up -d", 7)
     assert shop.container("web")["Env"] == ["COLOUR=blue"]
@@ -49,10 +49,24 @@ def test_file_may_be_left_out_if_that_changes_nothing(compose, shop):
     compose("up -d", env=BLUE)
 
 
-def test_service_of_a_forgotten_file_is_not_pruned(compose, shop):
+def test_yes_of_a_pipeline_does_not_accept_a_missing_variable(compose, shop):
+    compose("up -d -y", env=BLUE)
+    with shop.unchanged():
+        assert "add --accept-inputs" in compose("up -d --yes", 7).err
+
+
+def test_service_of_a_file_that_is_left_out_is_pruned_with_a_warning(compose, shop):
     Path("more.yml").write_text("services: {cache: {image: 'db:17'}}")
     compose("-f compose.yml -f more.yml up -d cache")
-    compose("up -d --remove-orphans", 7)
+    told = compose("up -d --remove-orphans").err
+    assert "shop_cache is an orphan: it was deployed with more.yml" in told
+    assert shop.services() == ["db", "web"]
+
+
+def test_service_of_the_file_that_compose_reads_unasked_is_not_pruned(compose, shop):
+    Path("compose.swarmlet.yml").write_text("services: {cache: {image: 'db:17'}}")
+    compose("up -d cache")
+    shop.run("stack deploy --prune -c compose.yml shop", 7)
     assert shop.services() == ["cache"]
 
 
@@ -100,8 +114,8 @@ def test_clone_deploys_with_the_dotenv_of_the_cluster(compose, shop):
     with shop.unchanged(but_history=True):
         assert "your .env is not read" in compose("up -d").err
         dotenv.unlink()
-        shop.run("stack deploy -d -c compose.yml shop")
-    compose("down")
+        assert "the cluster's .env" in shop.run("stack deploy -d -c compose.yml shop").err
+    assert "swarmlet config rm shop.swarmlet.env" in compose("down").err
     assert "compose.yml, the cluster's .env" in compose("up -d").err
     assert "KEY=secret" in shop.container("web")["Env"]
 
@@ -120,5 +134,30 @@ def test_only_those_who_may_deploy_a_stack_get_its_dotenv(cluster, compose, shop
 
 def test_deployer_cannot_give_variables_to_the_command_of_an_admin(compose, shop):
     line = "config create --stack shop shop_eu.swarmlet.env -"
-    shop.run(line, stdin="COLOUR=blue", caller=DEPLOYER)
+    assert "only if an admin creates it" in shop.run(line, stdin="COLOUR=blue", caller=DEPLOYER).err
     assert "blue" not in compose("-p shop_eu config").out
+
+
+def test_deployer_deploys_a_fresh_clone_with_the_stored_dotenv(compose, shop):
+    shop.run("config create shop.swarmlet.env -", stdin="COLOUR=blue")
+    compose("up -d", caller=DEPLOYER)
+    assert shop.container("web")["Env"] == ["COLOUR=blue"]
+
+
+def test_storing_a_dotenv_says_that_it_names_no_project_and_how_to_replace_it(shop):
+    line = "config create shop.swarmlet.env -"
+    assert "write name: shop" in shop.run(line, stdin="A=1\nCOMPOSE_PROJECT_NAME=shop").err
+    assert "config rm shop.swarmlet.env" in shop.run(line, 4, stdin="A=2").err
+
+
+@pytest.mark.usefixtures("running")
+def test_ps_and_logs_ask_for_the_stored_dotenv_only_to_find_a_file(compose, shop):
+    route = "GET /swarmlet/stacks/shop/plans"
+    [of_up] = shop.cluster.sent(route)
+    compose("ps")
+    compose("logs web")
+    assert shop.cluster.sent(route) == [of_up]
+    shop.run("config create shop.swarmlet.env -", stdin="PART=all")
+    shop.file.rename("all.yml")
+    shop.file.write_text("include: ['${PART}.yml']")
+    assert compose("ps --services").out.split() == ["db", "web"]

@@ -1,6 +1,5 @@
 """Plans beside running jobs, releases in steps, sidecars, removals and deployers."""
 
-import signal
 from unittest import mock
 
 import pytest
@@ -41,17 +40,23 @@ def test_a_busy_manager_reports_on_a_plan_while_services_are_created(shop, monke
     assert shop.running() == ["a", "b"]
 
 
-def test_a_command_in_line_takes_sigterm_as_ctrl_c_and_leaves_the_line(site, request):
+def test_sigterm_ends_a_command_in_line_with_status_143_and_frees_its_place(site):
     first = site.migrating(2)
     first.interrupt()
     site.cluster.finish(first)
-    handler = signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, handler))
     waiting = site.in_line(3)
-    assert signal.getsignal(signal.SIGTERM) is signal.default_int_handler
-    waiting.interrupt()
-    assert site.status_of(waiting) == 130
+    waiting.terminate()
+    assert site.status_of(waiting) == 143
     assert "waiting" not in site.run("work ls").out
+
+
+def test_sigterm_ends_a_command_with_status_143_and_its_deployment_goes_on(site):
+    command = site.migrating(2)
+    command.terminate()
+    assert site.status_of(command) == 143
+    assert "goes on in the cluster" in command.err
+    site.end_migration()
+    site.until_runs(web=2)
 
 
 def test_a_change_by_hand_is_told_that_a_remaining_step_may_undo_it(site):

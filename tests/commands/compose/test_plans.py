@@ -204,7 +204,7 @@ def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_one(sit
 
 
 def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_removal(site):
-    sleeper = site.hold_before_its_first_change("compose", "up", "-d", "--yes")
+    sleeper = site.hold_before_its_first_change("compose", "up", "-d", "--accept-inputs")
     site.cluster.sleep(6)
     site.run("compose down")
     sleeper.resume()

@@ -74,7 +74,7 @@ def test_only_services_that_the_files_lack_are_orphans(compose, shop):
     compose("-f compose.yml -f old.yml --profile tools up -d")
     shop.take_events()
     assert "shop_old  is not in the file" in compose("up -d db").err
-    compose("up -d --remove-orphans --yes db")
+    compose("up -d --remove-orphans db")
     shop.cluster.until(lambda: "old" not in shop.running())
     assert shop.services() == ["db", "tools", "web"]
     assert shop.take_events() == ["stop old"]
@@ -165,3 +165,11 @@ def test_ctrl_c_in_the_foreground_stops_the_services_in_order(cluster, shop):
     command.interrupt()
     assert cluster.finish(command).status == 130
     assert shop.take_events() == ["start db", "start web", "stop web", "stop db"]
+
+
+def test_sigterm_stops_the_services_of_an_attached_up_with_status_130(cluster, shop):
+    command = cluster.start("compose", "up", "--no-attach", "web", "--no-attach", "db")
+    cluster.until(lambda: "Ctrl-C stops" in command.err)
+    command.terminate()
+    assert cluster.finish(command).status == 130
+    assert shop.running() == []

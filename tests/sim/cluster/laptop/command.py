@@ -2,6 +2,7 @@
 
 import io
 import os
+import signal
 import sys
 from contextlib import chdir, contextmanager
 from contextvars import ContextVar
@@ -100,6 +101,7 @@ class Command:
         self._click_state = SimpleNamespace()
         self._life = trio.CancelScope()
         self._interruption = trio.CancelScope()
+        self._signal_handler = signal.default_int_handler
         self._awake = trio.Event()
         self._awake.set()
 
@@ -135,6 +137,12 @@ class Command:
 
     def interrupt(self) -> None:
         """Press Ctrl-C: the present or next wait of the main thread raises KeyboardInterrupt."""
+        self._interruption.cancel()
+
+    def terminate(self) -> None:
+        """Send SIGTERM. Handlers belong to the whole process, so no other command may run."""
+        self._signal_handler = signal.getsignal(signal.SIGTERM)
+        assert callable(self._signal_handler), "the command does not handle SIGTERM"
         self._interruption.cancel()
 
     def kill(self) -> None:
@@ -195,7 +203,7 @@ class Command:
         with self._interruption as scope:
             answer = await outcome.acapture(call)
         self._interruption = trio.CancelScope()
-        return outcome.Error(KeyboardInterrupt()) if scope.cancel_called else answer
+        return outcome.capture(self._signal_handler, 0, None) if scope.cancel_called else answer
 
     @contextmanager
     def _as_own_process(self):
