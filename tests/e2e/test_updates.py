@@ -53,7 +53,7 @@ def test_start_first_works_on_every_node_of_a_global_service(cluster):
     cluster.wait_containers("web", 2)
     assert all(environment(cluster))
     history = cluster.swarmlet("m1", "service", "history", "web", "--format={{.Who}}")
-    assert [who.split(" as ")[-1] for who in history.stdout.splitlines()] == ["root", "root"]
+    assert history.stdout.split() == ["root", "root"]
 
 
 def test_a_failing_update_pauses_and_the_client_says_why(cluster):

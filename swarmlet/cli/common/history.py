@@ -53,11 +53,19 @@ class HistoryView(NamedTuple):
             for entry in entries:
                 app.out(json.dumps(entry))
         elif diff is None:
+            if app.style != "table":
+                entries = list(map(_without_person, entries))
             print_table(app, self.columns, list(map(self.row, entries)))
         else:
             for entry in entries:
                 self.print_details(app, entry)
         return name, len(entries)
+
+
+def _without_person(entry: Json) -> Json:
+    """Scripts compare ``{{.Who}}`` with the name of an account."""
+    author = entry.get("Author")
+    return entry | {"Author": author | {"Person": ""}} if author else entry
 
 
 def describe_origin(author: Json) -> str:

@@ -91,6 +91,7 @@ def test_deployment_is_compared_with_the_one_that_came_first(cluster, shop):
     assert "waiting for the deployment by Zoë as " in result.err
     assert "Zoë as " in shop.run("stack history shop").out
     assert "Zoë as " in shop.run("service history shop_web").out
+    assert "Zoë" not in shop.run("stack history --format {{.Who}} shop").out
 
 
 def test_older_commit_gets_a_warning_also_at_a_restart(compose, shop, monkeypatch):
