@@ -22,7 +22,7 @@ from swarmlet.cli.errors import (
     render_error,
     rewrite_docker_message,
 )
-from swarmlet.client.api import TIMEOUT, Client, DaemonAddress
+from swarmlet.client.api import TIMEOUT, Client, DaemonAddress, SshAddress
 from swarmlet.client.connections import IdleConnections
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
@@ -100,6 +100,12 @@ class App:
         if self._client is None:
             self._client = self.client_with_timeout(timeout=self.timeout)
         return self._client
+
+    def begin_connecting(self) -> None:
+        """Start the login, if the daemon is behind ssh. The first request reports any failure."""
+        with suppress(SwarmletError):
+            if isinstance(first := self.addresses[0], SshAddress):
+                self._idle.begin(first, self.timeout)
 
     def client_with_timeout(self, *, timeout: float) -> Client:
         """Create an API client with its own timeout in seconds."""

@@ -35,6 +35,7 @@ from swarmlet.cli.interruption import Terminated
 from swarmlet.cli.tree import (
     ALIASES,
     COMPLETING,
+    CONNECT_WHILE_LOADING,
     NOT_SUPPORTED,
     ROOT,
     CommandTree,
@@ -153,6 +154,9 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the command that was typed. Raises UsageError with those that may be meant."""
         name = args[0]
+        will_run = not ctx.resilient_parsing and set(args).isdisjoint(ctx.help_option_names)
+        if will_run and f"{self.prefix} {name}" in CONNECT_WHILE_LOADING:
+            ctx.ensure_object(App).begin_connecting()
         if not name.startswith("-") and self.get_command(ctx, name) is None:
             raise UsageError(
                 f"there is no command {ctx.command_path} {name}",

@@ -480,3 +480,6 @@ FLAGS_WITHOUT_VALUE: Final = {
 
 #: Docker's aliases of subcommands.
 ALIASES: Final = {"list": "ls", "remove": "rm", "up": "deploy", "down": "rm"}
+
+#: Commands that always ask the cluster, and whose imports take as long as a connection by ssh.
+CONNECT_WHILE_LOADING: Final = frozenset({"compose up", "stack deploy"})

@@ -147,6 +147,10 @@ class Client:
         if self._owns_idle:
             self._idle.close()
 
+    @property
+    def is_over_ssh(self) -> bool:
+        return isinstance(self.path, SshAddress)
+
     def node_id(self) -> str:
         """Return the daemon's node ID, "" outside a cluster, from the last response or a ping.
 
@@ -296,7 +300,7 @@ class Client:
         self, method: str, target: str, data: bytes | None, headers: Mapping[str, str]
     ) -> tuple[int, str, bytes]:
         """Send a request; return the status, the reason why it may be stale, and the body."""
-        connection = self._idle.take(self.path) or self._connect_any(dial)
+        connection = self._idle.take(self.path) or self._connect_any(self._idle.dial)
         keep = isinstance(self.path, SshAddress)  # a new ssh connection takes 0.3 s
         try:
             with self.connection_errors():

@@ -57,20 +57,21 @@ class _SshConnection(http.client.HTTPConnection):
     As in Docker, ssh has no terminal: ^C does not end it, and it cannot prompt.
     """
 
-    def __init__(self, address: SshAddress, timeout: float, *, needs_manager: bool) -> None:
+    def __init__(self, address: SshAddress, timeout: float) -> None:
         super().__init__("swarmlet", timeout=timeout)
         self.address = address
-        self._needs_manager = needs_manager
+        self.is_manager = True
         self._ssh: subprocess.Popen[bytes] | None = None
         self._stderr: IO[bytes] | None = None
 
-    def connect(self) -> None:
-        """Start ssh and ping the daemon, because a running ssh does not prove a connection."""
+    def begin(self) -> None:
+        """Start ssh and send a ping, because a running ssh does not prove a connection."""
         self.sock, child_end = socket.socketpair()
         self.sock.settimeout(self.timeout)
         # A pipe could fill up: nobody reads it meanwhile.
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115 - end() closes it
         with child_end:
+            self.request("HEAD", "/_ping")
             self._ssh = subprocess.Popen(  # noqa: S603 - the user's own host, after "--"
                 self.address.command(_sharing_options(self.address)),
                 stdin=child_end.fileno(),
@@ -78,8 +79,13 @@ class _SshConnection(http.client.HTTPConnection):
                 stderr=self._stderr,
                 start_new_session=True,
             )
+
+    def connect(self) -> None:
+        """Wait for the daemon's answer to the ping."""
+        if self._ssh is None:
+            self.begin()
+        self.sock.settimeout(self.timeout)
         try:
-            self.request("HEAD", "/_ping")
             _skip_login_output(self.sock)
             response = self.getresponse()
             response.read()
@@ -93,8 +99,11 @@ class _SshConnection(http.client.HTTPConnection):
             if error := self._remote_error():
                 raise error from exc
             raise
-        if self._needs_manager and response.getheader("Swarm") not in {None, "active/manager"}:
-            raise ManagerGone(self.address)
+        self.is_manager = response.getheader("Swarm") in {None, "active/manager"}
+
+    def is_still_open(self) -> bool:
+        """If it is readable while idle, the daemon has closed it."""
+        return not select((self.sock,), (), (), 0)[0]
 
     def _remote_error(self) -> DaemonUnreachable | None:
         """The error of the remote swarmlet, or else ssh's last line; None without either."""
@@ -173,17 +182,24 @@ def dial(
                     address.host, address.port, timeout=timeout, context=address.context()
                 )
             case SshAddress():
-                connection = _SshConnection(address, timeout, needs_manager=needs_manager)
+                connection = _SshConnection(address, timeout)
             case _:
                 connection = _UnixConnection(address, timeout)
-        try:
-            connection.connect()
-            if isinstance(address, TlsAddress):
-                _enable_keepalive(connection.sock)
-        except BaseException:
-            close_connection(connection)
-            raise
+        _connect(connection, needs_manager=needs_manager)
     return connection
+
+
+def _connect(connection: http.client.HTTPConnection, *, needs_manager: bool) -> None:
+    try:
+        connection.connect()
+        if isinstance(connection, http.client.HTTPSConnection):
+            _enable_keepalive(connection.sock)
+    except BaseException:
+        close_connection(connection)
+        raise
+    if needs_manager and isinstance(connection, _SshConnection) and not connection.is_manager:
+        close_connection(connection)
+        raise ManagerGone(connection.address)
 
 
 def dial_duplex(
@@ -229,6 +245,30 @@ class IdleConnections:
 
     def __init__(self) -> None:
         self._by_address = defaultdict[DaemonAddress, list[_SshConnection]](list)
+        self._begun: dict[DaemonAddress, _SshConnection] = {}
+
+    def begin(self, address: SshAddress, timeout: float) -> None:
+        """Let ssh log in while the caller does other work. :meth:`dial` reports any failure."""
+        connection = _SshConnection(address, timeout)
+        try:
+            connection.begin()
+        except OSError:
+            close_connection(connection)
+        else:
+            self._begun[address] = connection
+
+    def dial(
+        self, address: DaemonAddress, timeout: float, *, needs_manager: bool = False
+    ) -> http.client.HTTPConnection:
+        """Like :func:`dial`, but complete a connection that was begun."""
+        if begun := self._begun.pop(address, None):
+            begun.timeout = timeout
+            with connection_errors(address, timeout):
+                _connect(begun, needs_manager=needs_manager)
+            if begun.is_still_open():
+                return begun
+            close_connection(begun)
+        return dial(address, timeout, needs_manager=needs_manager)
 
     def keep(self, connection: http.client.HTTPConnection) -> None:
         assert isinstance(connection, _SshConnection)
@@ -239,12 +279,14 @@ class IdleConnections:
         with suppress(IndexError):  # there is none, or another thread has just taken it
             while True:
                 connection = self._by_address[address].pop()
-                if not select((connection.sock,), (), (), 0)[0]:
+                if connection.is_still_open():
                     return connection
-                close_connection(connection)  # readable while idle: the daemon has closed it
+                close_connection(connection)
         return None
 
     def close(self) -> None:
+        while self._begun:
+            close_connection(self._begun.popitem()[1])
         for connections in list(self._by_address.values()):
             while connections:
                 close_connection(connections.pop())

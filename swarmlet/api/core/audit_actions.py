@@ -22,7 +22,7 @@ HARMLESS_ACTIONS: Final = frozenset(
     {
         "container.resize", "container.wait", "exec.resize", "service.autoscale.dry-run",
         "service.check", "service.check-compose", "service.check-platform", "stack.check",
-        "service.check-paths", "change.check",
+        "service.check-paths", "change.check", "image.lookup",
     }
 )  # fmt: skip
 

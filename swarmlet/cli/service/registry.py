@@ -7,16 +7,16 @@ unless the tag may stand for a new release.
 
 import re
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from typing import Final, NamedTuple
-from urllib.parse import quote
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.polling import poll
-from swarmlet.client.api import Client, DaemonTimeout, RemoteError, quote_segment
+from swarmlet.cli.images.lookups import LOGIN_HEADER, look_up, look_up_one
+from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.images.lookups import Answer, Lookup, Question
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference, refuses_login
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, familiar_image_name
@@ -26,11 +26,6 @@ from swarmlet.model.notices import NoticeCause, SpecNotice
 
 RegistryHeaders = Mapping[str, str]
 
-#: Timeout in seconds for the registries, which are queried concurrently. The engine's own timeout
-#: for an unreachable registry is far longer.
-REGISTRY_TIMEOUT: Final = 5.0
-#: The maximum number of concurrent requests; more than a typical stack has images.
-AT_ONCE: Final = 32
 #: Timeout in seconds for a look-up that pulls the image. The manager gives up before.
 _PULL_TIMEOUT: Final = 660.0
 
@@ -102,35 +97,32 @@ def resolve_digests(
     login is to be used without another. An image's ID is left out, because no registry has it.
     """
     names = [image for image in images if image and not IMAGE_ID.fullmatch(image)]
-    client = app.client_with_timeout(timeout=REGISTRY_TIMEOUT)
-
-    def resolve(image: str) -> DigestResult:
-        return _resolve_digest(client, full_name(image), images[image], queries.get(image, {}))
-
-    if len(names) < 2:
-        return {image: resolve(image) for image in names}
-    with ThreadPoolExecutor(max_workers=min(len(names), AT_ONCE)) as pool:
-        return dict(zip(names, pool.map(resolve, names), strict=True))
+    lookups = [
+        _lookup(full_name(image), images[image], {"cached": "1", **queries.get(image, {})})
+        for image in names
+    ]
+    answers = look_up(app, Question.DIGEST, lookups)
+    return dict(zip(names, map(_read_digest, lookups, answers), strict=True))
 
 
-def _resolve_digest(
-    client: Client, name: str, headers: RegistryHeaders, query: Mapping[str, str]
-) -> DigestResult:
-    path = f"/distribution/{quote(name, safe='/:@')}/json"
+def _lookup(image: str, headers: RegistryHeaders, query: Mapping[str, str]) -> Lookup:
+    return Lookup(image, dict(query), headers.get(LOGIN_HEADER, ""))
+
+
+def _read_digest(lookup: Lookup, answer: Answer) -> DigestResult:
+    name = lookup.image
     tag = "" if is_pinned(name) else name
-    reference = ImageReference.parse(name)
-    is_private = bool(headers) and reference.registry != HUB
-    try:
-        distribution = client.call("GET", path, query={"cached": "1", **query}, headers=headers)
-    except RemoteError as error:
-        is_refused = bool(headers) and refuses_login(reference, error.status, error.message)
+    if answer.status != 200:
+        reason = answer.body["message"]
+        reference = ImageReference.parse(name)
+        is_private = bool(lookup.login) and reference.registry != HUB
+        is_refused = bool(lookup.login) and refuses_login(reference, answer.status, reason)
         # Podman answers 404 to every look-up.
-        is_in_registry = error.status == 429 or (is_private and error.status != 404)
+        is_in_registry = answer.status == 429 or (is_private and answer.status != 404)
         return UnresolvedImage(
-            tag, error.message, is_in_registry=is_in_registry, is_login_refused=is_refused
+            tag, reason, is_in_registry=is_in_registry, is_login_refused=is_refused
         )
-    except DaemonTimeout as error:
-        return UnresolvedImage(tag, error.why, is_in_registry=is_private)
+    distribution = answer.body
     try:
         digest = str(distribution["Descriptor"]["digest"])
         platforms = [_spec_platform(platform) for platform in distribution.get("Platforms") or ()]
@@ -155,12 +147,9 @@ def declared_volumes(
     app: App, images: Mapping[str, RegistryHeaders], queries: Mapping[str, Mapping[str, str]] = {}
 ) -> dict[str, list[str]]:
     """The ``VOLUME`` paths of those images that the cluster finds. See :func:`resolve_digests`."""
-
-    def ask(image: str) -> list[str] | None:
-        return _ask_for_volumes(app.client, image, images[image], queries.get(image, {})).volumes
-
-    with ThreadPoolExecutor(max_workers=AT_ONCE) as pool:
-        found = dict(zip(images, pool.map(ask, images), strict=True))
+    lookups = [_lookup(image, images[image], queries.get(image, {})) for image in images]
+    answers = zip(images, look_up(app, Question.VOLUMES, lookups), strict=True)
+    found = {image: _read_volumes(answer).volumes for image, answer in answers}
     return {image: volumes for image, volumes in found.items() if volumes is not None}
 
 
@@ -172,23 +161,18 @@ def volumes_with_time_to_pull(
         closing(app.client_with_timeout(timeout=_PULL_TIMEOUT)) as client,
         app.note_if_slow(f"fetching {image.partition('@')[0]}, to see which volumes it declares"),
     ):
-        return _ask_for_volumes(client, image, headers, query)
+        return _read_volumes(look_up_one(client, Question.VOLUMES, _lookup(image, headers, query)))
 
 
-def _ask_for_volumes(
-    client: Client, image: str, headers: RegistryHeaders, query: Mapping[str, str]
-) -> VolumesAnswer:
-    try:
-        answer = client.call(
-            "GET", "/swarmlet/images/volumes", query={"image": image, **query}, headers=headers
-        )
-    except RemoteError as error:
+def _read_volumes(answer: Answer) -> VolumesAnswer:
+    body = answer.body
+    if answer.status != 200:
         # An older manager, or an image that the deployment will refuse.
-        is_no_failure = error.status < 500 or error.status == 501
-        return VolumesAnswer(None, "" if is_no_failure else error.message)
-    if answer["Volumes"] is None:
-        return VolumesAnswer(None, answer.get("Reason") or "no registry and no node has answered")
-    return VolumesAnswer(answer["Volumes"])
+        is_no_failure = answer.status < 500 or answer.status == 501
+        return VolumesAnswer(None, "" if is_no_failure else body["message"])
+    if body["Volumes"] is None:
+        return VolumesAnswer(None, body.get("Reason") or "no registry and no node has answered")
+    return VolumesAnswer(body["Volumes"])
 
 
 def require_no_release(

@@ -18,13 +18,14 @@ from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import nodes
-from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes
+from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes, typed_route
 from swarmlet.control.images import holders as image_holders
 from swarmlet.control.images import store as decisions
 from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.images import lookups, messages, pruning
 from swarmlet.features.images.node import NodeImages
+from swarmlet.model.images.lookups import LOOK_UP
 from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.node_reports import ImageCopies, ImageLoss
@@ -282,4 +283,6 @@ ROUTES: Final = routes(
     ("DELETE", "/nodes/{id}", ADMIN, remove_node),
 )
 
-IMAGES: Final = Feature(routes=ROUTES, parts=(NodeImages,))
+IMAGES: Final = Feature(
+    routes=(*ROUTES, typed_route(LOOK_UP, lookups.look_up_several)), parts=(NodeImages,)
+)

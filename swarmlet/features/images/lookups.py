@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from swarmlet.api.access import policy
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, error_response, fresh_view
 from swarmlet.api.routes.images import REGISTRY_PATIENCE, ask_registry, stored_login
 from swarmlet.control.images import mirror, tags
 from swarmlet.control.images import store as decisions
@@ -17,6 +17,14 @@ from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.features.images.messages import CheckMirrored, MirrorProgress
 from swarmlet.features.images.node import NodeImages
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.images.lookups import (
+    DIGEST_TIMEOUT,
+    Answer,
+    Lookup,
+    LookupReply,
+    LookupRequest,
+    Question,
+)
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import StoredImage
@@ -40,15 +48,23 @@ async def inspect_distribution(call: ApiCall) -> ApiResponse:
     a ``service``, whose stored login is then used.
     """
     name, deadline = call.params["name"], trio.current_time() + REGISTRY_PATIENCE
-    if stored := await _inspect_stored(call, name):
-        return ApiResponse(stored)
+    try:
+        await fresh_view(call)
+    except Unavailable:
+        stored = None
+    else:
+        stored = await _inspect_stored(call, name)
+    return ApiResponse(stored or await _inspect_in_registry(call, name, deadline))
+
+
+async def _inspect_in_registry(call: ApiCall, name: str, deadline: float) -> Json:
     login = call.registry_auth or _login_of_service(call, name)
     # An admin's stock client waits for as long as the engine does.
     patience = math.inf if call.caller.is_admin else REGISTRY_PATIENCE
     answer = await ask_registry(call, name, login=login, patience=patience)
     with trio.move_on_at(deadline):
         answer = await _with_platform(call, name, answer, login)
-    return ApiResponse(answer)
+    return answer
 
 
 def _login_of_service(call: ApiCall, name: str) -> str:
@@ -62,10 +78,7 @@ def _login_of_service(call: ApiCall, name: str) -> str:
 
 
 async def _inspect_stored(call: ApiCall, name: str) -> Json:
-    try:
-        view = await fresh_view(call)
-    except Unavailable:
-        return None
+    view = call.backend.view()
     policy.require_image(call, name)
     if (stack := call.query.get("builtFor")) and (kept := tags.kept_image(view, name, stack)):
         return _describe(kept) | {"Source": "stack"}
@@ -119,11 +132,15 @@ async def list_declared_volumes(call: ApiCall) -> ApiResponse:
     and ``Reason`` then says why. With ``pull``, this node's engine pulls it as a last resort.
     ``builtFor`` and ``service`` are those of the route that resolves a tag.
     """
-    name = call.query.get("image", "")
+    await fresh_view(call)
+    return await _declared_volumes(call, call.query.get("image", ""))
+
+
+async def _declared_volumes(call: ApiCall, name: str) -> ApiResponse:
     reference = ImageReference.parse(name)
     if not reference.is_valid:
         raise InvalidInput("this route needs the name of an image")
-    view = await fresh_view(call)
+    view = call.backend.view()
     policy.require_image(call, name)
     login = call.registry_auth or _login_of_service(call, name)
     stack = call.query.get("builtFor")
@@ -176,6 +193,35 @@ async def _volumes_in_engines(call: ApiCall, name: str) -> list[str] | None:
     if not configs:
         return None
     return sorted({volume for config in configs for volume in config.get("Volumes") or ()})
+
+
+async def look_up_several(call: ApiCall, request: LookupRequest) -> LookupReply:
+    """``POST /swarmlet/images/lookup``: the digests, or the ``VOLUME`` paths, of several images."""
+    await fresh_view(call)
+    answers: dict[int, Answer] = {}
+
+    async def answer(number: int, lookup: Lookup) -> None:
+        part = call.for_part(None, lookup.query, lookup.login)
+        find = _digest_in_time if request.question is Question.DIGEST else _declared_volumes
+        try:
+            response = await find(part, lookup.image)
+        except SwarmletError as error:
+            response = error_response(error)
+        answers[number] = Answer(response.status, response.body)
+
+    async with trio.open_nursery() as nursery:
+        for number, lookup in enumerate(request.lookups):
+            nursery.start_soon(answer, number, lookup)
+    return LookupReply(tuple(answers[number] for number in sorted(answers)))
+
+
+async def _digest_in_time(call: ApiCall, name: str) -> ApiResponse:
+    """A silent registry must not hold back the answers of the others."""
+    deadline = trio.current_time() + REGISTRY_PATIENCE
+    with trio.move_on_after(DIGEST_TIMEOUT):
+        stored = await _inspect_stored(call, name)
+        return ApiResponse(stored or await _inspect_in_registry(call, name, deadline))
+    raise Unavailable(f"no answer within {DIGEST_TIMEOUT:g} s")
 
 
 async def inspect_tag(call: ApiCall) -> ApiResponse:

@@ -388,3 +388,51 @@ def test_a_credential_helper_that_fails_stops_a_deployment_before_any_change(
     assert (result.status, writes(result)) == (2, [])
     assert reason in result.err
     assert "hunter2" not in result.err
+
+
+LOOK_UP = "POST /swarmlet/images/lookup"
+
+
+@pytest.fixture
+def _over_ssh(monkeypatch):
+    monkeypatch.setattr("swarmlet.client.api.Client.is_over_ssh", True)
+
+
+@pytest.mark.usefixtures("_over_ssh")
+def test_over_ssh_one_request_finds_all_digests_and_is_not_audited(cluster, published):
+    assert lookups(run(cluster, DEPLOY)) == []
+    assert len(cluster.sent(LOOK_UP)) == 1
+    assert images(cluster) == published
+    assert "lookup" not in cluster.ok("audit").out
+
+
+@pytest.mark.usefixtures("_over_ssh")
+def test_over_ssh_an_older_manager_is_asked_for_each_image(cluster, published):
+    cluster.script(LOOK_UP, (404, {"message": "page not found"}))
+    assert lookups(run(cluster, DEPLOY)) == ["nginx:latest", POSTGRES]
+    assert images(cluster) == published
+
+
+@pytest.mark.usefixtures("_over_ssh")
+def test_over_ssh_a_silent_registry_does_not_cost_the_digest_of_a_private_one(
+    cluster, registry, published
+):
+    registry.delays[HUB] = math.inf
+    registry.logins[SERVER] = ("me", "right")
+    line = f"{DEPLOY} --with-registry-auth"
+    log_in(cluster, "wrong")
+    assert "refuses your login" in run(cluster, line).err
+    log_in(cluster, "right")
+    result = run(cluster, line)
+    assert f"{WARNING.format('nginx:latest')} (no answer within 5 s)" in result.err
+    assert lookups(result) == []
+    assert images(cluster)["shop_db"] == published["shop_db"]
+
+
+@pytest.mark.usefixtures("_over_ssh")
+def test_over_ssh_one_request_finds_the_volumes_of_all_images(cluster, registry, published):
+    registry.push(POSTGRES, volumes=["/data"])
+    cluster.ok(*DEPLOY.split(), "--as-compose")
+    assert not cluster.sent("GET /swarmlet/images/volumes")
+    [mount] = cluster.get("/services/shop_db")["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"]
+    assert mount["Target"] == "/data"

@@ -288,6 +288,31 @@ def test_the_clients_of_a_command_share_one_ssh_until_the_command_ends(lab, ssh,
     assert len(ssh.read_text().splitlines()) == 2
 
 
+def test_the_first_request_uses_the_connection_that_was_begun(lab, ssh, tmp_path):
+    with closing(App(SshAddress("lab-1", path=tmp_path / "lab.sock"))) as app:
+        app.begin_connecting()
+        with mock.patch("subprocess.Popen", side_effect=AssertionError("a second ssh")):
+            assert app.client.get("/services")
+
+
+def test_a_begun_connection_fails_at_the_first_request_without_a_second_login(ssh, tmp_path):
+    with closing(App(SshAddress("lab-1", path=tmp_path / "none.sock"))) as app:
+        app.begin_connecting()
+        with pytest.raises(DaemonUnreachable) as raised:
+            app.client.get("/services")
+    assert "the socket does not exist" in raised.value.why
+    assert len(ssh.read_text().splitlines()) == 1
+
+
+@pytest.mark.parametrize(("line", "begins"), [("stack deploy", True), ("stack deploy -h", False)])
+def test_a_deployment_begins_to_connect_before_it_is_loaded_but_its_help_does_not(
+    anywhere, line, begins
+):
+    with mock.patch.object(App, "begin_connecting") as begin:
+        anywhere(*line.split())
+    assert begin.called == begins
+
+
 def test_an_idle_connection_serves_only_its_own_host(lab, ssh, tmp_path):
     with closing(IdleConnections()) as idle:
         Client(SshAddress("lab-1", path=tmp_path / "lab.sock"), idle=idle).get("/services")

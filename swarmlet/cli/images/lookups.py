@@ -1,0 +1,57 @@
+"""Asks the daemon about several images at the same time, so that slow registries do not add up."""
+
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Final
+from urllib.parse import quote
+
+from swarmlet.cli.app import App
+from swarmlet.client.api import Client, DaemonTimeout, RemoteError
+from swarmlet.client.typed import ask
+from swarmlet.model.images.lookups import (
+    AT_ONCE,
+    DIGEST_TIMEOUT,
+    LOOK_UP,
+    Answer,
+    Lookup,
+    LookupRequest,
+    Question,
+)
+
+LOGIN_HEADER: Final = "X-Registry-Auth"
+
+
+def look_up(app: App, question: Question, lookups: Sequence[Lookup]) -> list[Answer]:
+    """The answers, in the order of the look-ups. Raises DaemonUnreachable."""
+    if app.client.is_over_ssh and 1 < len(lookups) <= AT_ONCE:
+        # An older manager, or one without a quorum, still answers each alone.
+        with suppress(RemoteError):
+            return list(ask(app.client, LOOK_UP, LookupRequest(question, tuple(lookups))).answers)
+    timeout = DIGEST_TIMEOUT if question is Question.DIGEST else app.timeout
+    ask_for = partial(look_up_one, app.client_with_timeout(timeout=timeout), question)
+    if len(lookups) < 2:
+        return list(map(ask_for, lookups))
+    with ThreadPoolExecutor(max_workers=AT_ONCE) as pool:
+        return list(pool.map(ask_for, lookups))
+
+
+def look_up_one(client: Client, question: Question, lookup: Lookup) -> Answer:
+    """Raises DaemonUnreachable."""
+    if question is Question.DIGEST:
+        path = f"/distribution/{quote(lookup.image, safe='/:@')}/json"
+        query = lookup.query
+    else:
+        path = "/swarmlet/images/volumes"
+        query = {"image": lookup.image, **lookup.query}
+    headers = {LOGIN_HEADER: lookup.login} if lookup.login else {}
+    try:
+        return Answer(200, client.call("GET", path, query=query, headers=headers))
+    except RemoteError as error:
+        return Answer(error.status, {"message": error.message})
+    except DaemonTimeout as error:
+        # Only for a digest does the daemon wait longer than we do, so the registry is to blame.
+        if question is not Question.DIGEST:
+            raise
+        return Answer(503, {"message": error.why})
