@@ -95,12 +95,11 @@ def _drop_replaced_backups(store: Store, settings: ClusterBackups) -> None:
         record = group.backup_record(settings.volumes_repository)
         if record is None or record.repository_id in {"", settings.volumes_repository_id}:
             continue
-        others = tuple(other for other in group.backups if other != record)
-        latest = max((other.data_at for other in others), default=Instant(0))
-        new = replace(group, backups=others, backed_up_at=latest, version=store.index)
-        new = replace(new, replaced_backups=(*group.replaced_backups, record)[-MAX_REPOSITORIES:])
-        if record == group.backups[-1]:
-            new = replace(new, verified_id="", verified_at=Instant(0))
+        new = replace(
+            group.without_backup_record(record),
+            replaced_backups=(*group.replaced_backups, record)[-MAX_REPOSITORIES:],
+            version=store.index,
+        )
         store.replace_volumes([group], [new])
 
 

@@ -4,6 +4,8 @@ import base64
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
+from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
 
 from tests.commands.outages import take_down
@@ -259,21 +261,23 @@ def test_a_given_up_backup_that_returns_is_whole_and_its_next_loss_is_noticed(cl
     assert "damaged" in cli("backup", "ls").out
     store.files["snapshots"].update(lost)
     cluster.ok("backup", "check")
-    assert "damaged" not in cli("backup", "ls").out
+    assert "damaged" not in cluster.ok("backup", "ls").out
     store.lose("snapshots")
     assert last_backup(cluster) in cli("backup", "check").err
 
 
-def test_a_backup_that_is_back_in_time_is_not_given_up(cli, cluster, store):
+def test_forget_damaged_spares_a_backup_that_has_returned_since_the_last_check(cli, cluster, store):
     lost = lose_backup_of_unused_volume(cluster, store)
     assert cli("backup", "check").status == 1
     store.files["snapshots"].update(lost)
     cluster.ok("backup", "check", "--forget-damaged", "--yes")
-    assert "damaged" not in cli("backup", "ls").out
+    assert "damaged" not in cluster.ok("backup", "ls").out
 
 
 @pytest.mark.parametrize("verb", ["check", "now"])
-def test_a_check_or_a_backup_takes_back_a_given_up_state_and_backup(cli, cluster, store, verb):
+def test_given_up_backups_that_return_count_again_after_a_check_or_a_backup(
+    cli, cluster, store, verb
+):
     idents = (last_backup(cluster), progress_of(cluster.world.view).backup_id[:8])
     stores = (store, cluster.world.volumes.state_restic.store)
     lost = {each: each.lose("snapshots") for each in stores}
@@ -315,7 +319,7 @@ def refusing_passwords(cluster):
     return mock.patch.object(cluster.world.volumes.restic, "_run", side_effect=refusal)
 
 
-def test_whoever_reads_backups_after_the_loss_of_the_key_is_told_to_enable(cli, cluster, store):
+def test_reading_a_repository_that_has_lost_its_key_advises_backup_enable(cli, cluster, store):
     by_id = f"cp --backup {last_backup(cluster)} data:/writes writes"
     with refusing_passwords(cluster):
         for line in ("volume backups data", "volume restore -y data", by_id):
@@ -331,12 +335,11 @@ def test_a_wrong_password_for_the_place_of_a_service_is_blamed_on_its_secret(cli
 
 
 @pytest.mark.parametrize("place", [PLACE, f"{PLACE}-found"])
-def test_the_backups_go_on_in_a_repository_that_returns_after_a_new_start(cluster, store, place):
+def test_the_backups_go_on_in_a_repository_that_returns_after_it_was_replaced(
+    cluster, store, place
+):
     first = last_backup(cluster)
-    lost = {kind: store.lose(kind) for kind in KINDS}
-    cluster.world.volumes.restic.may_be_made = True
-    cluster.ok(*ENABLE)
-    store.files.update(lost)
+    store.files.update(begin_anew(cluster, store))
     result = cluster.ok("backup", "enable", "--env-file", "backup.env", place)
     assert "another volume" not in result.err
     [record] = cluster.world.view.volumes.get("data").backups[-1:]
@@ -344,12 +347,12 @@ def test_the_backups_go_on_in_a_repository_that_returns_after_a_new_start(cluste
     cluster.ok("backup", "check")
 
 
-def test_the_backups_in_an_unknown_repository_in_the_place_are_not_taken_for_own(cluster, store):
+def test_backups_in_a_repository_with_an_unknown_id_count_as_another_volumes(cluster, store):
     store.files["config"][""] = {"id": "f" * 64}
     assert "1 earlier backups of another volume" in cluster.ok(*ENABLE).err
 
 
-def test_a_given_up_backup_does_not_fail_now_when_the_check_has_no_result(cluster, store):
+def test_backup_now_only_warns_of_a_given_up_backup_and_of_a_check_without_result(cluster, store):
     lose_backup_of_unused_volume(cluster, store)
     give_up_damaged(cluster)
     with refusing_passwords(cluster):
@@ -358,20 +361,108 @@ def test_a_given_up_backup_does_not_fail_now_when_the_check_has_no_result(cluste
     assert "cannot be checked" in result.err
 
 
-def test_a_volume_is_named_if_a_returned_repository_displaces_its_latest_backup(cluster, store):
+def begin_anew(cluster, store, place=PLACE):
+    """Lose the repository, let the backups begin anew in a place, and return the lost files."""
     lost = {kind: store.lose(kind) for kind in KINDS}
     cluster.world.volumes.restic.may_be_made = True
-    cluster.ok(*ENABLE)
+    cluster.ok(*ENABLE[:-1], place)
+    return lost
+
+
+@pytest.mark.parametrize("places", [[PLACE], [PLACE, f"{PLACE}-moved"]], ids=["stays", "moves"])
+def test_a_backup_that_a_returned_repository_has_displaced_is_a_problem_until_the_next_one(
+    cluster, store, places
+):
+    lost = begin_anew(cluster, store)
     cluster.ok("service", "rm", "db-data")
     cluster.sleep(15)
     store.files.update(lost)
-    remedy = f"volume backup --to {PLACE}/volumes data"
-    assert remedy in cluster.run(*ENABLE).err
+    for place in places:
+        remedy = f"volume backup --to {place}/volumes data"
+        assert remedy in cluster.run(*ENABLE[:-1], place).err
     assert cluster.run("backup", "now").status == 1
     assert "its latest backup cannot be restored" in cluster.run("status").out
+    checked = cluster.run("backup", "check")
+    assert checked.status == 1
+    assert "volume data: its latest backup cannot be restored" in checked.err
     for words in (("backups",), ("restore", "--as", "back")):
         result = cluster.ok("volume", *words, "data")
         assert "is no longer in the repository" in result.out + result.err
     cluster.ok("volume", "backup", "data")
     assert "cannot be restored" not in cluster.run("status").out
     assert remedy not in cluster.ok("backup", "ls").err
+    cluster.ok("backup", "check")
+
+
+@pytest.mark.parametrize("place", [PLACE, f"{PLACE}-found"])
+def test_reading_an_older_repository_names_the_place_with_the_latest_backup(make_cluster, place):
+    cluster = make_cluster(workers=1)
+    cluster.machines["n2"].engine.create_volume("data", {})
+    add_volume(cluster, "data")
+    cluster.ok(*ENABLE)
+    store = cluster.world.volumes.restic.store
+    lost = begin_anew(cluster, store, f"{PLACE}-new")
+    latest = last_backup(cluster)
+    take_down(cluster, "n2")
+    store.files.update(lost)
+    cluster.run(*ENABLE[:-1], place)
+    for line in (
+        "volume backups data",
+        "cp --backup latest data:/writes writes",
+        "volume restore -y --node n1 data",
+    ):
+        result = cluster.ok(*line.split())
+        assert f"the latest backup, {latest} of" in result.out + result.err
+        assert f"is in {PLACE}-new/volumes" in result.out + result.err
+
+
+def test_check_names_a_volume_whose_latest_backup_is_in_a_former_place(cluster, store):
+    opt_out(cluster)
+    begin_anew(cluster, store, f"{PLACE}-new")
+    assert "volume data: not checked, because" in cluster.ok("backup", "check").err
+
+
+def opt_out(cluster):
+    cluster.ok("service", "update", "--label-add", "swarmlet.backup.to=none", "db-data")
+
+
+def test_the_lost_backups_of_an_opted_out_volume_are_a_problem_until_they_are_given_up(
+    cli, cluster, store
+):
+    opt_out(cluster)
+    store.lose("snapshots")
+    assert last_backup(cluster) in cli("backup", "check").err
+    assert "its latest backup cannot be restored" in cli("status").out
+    cluster.ok("backup", "check", "--forget-damaged", "--yes")
+    assert "No problems" in cli("status").out
+    assert "volume data never opted out" in " ".join(cli("backup", "ls").out.split())
+    assert cluster.world.view.volumes.get("data").backed_up_at == 0
+
+
+def back_up_on_a_worker_of_0_5(cluster, labels=()):
+    """Make a backup on n2, and then let the leader take that node for one of 0.5."""
+    worker = cluster.machines["n2"]
+    worker.engine.create_volume("data", {})
+    add_volume(cluster, "data", labels)
+    cluster.ok("volume", "backup", "data")
+    session = cluster.world.leader().manager.leader.dispatcher.sessions[worker.node_id]
+    session.hello = replace(session.hello, reads=formats.V0_5)
+
+
+def test_a_check_finds_the_lost_backup_of_a_volume_on_an_older_worker(make_cluster):
+    cluster = make_cluster(workers=1)
+    cluster.ok(*ENABLE)
+    back_up_on_a_worker_of_0_5(cluster)
+    cluster.ok("backup", "check")
+    lost = last_backup(cluster)
+    cluster.world.volumes.restic.store.lose("snapshots")
+    assert lost in cluster.run("backup", "check").err
+
+
+def test_check_advises_an_upgrade_if_only_an_older_worker_uses_a_services_own_place(make_cluster):
+    cluster = make_cluster(workers=1)
+    wait(cluster.world.keeper.create_password)
+    back_up_on_a_worker_of_0_5(cluster, BACKUPS)
+    result = cluster.run("backup", "check")
+    assert result.status == 1
+    assert "node n2 runs an older release" in result.err

@@ -104,9 +104,12 @@ class BackupWatch:
     def await_checks(self) -> None:
         """Report the result of each repository's check, when all have ended that can."""
         with self._app.note_if_slow("checking the backups …"):
-            lists = (overview["Repositories"] for overview in self.overviews("check"))
-            repositories = next(each for each in lists if not any(map(_is_coming, each)))
-        for repository in repositories:
+            overview = next(
+                each
+                for each in self.overviews("check")
+                if not any(map(_is_coming, each["Repositories"]))
+            )
+        for repository in overview["Repositories"]:
             place = repository["Repository"]
             if repository["IsAwaited"]:
                 self.fail(place, f"not checked, because {repository['Obstacle']}")
@@ -115,6 +118,20 @@ class BackupWatch:
                 self.failed.append(place)
             else:
                 self._app.note(f"{place}: no file is missing, and the data that was read is whole")
+        for volume in overview["Volumes"]:
+            if volume["Repository"] not in self.failed:
+                self._report_latest_elsewhere(volume)
+
+    def _report_latest_elsewhere(self, volume: Json) -> None:
+        """A repository that is whole says nothing about a latest backup that was never in it."""
+        title = _title(volume)
+        if volume["IsDamaged"] and not volume["IsGivenUp"]:
+            remedy = f"make a new one: swarmlet volume backup {volume['Names'][0]}"
+            self.fail(title, f"its latest backup cannot be restored; {remedy}")
+        elif volume["IsUnchecked"]:
+            self._app.warn(
+                f"{title}: not checked, because no setting names the place of its latest backup"
+            )
 
 
 def _title(volume: Json) -> str:

@@ -47,6 +47,8 @@ class VolumeCoverage(NamedTuple):
     has_lost_latest: bool
     #: That backup is gone, and nobody misses it any more.
     is_given_up: bool
+    #: It has backups, but the latest is in a place that no setting names, and no check covers.
+    is_unchecked: bool
 
 
 def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
@@ -66,7 +68,12 @@ def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
             pause=group.backup_pause,
             has_lost_latest=protection.has_lost_latest(view, group),
             is_given_up=_has_given_up_latest(view, group),
+            is_unchecked=_is_unchecked(view, group),
         )
+
+
+def _is_unchecked(view: StoreView, group: VolumeGroup) -> bool:
+    return bool(group.backups) and usual_record(view, group) is None
 
 
 def _has_given_up_latest(view: StoreView, group: VolumeGroup) -> bool:
@@ -102,7 +109,7 @@ def _status(view: StoreView, group: VolumeGroup, now: Instant) -> str:
     if labels.REPOSITORY.name not in settings:
         if protection.has_lost_latest(view, group):
             return "damaged"
-        if group.backups and usual_record(view, group) is None:
+        if _is_unchecked(view, group):
             return "no longer checked"
         if not services_of(view, group):
             return "no service is kept with it"

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.volumes import settings
 from swarmlet.model.cron import NEVER
+from swarmlet.model.specs import Role
 from swarmlet.model.volumes.checks import (
     MAX_LISTED,
     SHARES,
@@ -19,7 +20,13 @@ from swarmlet.model.volumes.checks import (
     RepositoryCheck,
     check_key,
 )
-from swarmlet.model.volumes.records import BackupRecord, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import (
+    CLUSTER_KEY,
+    BackupRecord,
+    BackupSpec,
+    VolumeGroup,
+    VolumeOperation,
+)
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.model.volumes.retention import is_recent
@@ -90,6 +97,14 @@ def time_until_check(check: RepositoryCheck, now: Instant) -> int:
     return remaining(check.scheduled_at, PERIOD, now)
 
 
+def nodes_with_access(view: StoreView, check: RepositoryCheck, backup: BackupSpec) -> list[str]:
+    """The ready nodes that are known to reach a repository, and that have its password anyway."""
+    nodes = [group.primary for group, _ in users_of(view, check)]
+    if backup.secret_id == CLUSTER_KEY:
+        nodes += sorted(node.id for node in view.nodes() if node.role is Role.MANAGER)
+    return [node_id for node_id in nodes if settings.is_ready(view, node_id)]
+
+
 def _reads_data(check: RepositoryCheck, now: Instant) -> bool:
     """Whether a check reads a share of the data. Checks after backups do not, to limit the cost."""
     return not remaining(check.scheduled_at, PERIOD, now)
@@ -117,9 +132,6 @@ def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) ->
     expected = []
     all_unexpired: list[str] = []
     for group, record in users:
-        is_backed_up = settings.is_backed_up_to(view, group, check.repository)
-        if settings.services_of(view, group) and not is_backed_up:
-            continue  # its service has opted out, and its owner may remove the backups
         expected.append((group.names, record.kept))
         all_unexpired += unexpired(view, group, check, began_at)
     refuted = {group.failed_id for group, _ in users} - {""}
@@ -230,6 +242,24 @@ def with_returned(check: RepositoryCheck, listed: Sequence[str]) -> RepositoryCh
     return replace(check, given_up=tuple(ident for ident in check.given_up if ident not in listed))
 
 
+def without_unwanted_record(view: StoreView, group: VolumeGroup) -> VolumeGroup:
+    """Forget the backups of a group whose service has opted out, once all of them are given up.
+
+    Else their loss would be a problem that only an unwanted backup could end.
+    """
+    if not any(check.given_up for check in view.repository_checks.values()):
+        return group
+    record = usual_record(view, group)
+    if record is None or not record.kept:
+        return group
+    is_backed_up = settings.is_backed_up_to(view, group, record.repository)
+    has_opted_out = bool(settings.services_of(view, group)) and not is_backed_up
+    check = check_of(view, record.repository, record.repository_id)
+    if has_opted_out and not without_given_up(check, record.kept):
+        return group.without_backup_record(record)
+    return group
+
+
 def newly_damaged(before: RepositoryCheck, after: RepositoryCheck) -> set[str] | None:
     """The volumes that one more backup may mend; None if a check has found nothing new."""
     if after.damage is None:
@@ -271,27 +301,42 @@ def after_backup(
     return after_use(view, check, found, needs_check=needs_check or bool(check.failures))
 
 
-def displaced_latest(group: VolumeGroup, record: BackupRecord) -> BackupRecord | None:
-    """A later backup that was in the same place, until the earlier repository was put back."""
-    in_place = (other for other in group.replaced_backups if other.repository == record.repository)
-    later = (other for other in in_place if other.data_at > record.data_at)
-    return max(later, key=lambda other: other.data_at, default=None)
+def has_displaced_latest(group: VolumeGroup, record: BackupRecord) -> bool:
+    """Whether a later backup than a record's was in a repository that another one has replaced."""
+    return any(other.data_at > record.data_at for other in group.replaced_backups)
+
+
+def lacks_latest(record: BackupRecord, name: str, newest_id: str) -> bool:
+    """Whether a volume's newest backup in a repository is not the last that was made there."""
+    if name not in record.names:
+        return False  # it has joined the group since, so its latest backup is another one
+    return newest_id[:SHORT_ID] in record.kept[:-1]
 
 
 def missing_latest(
-    group: VolumeGroup, record: BackupRecord | None, name: str, newest_id: str
+    group: VolumeGroup, repository: str, name: str, newest_id: str, newest_at: Instant
 ) -> list[str]:
-    """A warning if a volume's newest backup in the repository is not the last that was made."""
-    if record is None:
+    """A warning if a volume's newest backup in a repository is not its latest one anywhere."""
+    own = group.backup_record(repository)
+    if own:
+        # The leader dates records, and a node whose clock may be behind dates backups.
+        newest_at = max(newest_at, own.data_at)
+    later = [
+        other
+        for other in group.backups + group.replaced_backups
+        if other.data_at > newest_at
+        if other.backup_id != newest_id  # a copy of a repository has the same backups
+        if name in (other.names or group.names)
+    ]
+    if own and lacks_latest(own, name, newest_id):
+        later.append(own)
+    if not later:
         return []
-    if name not in record.names:
-        return []  # it has joined the group since, so its latest backup is another one
-    if displaced := displaced_latest(group, record):
-        record = displaced
-    elif newest_id[:SHORT_ID] not in record.kept[:-1]:
-        return []
-    latest = f"{record.backup_id[:SHORT_ID]} of {format_time(record.data_at)}"
-    return [f"the latest backup, {latest}, is no longer in the repository"]
+    latest = max(later, key=lambda record: record.data_at)
+    title = f"the latest backup, {latest.backup_id[:SHORT_ID]} of {format_time(latest.data_at)}"
+    if latest == own or latest in group.replaced_backups:
+        return [f"{title}, is no longer in the repository"]
+    return [f"{title}, is in {latest.repository}"]
 
 
 def skipped_latest(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> list[str]:
@@ -305,8 +350,7 @@ def skipped_latest(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> 
     group = view.volumes.get(name)
     if group is None:
         return []
-    record = group.backup_record(op.backup.repository)
-    return missing_latest(group, record, name, reply.record.backup_id)
+    return missing_latest(group, op.backup.repository, name, reply.record.backup_id, reply.data_at)
 
 
 def after_failed_read(

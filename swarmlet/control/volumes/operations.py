@@ -394,6 +394,11 @@ def _with_new_backup(
         # repository that has vanished would be created anew without a word.
         earlier = group.backup_record(repository)
         record = reply.record or earlier or BackupRecord(repository=repository)
+        group = replace(
+            group,
+            backups=_dated_before(group.backups, op.data_at),
+            replaced_backups=_dated_before(group.replaced_backups, op.data_at),
+        )
         group = with_record(group, replace(record, data_at=op.data_at))
         group = replace(group, backup_pause=reply.pause)
     results = []
@@ -408,6 +413,11 @@ def _with_new_backup(
     if op.request_id:
         return group  # a user's backup may go elsewhere, so it stands in for no scheduled one
     return replace(group, scheduled_at=now)
+
+
+def _dated_before(records: Collection[BackupRecord], at: Instant) -> tuple[BackupRecord, ...]:
+    """Correct dates that a wrong clock has given. Else no new backup would count as the latest."""
+    return tuple(replace(each, data_at=min(each.data_at, Instant(at - 1))) for each in records)
 
 
 def with_earlier_backup(

@@ -170,6 +170,7 @@ class _Planner:
         refreshed = self._with_awaited_since(grouping.refresh(self._view, group, self._now))
         if refreshed.owners and not group.owners:
             refreshed = default_policy.with_new_owner(self._view, refreshed)
+        refreshed = checks.without_unwanted_record(self._view, refreshed)
         if refreshed != group:
             return write(refreshed)
         for op in group.operations:
@@ -217,6 +218,9 @@ class _Planner:
     def _has_stamps(self, node_id: str) -> bool:
         """Whether the managers and a node support data version stamps and background operations."""
         return min(self._view.format, self._inputs.format_of(node_id)) >= formats.V0_3
+
+    def _can_check(self, node_id: str) -> bool:
+        return self._inputs.format_of(node_id) >= formats.V0_6
 
     def _is_in_use(self, node_id: str) -> bool:
         return any(task.is_placed and task.node_id == node_id for task in self._tasks)
@@ -422,7 +426,7 @@ class _Planner:
             return bool(labels.VERIFY.read(self._labels)) and not self._holds_up_user(op)
         if op.kind is Kind.CHECK:
             # Nobody waits for it, and it can take an hour. It is made up afterwards.
-            is_moving = op.target != group.primary
+            is_moving = op.target != group.primary and self._can_check(group.primary)
             return checks.are_on(self._view) and not (is_moving or self._holds_up_user(op))
         if op.kind is Kind.BACKUP and self._is_requested(Kind.RESTORE):
             # It saves the damaged data. A restore that waited for it would take it for the latest.
@@ -892,14 +896,19 @@ class _Planner:
         check = checks.usual_check(view, group)
         if backup is None or check is None:
             return None
-        level = self._inputs.format_of(group.primary)
-        # An older node fails at it. That is no alarm during an upgrade, but answers who has asked.
-        if level < formats.V0_6 and not (level and check.requested > check.answered):
-            return None
+        if not self._inputs.format_of(group.primary):
+            return None  # its release is not known before it has connected
         if wait := checks.time_until_check(check, self._now):
             self._delays.append(wait)
             return None
-        return replace(self._new_operation(Kind.CHECK, group.primary), backup=backup)
+        target = group.primary
+        if not self._can_check(target):
+            others = checks.nodes_with_access(view, check, backup)
+            target = next(filter(self._can_check, others), target)
+        # On an older node it fails. That is no alarm during an upgrade, but answers who has asked.
+        if not self._can_check(target) and check.requested <= check.answered:
+            return None
+        return replace(self._new_operation(Kind.CHECK, target), backup=backup)
 
     def _due_verification(self) -> VolumeOperation | None:
         """A scheduled verification of the latest backup, if one is due."""

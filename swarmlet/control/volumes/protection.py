@@ -260,7 +260,7 @@ def has_lost_latest(view: StoreView, group: VolumeGroup) -> bool:
     record = checks.usual_record(view, group)
     if record is None:
         return False
-    if checks.displaced_latest(group, record):
+    if checks.has_displaced_latest(group, record):
         return True
     return check_of(view, record.repository, record.repository_id).is_lost(record.backup_id)
 

@@ -88,6 +88,7 @@ async def show_backups(call: ApiCall) -> ApiResponse:
             "Pause": volume.pause,
             "IsDamaged": volume.has_lost_latest,
             "IsGivenUp": volume.is_given_up,
+            "IsUnchecked": volume.is_unchecked,
         }
         for volume in coverage.volume_coverage(view, call.backend.now())
     ]

@@ -295,6 +295,11 @@ class VolumeController(LeaderTask):
 
     async def _call_nodes(self, ident: str, op: VolumeOperation) -> VolumeReply:
         reply = VolumeReply()
+        if op.kind is OperationKind.CHECK and 0 < self._format_of(op.target) < formats.V0_6:
+            raise FailedPrecondition(
+                f"node {node_name(self._replica.view, op.target)} runs an older release, which "
+                "cannot check backups; run swarmlet upgrade"
+            )
         if op.kind in {OperationKind.BACKUP, OperationKind.CHECK} and op.backup:
             await self._check_place(ident, op.backup)
         addrs = await self._client.addresses()

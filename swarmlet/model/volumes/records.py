@@ -327,6 +327,15 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         """The results of operations, and the refusal of a request."""
         return [result for result in (*self.results, self.refusal) if result]
 
+    def without_backup_record(self, record: BackupRecord) -> "VolumeGroup":
+        """The group without its backups in one repository, and without their dates."""
+        others = tuple(other for other in self.backups if other != record)
+        latest = max((other.data_at for other in others), default=Instant(0))
+        group = msgspec.structs.replace(self, backups=others, backed_up_at=latest)
+        if record == self.backups[-1]:
+            return msgspec.structs.replace(group, verified_id="", verified_at=Instant(0))
+        return group
+
     def backup_record(self, repository: str) -> BackupRecord | None:
         key = repository_key(repository)
         return next((r for r in self.backups if repository_key(r.repository) == key), None)

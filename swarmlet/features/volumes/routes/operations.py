@@ -357,9 +357,13 @@ async def list_backups(call: ApiCall) -> ApiResponse:
         for other in group.backups
         if other not in (record, usual)
     ]
-    warnings = checks.missing_latest(group, record, name, backups[-1].id) if backups else []
-    if record and (warnings or not backups) and not check.is_lost(record.backup_id):
-        await report_damage(call, name, backup.repository, None)
+    warnings: list[str] = []
+    if backups:
+        newest = backups[-1]
+        warnings = checks.missing_latest(group, backup.repository, name, newest.id, newest.data_at)
+    if record and not check.is_lost(record.backup_id):
+        if not backups or checks.lacks_latest(record, name, backups[-1].id):
+            await report_damage(call, name, backup.repository, None)
     return ApiResponse(
         {"Repository": backup.repository, "Backups": entries, "Notes": notes, "Warnings": warnings}
     )

@@ -9,6 +9,7 @@ from swarmlet.control.volumes.settings import usual_backup_spec
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.cron import NEVER
 from swarmlet.model.objects import NodeState
+from swarmlet.model.specs import Role
 from swarmlet.model.volumes.checks import Damage, DamagedBackup
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
@@ -248,6 +249,35 @@ def test_a_node_of_an_older_release_gets_no_scheduled_check(world):
     world.old_nodes = set(world.disks)
     wait(world, DAY)
     assert (world.orders, reasons(world)) == ([], [])
+
+
+def checking_nodes(world):
+    world.hanging = {Kind.CHECK}
+    check_now(world)
+    groups = world.store.volumes.ordered()
+    return [op.target for group in groups for op in group.operations]
+
+
+def test_a_node_of_an_older_release_leaves_a_check_to_the_node_of_another_volume(world):
+    world.old_nodes = {world.group().primary}
+    assert checking_nodes(world) == [world.group("pages").primary]
+
+
+def test_a_manager_checks_the_clusters_place_if_all_volumes_are_on_older_nodes(world):
+    world.old_nodes = {world.group().primary, world.group("pages").primary}
+    [spare] = world.disks.keys() - world.old_nodes
+    world.nodes(replace(world.store.node(spare), role=Role.MANAGER))
+    assert checking_nodes(world) == [spare]
+
+
+def test_a_new_backup_is_the_latest_although_a_wrong_clock_has_dated_others_later(world):
+    [record] = world.group().backups
+    misdated = replace(record, repository="/other", backup_id="other", data_at=world.now * 2)
+    group = replace(world.group(), backups=(misdated, record), replaced_backups=(misdated,))
+    world.ok(operations.write(group))
+    back_up_all(world)
+    new = world.group().backups[-1]
+    assert not checks.missing_latest(world.group(), new.repository, "data", new.backup_id, 0)
 
 
 def test_a_deployer_does_not_see_the_damaged_backups_of_other_stacks(world):
