@@ -310,7 +310,7 @@ def _fill_defaults(document: JsonObject, spec: ServiceSpec) -> None:
 def without_echoed_monitor(new: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
     """A spec without the ``monitor`` that a client has only read as a default, and sent back.
 
-    docker-py does that in ``scale()``, which would end the service's first-minute trials for good.
+    docker-py does that in ``update()``, which would end a service's first-minute trials for good.
     A person who sets the monitor does not also spell out the default rollback settings.
     """
     update, rollback = new.update_config, new.rollback_config

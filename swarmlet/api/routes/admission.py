@@ -84,6 +84,7 @@ async def admit(
     is_new = not is_restored
     warnings: list[SpecNotice] = []
     if is_new:
+        spec = await call.step(_without_echoed_defaults, spec, old.spec) if old else spec
         spec, warnings = _with_group_labels(call, spec, old)
         spec = sidecars.without_default_network(spec)
         spec = await _with_unsent_fields(call, spec, old)
@@ -234,6 +235,22 @@ def _with_group_labels(
         f"label; to take it out: swarmlet service update --label-rm {OF.name} {spec.name}"
     )
     return kept, [SpecNotice(warning)]
+
+
+def _without_echoed_defaults(new: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
+    """Leave out the defaults that a client has read, and sends back to scale or restart a service.
+
+    docker-py does that. They would make a new version of the stack, and fail its deployment.
+    """
+
+    def adjusted(spec: ServiceSpec) -> ServiceSpec:
+        template = replace(spec.task_template, force_update=new.task_template.force_update)
+        return replace(spec, mode=new.mode, task_template=template)
+
+    if new.rollback_config is None or adjusted(old) == old:
+        return new
+    shown = bodies.convert(shapes.service_spec_to_json(old, with_defaults=True), ServiceSpec)
+    return adjusted(old) if adjusted(shown) == new else new
 
 
 async def _with_unsent_fields(call: ApiCall, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
