@@ -13,12 +13,14 @@ from swarmlet.features.releases.leader import ReleaseMonitor
 from swarmlet.features.schedules.leader import JobLogCollector
 from swarmlet.features.stacks.cleaner import StackCleaner
 from swarmlet.features.stacks.leader import deployment_loop, plan_loop
+from swarmlet.features.stacks.puller import PlanPuller
 from swarmlet.features.volumes.leader import VolumeController
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 
 
 def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]:
     saver = StateSaver(leader, node)
+    puller = PlanPuller(leader, node)
     return [
         Autoscaler(leader, node),
         CertificateLeader(leader, node),
@@ -30,8 +32,9 @@ def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]
         RecoveryLeader(leader, node),
         ReleaseMonitor(leader, node),
         JobLogCollector(leader, node),
-        deployment_loop(leader, node),
-        plan_loop(leader, node),
+        deployment_loop(leader),
+        plan_loop(leader, puller.results),
+        puller,
         StackCleaner(leader, node),
         VolumeController(leader, node, saver.permit_backup),
     ]

@@ -122,6 +122,8 @@ class PlanProgress(PlanSummary, frozen=True, kw_only=True):
     awaited_jobs: tuple[str, ...] = ()
     #: The jobs whose one-offs must end first.
     awaited_one_offs: tuple[str, ...] = ()
+    #: The services whose images the nodes pull before its first step.
+    awaited_pulls: tuple[str, ...] = ()
     #: Nanoseconds for which all services must keep running, once they run; else 0.
     monitor: int = 0
     failure: FailureReport | None = None

@@ -46,7 +46,7 @@ class StackWorld(World):
     def elect(self) -> None:
         """Simulate a new leader, which has only the store."""
         self.supervisor = DeploymentSupervisor(self.new_id)
-        self.plan_supervisor = PlanSupervisor(self.new_id)
+        self.plan_supervisor = PlanSupervisor(self.new_id, {})
 
     @property
     def history(self) -> tuple[Deployment, ...]:

@@ -244,3 +244,5 @@ def _waits_of(progress: PlanProgress) -> Iterator[str]:
         yield f"waiting for the end of {job}; to cut it short: swarmlet stop {job}"
     for job in progress.awaited_one_offs:
         yield f"waiting for the end of a one-off of {job}, which somebody runs"
+    if progress.awaited_pulls:
+        yield f"pulling for {', '.join(progress.awaited_pulls)}, before anything stops"

@@ -9,7 +9,7 @@ from typing import Final
 
 from swarmlet.control.releases.status import awaits_promotion
 from swarmlet.control.sidecars.versions import release_owner
-from swarmlet.control.stacks import cleanup, conditions, turns
+from swarmlet.control.stacks import cleanup, conditions, pulls, turns
 from swarmlet.control.stacks.files import unused_files
 from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
 from swarmlet.control.stacks.plan_verdict import PlanJudge
@@ -77,7 +77,7 @@ class PlanRunner:
         self._now = now
         self._judge = PlanJudge(view, stack, plan, now)
 
-    def decide(self, new_id: Callable[[], str]) -> AnyCommand | None:
+    def decide(self, new_id: Callable[[], str], pulled: pulls.PullResults) -> AnyCommand | None:
         if ending := self._reason_to_end():
             return ending
         if cleanup.is_due(self._view, self._plan):
@@ -88,6 +88,8 @@ class PlanRunner:
             return self._wait([Verdict(Readiness.STARTING, "its last run goes on").of(jobs[0])])
         if jobs := turns.awaited_one_offs(self._view, self._plan):
             return self._wait([Verdict(Readiness.STARTING, "a one-off of it runs").of(jobs[0])])
+        if awaited := list(pulls.unfinished(self._view, self._plan, pulled)):
+            return self._wait(awaited)
         return self._take_steps(new_id) or self._await_dependencies()
 
     def _reason_to_end(self) -> EndPlan | None:

@@ -7,6 +7,7 @@ from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_d
 from swarmlet.control.stacks import turns
 from swarmlet.control.stacks.conditions import running_migrations
 from swarmlet.control.stacks.plan_runner import PlanRunner, PlanTimers
+from swarmlet.control.stacks.pulls import PullResults
 from swarmlet.model.objects import Service
 from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanState
 from swarmlet.runtime.clock import SECOND, Instant
@@ -27,7 +28,8 @@ TURN: Final = 120 * SECOND
 class PlanSupervisor:
     """A new leader, or a jump of the clock, starts all its timers again."""
 
-    def __init__(self, new_id: Callable[[], str]) -> None:
+    def __init__(self, new_id: Callable[[], str], pulled: PullResults) -> None:
+        self._pulled = pulled
         self._new_id = new_id
         self._timers: dict[str, PlanTimers] = {}
 
@@ -56,7 +58,8 @@ class PlanSupervisor:
                 continue
             timers = self._timers_of(stack, line[0], now, steady_since)
             if line[0].state is PlanState.RUNNING:
-                commands.append(PlanRunner(view, stack, line[0], timers, now).decide(self._new_id))
+                runner = PlanRunner(view, stack, line[0], timers, now)
+                commands.append(runner.decide(self._new_id, self._pulled))
             else:
                 commands.append(_end_if_gone(view, stack, line, timers, now))
         return build_decision(list(filter(None, commands)), wakeups)

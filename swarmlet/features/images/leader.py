@@ -15,13 +15,14 @@ from msgspec.structs import replace
 from swarmlet.control.images import holders as image_holders
 from swarmlet.control.images import mirror
 from swarmlet.control.images import store as decisions
+from swarmlet.control.stacks.pulls import all_pulls
 from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError
 from swarmlet.features.images import messages
 from swarmlet.features.images.catalog import ImageCatalog
 from swarmlet.features.images.downloads import Downloader, Downloads
 from swarmlet.features.images.messages import ImageProgress, ImageReply
 from swarmlet.model.images.store import DIGEST, MAX_BLOBS, TAG, is_repository
-from swarmlet.model.objects import StoredImage
+from swarmlet.model.objects import Service, StoredImage
 from swarmlet.model.specs import stack_of
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.runtime.pacing import run_steps
@@ -29,6 +30,7 @@ from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import ChangeImages, ImageChange, PutImage
 from swarmlet.state.lookup import node_name
+from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import destinations
 
 log = structlog.get_logger()
@@ -164,11 +166,9 @@ class ImageLeader:
 
     def _cache_progress(self, task_id: str, node_id: str) -> ImageProgress:
         view = self._catalog.view
-        task = view.task(task_id)
-        service = view.service(task.service_id) if task else None
-        if task is None or service is None or node_id not in destinations(view, task):
+        if (wanted := _image_for(view, task_id, node_id)) is None:
             return ImageProgress(problem="the node has no such task")
-        name = task.spec.container.image
+        service, name = wanted
         if (source := decisions.image_source(view, name, stack_of(service.spec))) is None:
             return ImageProgress(problem="the task has no image that is cached")
         image = view.images.get(source.id)
@@ -388,3 +388,15 @@ def _validate(image: StoredImage) -> None:
         and all(map(TAG.fullmatch, image.tags))
     ):
         raise InvalidInput("the record of the image is malformed")
+
+
+def _image_for(view: StoreView, task_id: str, node_id: str) -> tuple[Service, str] | None:
+    """The service and the image of a task, or of a plan's pull, if that is meant for this node."""
+    if task := view.task(task_id):
+        service = view.service(task.service_id)
+        is_meant = node_id in destinations(view, task)
+        return (service, task.spec.container.image) if service and is_meant else None
+    for pull in all_pulls(view):
+        if pull.id == task_id and node_id in pull.node_ids:
+            return pull.service, pull.service.spec.task_template.container.image
+    return None

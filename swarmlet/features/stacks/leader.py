@@ -2,20 +2,20 @@
 
 from swarmlet.control.decision import Decision
 from swarmlet.control.stacks.plan_supervisor import PlanSupervisor
+from swarmlet.control.stacks.pulls import PullResults
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor
-from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext
 from swarmlet.manager.loops import LoopSpec, ReconcileLoop
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 
 
-def deployment_loop(leader: LeaderContext, _node: FeatureContext) -> ReconcileLoop:
+def deployment_loop(leader: LeaderContext) -> ReconcileLoop:
     return _loop("deployments", DeploymentSupervisor(leader.new_id), leader)
 
 
-def plan_loop(leader: LeaderContext, _node: FeatureContext) -> ReconcileLoop:
-    return _loop("plans", PlanSupervisor(leader.new_id), leader)
+def plan_loop(leader: LeaderContext, pulled: PullResults) -> ReconcileLoop:
+    return _loop("plans", PlanSupervisor(leader.new_id, pulled), leader)
 
 
 def _loop(

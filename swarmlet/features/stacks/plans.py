@@ -16,6 +16,7 @@ from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.stacks import turns
 from swarmlet.control.stacks.cleanup import stopping_tasks
 from swarmlet.control.stacks.plan_verdict import PlanJudge
+from swarmlet.control.stacks.pulls import pulls_of
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.errors import (
     FailedPrecondition,
@@ -237,12 +238,11 @@ async def _progress(call: ApiCall, *, known: int) -> PlanProgress:
         return replace(progress, ahead=_ahead(view, stack, plan.id), jobs_run=jobs)
     if plan.is_open:
         unfiltered = call.unfiltered.view()  # only that has the specs of the steps
-        jobs = tuple(
-            turns.awaited_jobs(unfiltered, stack, find_plan(unfiltered, stack, plan.id) or plan)
-        )
+        whole = find_plan(unfiltered, stack, plan.id) or plan
         progress = replace(
             progress,
-            awaited_jobs=jobs,
+            awaited_jobs=tuple(turns.awaited_jobs(unfiltered, stack, whole)),
+            awaited_pulls=tuple(pull.service.spec.name for pull in pulls_of(unfiltered, whole)),
             awaited_one_offs=tuple(turns.awaited_one_offs(unfiltered, plan)),
             monitor=_monitor_period(call, plan),
         )

@@ -293,6 +293,17 @@ def test_a_change_by_hand_of_one_service_does_not_keep_the_others_old(site):
     site.until_runs(web=2, worker=3)
 
 
+def test_scaling_as_docker_py_does_it_fails_no_deployment_and_replaces_no_task(site):
+    command = site.migrating(2, caller=Caller(role=ClientRole.ADMIN, name="ann"))
+    site.take_events()
+    worker = site.cluster.get("/services/shop_worker?insertDefaults=true")
+    scaled = worker["Spec"] | {"Mode": {"replicated": {"Replicas": 2}}}
+    site.cluster.post(f"/services/shop_worker/update?version={worker['Version']['Index']}", scaled)
+    site.end_migration()
+    assert site.status_of(command) == 0, command.err
+    assert [event for event in site.take_events() if "worker" in event] == ["start worker"]
+
+
 def test_an_older_command_is_refused_while_a_plan_has_steps_left(site):
     site.migrating(2)
     site.refuse_plans()
@@ -383,12 +394,41 @@ def test_a_one_off_that_needs_no_other_service_does_not_wait_for_a_deployment(si
     site.run("compose run --no-deps web sh", 7, env={"V": "2"})
 
 
-def test_the_old_version_returns_if_the_new_image_of_a_stopped_service_is_missing(site):
-    site.write(FILE.replace("configs: [site]", "configs: [site]\n    image: missing:1"))
+def test_the_old_version_returns_if_a_stopped_service_gets_no_new_container(site):
+    site.write(FILE.replace("configs: [site]", "configs: [site]\n    image: app:3"))
     command = site.migrating(2)
+    site.engine.images.remove("app:3")
     site.end_migration()
     assert site.status_of(command) == 9
     site.until_runs(web=1)
+
+
+def with_image(name, image):
+    if name == "migrate":
+        return FILE.replace("app:2", image)
+    return FILE.replace("configs: [site]", f"configs: [site]\n    image: {image}")
+
+
+@pytest.mark.parametrize("name", ["migrate", "web"])
+def test_a_missing_image_fails_a_deployment_before_anything_stops_or_migrates(site, name):
+    site.write(with_image(name, "missing:1"))
+    command = site.up(2)
+    assert site.status_of(command) == 9
+    assert f"shop_{name}: No such image: missing:1" in error_of(command)
+    assert site.take_events() == []
+
+
+@pytest.mark.parametrize("name", ["migrate", "web"])
+def test_a_service_serves_until_its_new_image_and_that_of_its_migration_are_pulled(site, name):
+    registry = site.cluster.world.registry
+    site.write(with_image(name, registry.push("reg.example/app:3")))
+    registry.delays["reg.example"] = 6
+    command = site.up(2)
+    site.cluster.until(lambda: f"pulling for shop_{name}" in command.err)
+    site.cluster.sleep(4)
+    assert site.take_events() == []
+    site.end_migration()
+    assert site.status_of(command) == 0, command.err
 
 
 def test_replicas_serve_throughout_a_migration(site):

@@ -17,7 +17,7 @@ services:
     pull_policy: never
     environment: {VERSION: "${VERSION:-0}"}
   web:
-    image: serves:1
+    image: serves:${TAG:-1}
     pull_policy: never
     environment: {VERSION: "${VERSION:-0}"}
     restart: unless-stopped
@@ -148,7 +148,7 @@ class Team:
         self._seen.update(self.versions().values())
         earlier = set(self._seen)
         line = "compose up -d --replace" if replaces else "compose up -d"
-        result = await person.run(line, on_request=on_request, VERSION=version)
+        result = await person.run(line, on_request=on_request, VERSION=version, TAG=version % 2 + 1)
         self._check()
         if result.status == 0 and self.versions() == dict.fromkeys(SERVICES, version):
             number = max((deployment.number for deployment in self._history()), default=0)

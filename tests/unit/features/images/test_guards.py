@@ -7,6 +7,7 @@ import random
 import stat
 import threading
 
+import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
@@ -23,7 +24,10 @@ from swarmlet.model.images.store import (
     ImageReference,
 )
 from swarmlet.model.objects import StoredImage
+from swarmlet.model.specs import Placement
+from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep
 from swarmlet.state.commands import PutImage
+from swarmlet.state.plans import store_plan
 
 from tests.fakes.images import image_blobs
 from tests.fakes.world import World, a_node, a_service
@@ -341,5 +345,22 @@ async def test_a_node_can_request_image_caching_only_for_its_own_tasks(rig):
     rig.set(cache=f"http://{registry}")
     rig.view.images.put(replace(IMAGE, id=name.replace(":", "__", 1), cached=True, holders=("m1",)))
     request = messages.AwaitCached(task.id)
+    assert await rig.nodes["w1"].call_catalog(request) == messages.ImageProgress()
+    assert (await rig.nodes["w2"].call_catalog(request)).problem
+
+
+async def test_a_node_can_request_image_caching_for_a_plan_only_if_it_is_to_pull(rig):
+    registry = rig.nodes["w3"].address
+    name = f"{registry}/{IMAGE.id}"
+    job = a_service(replicas=1, image=name, placement=Placement(constraints=("node.id==w1",))).spec
+    steps = (
+        PlanStep(service="migrate", spec=msgspec.msgpack.encode(job)),
+        PlanStep(service="app", stops_for=("migrate",)),
+    )
+    plan = Plan(id="p", kind=PlanKind.DEPLOYMENT, state=PlanState.RUNNING, steps=steps)
+    store_plan(rig.view, "shop", plan)
+    rig.set(cache=f"http://{registry}")
+    rig.view.images.put(replace(IMAGE, id=name.replace(":", "__", 1), cached=True, holders=("m1",)))
+    request = messages.AwaitCached("p/migrate")
     assert await rig.nodes["w1"].call_catalog(request) == messages.ImageProgress()
     assert (await rig.nodes["w2"].call_catalog(request)).problem

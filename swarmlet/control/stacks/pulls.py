@@ -1,0 +1,94 @@
+"""Decides which images the nodes get before a plan stops a service for a job.
+
+Otherwise that service would be down during their pulls, and also for an image that does not exist.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.control import one_offs
+from swarmlet.control.images.logins import is_same_registry
+from swarmlet.control.stacks.verdict import Readiness, Verdict
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import decode_spec
+from swarmlet.model.stack_plans import Plan, PlanStep
+from swarmlet.state.plans import running_plan
+from swarmlet.state.store import StoreView
+
+#: The node of a task is known only once the task exists. To pull on all that may get it would fill
+#: the disks of a large cluster, so only this many of the likeliest do.
+NODES: Final = 3
+
+#: By the ID of a pull and a node, once the plan need not wait for it: the node's error, or "".
+PullResults = Mapping[tuple[str, str], str]
+
+
+class Pull(NamedTuple):
+    #: It stands in for the ID of a task.
+    id: str
+    #: The service as the plan will write it.
+    service: Service
+    node_ids: tuple[str, ...]
+
+
+def pulls_of(view: StoreView, plan: Plan) -> Iterator[Pull]:
+    """The new images of the jobs that services stop for, and of those services."""
+    if plan.taken:
+        return
+    held = [step for step in plan.steps if step.stops_for]
+    names = {name for step in held for name in (step.service, *step.stops_for)}
+    freed = {task.node_id for step in held for task in view.active_tasks(step.service_id)}
+    for step in plan.steps:
+        if step.service in names and (service := _with_new_image(view, plan, step)):
+            if node_ids := _likely_nodes(view, service, freed):
+                yield Pull(f"{plan.id}/{step.service}", service, node_ids)
+
+
+def all_pulls(view: StoreView) -> Iterator[Pull]:
+    for stack in sorted(view.plans):
+        if plan := running_plan(view, stack):
+            yield from pulls_of(view, plan)
+
+
+def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Verdict]:
+    """A verdict on each pull that is under way, or that has failed on all its nodes."""
+    optional = {need.service for step in plan.steps for need in step.after if not need.required}
+    for pull in pulls_of(view, plan):
+        name = pull.service.spec.name
+        keys = [(pull.id, node_id) for node_id in pull.node_ids]
+        if any(key not in results for key in keys):
+            yield Verdict(Readiness.STARTING, "its image is being pulled").of(name)
+        elif all(results[key] for key in keys) and name not in optional:
+            yield Verdict(Readiness.FAILED, results[keys[0]]).of(name)
+
+
+def _with_new_image(view: StoreView, plan: Plan, step: PlanStep) -> Service | None:
+    """The service as a step leaves it; None if it keeps its image."""
+    spec = decode_spec(step.spec)
+    if spec is None:
+        return None
+    old = view.service(step.service_id)
+    if old is None:
+        return Service(id="", spec=spec, registry_auth=step.registry_auth)
+    if old.spec.task_template.container.image == spec.task_template.container.image:
+        return None
+    # A deployer must not have the stored login sent to another registry.
+    keeps_login = not plan.by_deployer or is_same_registry(old.spec, spec)
+    login = step.registry_auth or (old.registry_auth if keeps_login else "")
+    return replace(one_offs.with_spec(view, old, spec), registry_auth=login)
+
+
+def _likely_nodes(view: StoreView, service: Service, freed: set[str]) -> tuple[str, ...]:
+    """The scheduler prefers nodes with few tasks, such as those on which services will stop."""
+    try:
+        nodes = one_offs.choose_nodes(view, service, one_offs.draft(view, service, "", ""), "", ())
+    except FailedPrecondition:
+        return ()  # its task will say why it finds no node
+
+    def rank(node_id: str) -> tuple[bool, int]:
+        return node_id not in freed, sum(task.is_active for task in view.tasks_on_node(node_id))
+
+    return tuple(sorted((node.id for node in nodes), key=rank)[:NODES])
