@@ -3,17 +3,21 @@
 A budget's members are the slots of one service, or of all services of a stack that name it. A stop
 may not take the number of those that serve below the minimum, or lower it further. A task that
 serves nobody may always stop, so a budget does not block its own repair.
+
+On a drained node, a task also stays for the sake of a job (:mod:`.running_jobs`).
 """
 
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.control import running_jobs
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.access.confinement import bars
 from swarmlet.control.decision import shut_down
-from swarmlet.control.evictions import slot_name
+from swarmlet.control.evictions import is_drained, slot_name
 from swarmlet.control.filters import is_eligible
 from swarmlet.model import causes, older_texts
 from swarmlet.model.budgets import MIN_AVAILABLE, NAME
@@ -23,6 +27,7 @@ from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.budgets import member_of, serving_slots
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.store import SlotKey, StoreView
+from swarmlet.state.task_claims import may_run
 
 #: Work that waits for a budget asks again after this time.
 RECHECK: Final = SECOND
@@ -129,7 +134,7 @@ class Gate:
         self.waits_for = ""
 
     def stop(self, task: Task) -> TaskChange | None:
-        """The change that stops a task, or None while its budget forbids that."""
+        """The change that stops a task, or None while its budget or a job forbids that."""
         if reason := self.obstacle(task):
             self.waits_for = reason
             return None
@@ -150,6 +155,9 @@ class Gate:
         view = self._view
         # A sidecar counts as its main task, which does not serve without it.
         members = [member_of(view, task) for task in tasks]
+        for member in members:
+            if is_drained(view, member) and (job := self.awaited_job(member)):
+                return f"the end of {job}"
         for member in filter(self._is_protected, members):
             budget = budget_of(view, view.service(member.service_id))
             if budget is None:
@@ -165,6 +173,21 @@ class Gate:
             if len(left) < budget.minimum:
                 return self._describe_wait(budget, left | {m.slot_key for m in members})
         return ""
+
+    def awaited_job(self, task: Task) -> str:
+        """The name of the job that must end before a drain may stop a task; "" if none."""
+        if not task.is_active or not may_run(self._view, task) or self._is_overridden(task):
+            return ""
+        job = self._jobs.get(task.service_name, "")
+        # A job may wait for a database that comes up only on another node.
+        return job if job == task.service_name or task.is_up else ""
+
+    @cached_property
+    def _jobs(self) -> dict[str, str]:
+        return running_jobs.jobs_by_needed_service(self._view)
+
+    def _is_overridden(self, task: Task) -> bool:
+        return bool(task.overridden_at) and abs(self._now - task.overridden_at) < OVERRIDE_LASTS
 
     def _drained_before(self, task: Task) -> Iterator[str]:
         """The IDs of the tasks on nodes whose drain takes precedence over that of this task's node.
@@ -186,7 +209,7 @@ class Gate:
         if task.node_id in self._view.down_nodes() or not self._view.node(task.node_id):
             # It counts as missing already. To hold it would only delay its successor.
             return False
-        if task.overridden_at and abs(self._now - task.overridden_at) < OVERRIDE_LASTS:
+        if self._is_overridden(task):
             # Without this way out, work would wait for ever for a member that never returns.
             return False
         # A task that has only just become unready stays protected: during an election all members

@@ -58,7 +58,10 @@ def decide(
         for task in _tasks_to_evict(view, node_id, now, steady_since, templates):
             # The migrator would cancel the drain of a task that only no longer fits its node.
             if evictions.is_drained(view, task) and drains_gradually(view, task):
-                if eviction := _drain_eviction(task, now):
+                if gate.awaited_job(task):
+                    # Queued now, its move would use up the time limits of the drain by waiting.
+                    wakeups[node_id] = Instant(now + RECHECK)
+                elif eviction := _drain_eviction(task, now):
                     annotations.append(evictions.record(task, eviction))
             elif stop := gate.stop(task):
                 changes.append(stop)

@@ -1,10 +1,10 @@
-"""Notes on planned work: what waits for a budget, and what is at risk without one."""
+"""Notes on planned work: what waits for a budget or a job, and what is at risk."""
 
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from swarmlet.control import replacement, restart
+from swarmlet.control import replacement, restart, running_jobs
 from swarmlet.control.budgets import Gate, blocks_preemption, budget_of, member_count
 from swarmlet.control.enforcer import drains_gradually
 from swarmlet.control.evictions import is_drained, slot_name
@@ -69,12 +69,15 @@ def waiting_lines(
 
     ``drains``: the node of the tasks is drained, or about to be.
     """
+    gate = Gate(view, now)
     for task in tasks:
         if task.main_task:
             continue  # its main task has the line
-        if failure := refused_successor(view, task):
+        if (drains or is_drained(view, task)) and (line := job_line(gate, task)):
+            yield line
+        elif failure := refused_successor(view, task):
             yield waiting_line(task, f"a successor that can start ({failure.status.reason})")
-        elif reason := Gate(view, now).obstacle(task):
+        elif reason := gate.obstacle(task):
             if not _successor_serves_first(view, task, drains=drains):
                 yield waiting_line(task, reason)
             elif task.is_leaving:
@@ -109,6 +112,29 @@ def _successor_serves_first(view: StoreView, task: Task, *, drains: bool) -> boo
 def waiting_line(task: Task, reason: str) -> str:
     advice = f"to stop it now: swarmlet service override {task.service_name}"
     return f"{slot_name(task)} waits for {reason}; {advice}"
+
+
+def job_line(gate: Gate, task: Task) -> str:
+    """The line for a task that a drain leaves on its node because of a job; "" for any other."""
+    job = gate.awaited_job(task)
+    if not job:
+        return ""
+    if job == task.service_name:
+        return f"the job {job} keeps its node until it ends; {running_jobs.way_out(job)}"
+    return f"{slot_name(task)} keeps its node until {running_jobs.describe_wait(job)}"
+
+
+def kept_for_jobs(view: StoreView, service: Service, now: Instant) -> Iterator[tuple[Task, str]]:
+    """The tasks of a service that stay on drained nodes because of a job, each with its line."""
+    gate = Gate(view, now)
+    for task in view.active_tasks(service.id) if stack_of(service.spec) else ():
+        if is_drained(view, task) and (line := job_line(gate, task)):
+            yield task, line
+
+
+def job_notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
+    """The line of ``service why`` about a drain that waits for a job."""
+    return (line for _, line in islice(kept_for_jobs(view, service, now), 1))
 
 
 def one_off_lines(view: StoreView, node_id: str) -> list[str]:

@@ -33,6 +33,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
     tasks = [task for task in view.tasks_on_node(node.id) if task.is_active and not task.main_task]
     result = Outlook(warnings=planned_work.risk_warnings(view, tasks))
     nodes = NodeSet.from_view(view)
+    gate = Gate(view, now)
     down_until_return: list[Task] = []
     down_while_moving: list[Task] = []
     for service, here in _by_service(view, tasks):
@@ -43,7 +44,8 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
 
         if runs_once(service.spec):
             # Left out of ``serving``: the reboot would wait for ever for a task that has ended.
-            _add_gap(result, service, GapKind.STOPPED)
+            if gate.awaited_job(here[0]) != service.spec.name:
+                _add_gap(result, service, GapKind.STOPPED)
             continue
 
         serving = serving_slots(view, [service.id])
@@ -69,7 +71,8 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
 
     # The task of a global service belongs to its node: it is no reason to keep that node.
     result.staying = {task.service_name for task in down_until_return if task.slot}
-    result.waiting = list(_budget_waits(Gate(view, now), down_until_return, down_while_moving))
+    result.waiting = sorted({planned_work.job_line(gate, task) for task in tasks} - {""})
+    result.waiting += _budget_waits(gate, down_until_return, down_while_moving)
     result.waiting += planned_work.one_off_lines(view, node.id)
     _hold_sleepers(view, node, result)
     for service, line in _unrecovered_services(view, node):

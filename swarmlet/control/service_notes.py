@@ -81,7 +81,11 @@ def service_notes(view: StoreView, service: Service) -> tuple[tuple[str, str], .
 
 def timed_notes(view: StoreView, service: Service, now: Instant) -> list[tuple[str, str]]:
     """The notes that change with time alone."""
-    sources = {"volume": volume_notes.service_risks, "budget": planned_work.notes}
+    sources = {
+        "volume": volume_notes.service_risks,
+        "budget": planned_work.notes,
+        "drain": planned_work.job_notes,
+    }
     return [(topic, line) for topic in sources for line in sources[topic](view, service, now)]
 
 

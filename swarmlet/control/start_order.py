@@ -10,6 +10,7 @@ from swarmlet.model.service_health import CRASH_LOOP
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import stack_of
 from swarmlet.model.start_order import ends_wait
+from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
@@ -34,18 +35,6 @@ def start_needs(view: StoreView, service: Service) -> tuple[Dependency, ...]:
             yield from needs_of(other)
 
     return tuple(reachable(needs_of(service), needs_behind_job))
-
-
-def with_all_needed(view: StoreView, first: Service) -> list[str]:
-    """The names of a service and of all to which its dependencies and main services lead."""
-
-    def needed_by(name: str) -> Iterator[str]:
-        if service := view.service_by_name(name):
-            yield from (need.service for need in dependencies_in(service.spec.labels))
-            if main := main_name(service.spec):
-                yield main
-
-    return reachable([first.spec.name], needed_by)
 
 
 def awaited_tasks(

@@ -101,6 +101,17 @@ def is_same_version(first: ServiceSpec, second: ServiceSpec) -> bool:
     return left == right
 
 
+def is_sent_again(view: StoreView, old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether a spec asks for the same tasks, as when Docker's client deploys an unchanged file.
+
+    That client drops the labels that swarmlet has added, and has its own names for secrets.
+    """
+    if not new.labels.items() <= old.labels.items():
+        return False
+    template = _with_equal_files(view, old.template, new.template)
+    return (template, old.mode, old.ports) == (new.template, new.mode, new.ports)
+
+
 def _with_equal_files(view: StoreView, spec: TaskSpec, desired: TaskSpec) -> TaskSpec:
     """The spec with each secret and config replaced by the desired spec's equal one, if any.
 

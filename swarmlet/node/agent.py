@@ -228,7 +228,7 @@ class Agent:
     async def stop_for_host(self, shutdown: HostShutdown) -> None:
         """Announce the host's shutdown, and stop the tasks. They start again after the boot."""
         await self.session.announce_shutdown(shutdown)
-        await self._worker.stop_for_host()
+        await self._worker.stop_for_host(is_reboot=shutdown is HostShutdown.REBOOT)
 
     async def tear_down(self, *, notify_managers: bool = True) -> None:
         """Stop and remove every container of this node's tasks, then their networks.

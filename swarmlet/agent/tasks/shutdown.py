@@ -34,6 +34,9 @@ SUCCESSOR_TIMEOUT: Final = Seconds(120.0)
 #: seconds for the other nodes; a leader of an older release never confirms.
 WITHDRAWAL_TIMEOUT: Final = Seconds(15.0)
 
+#: How long a reboot waits for the jobs of deployments. systemd ends a shutdown after 30 minutes.
+JOB_TIMEOUT: Final = Seconds(600.0)
+
 #: Seconds without a session after which no step waits for a leader. An election takes less.
 LEADER_GONE_AFTER: Final = Seconds(5.0)
 
@@ -73,7 +76,7 @@ class TaskShutdown:
         self._networks = networks
         self._persister = persister
 
-    async def run(self) -> None:
+    async def run(self, *, is_reboot: bool) -> None:
         """Return when all tasks have ended, or have had all their time."""
         self._networks.keep_for_boot()
         for handle in self._handles:
@@ -82,6 +85,9 @@ class TaskShutdown:
         async with trio.open_nursery() as nursery:
             for handle in self._handles:
                 nursery.start_soon(self._persister.wait_persisted, handle)
+        # A machine that is switched off may be on a battery, and its databases need that time.
+        if is_reboot:
+            await self._await_jobs()
         mains = [handle for handle in self._handles if not self._handles.get(handle.task.main_task)]
         turns = {handle: turn_of(handle.task, self._networks.tables) for handle in mains}
         for turn in StopOrder:
@@ -89,6 +95,17 @@ class TaskShutdown:
                 for handle in mains:
                     if turns[handle] is turn:
                         nursery.start_soon(self._stop_group, handle)
+
+    async def _await_jobs(self) -> None:
+        """Let migrations end before any task stops, since they may need any of them."""
+        jobs = [each for each in self._handles if each.task.delays_reboot and not _has_ended(each)]
+        for job in jobs:
+            advice = f"to cut it short: swarmlet stop {job.task.service_name}"
+            log.warning(
+                "reboot-waits-for-job", task=job.task.name, seconds=JOB_TIMEOUT, advice=advice
+            )
+        if jobs:
+            await _wait_for(lambda: all(map(_has_ended, jobs)), JOB_TIMEOUT)
 
     async def _stop_group(self, main: TaskHandle) -> None:
         """Stop a task with its sidecars."""

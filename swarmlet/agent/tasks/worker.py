@@ -175,13 +175,13 @@ class Worker:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 2):
                 await self._persister.save()
 
-    async def stop_for_host(self) -> None:
+    async def stop_for_host(self, *, is_reboot: bool = False) -> None:
         """Stop all tasks because the host shuts down. They start again after the boot."""
         self._supervisor.hold_for_good()
         # A daemon that has only just started does not know yet which containers run.
         with trio.move_on_after(LISTING_TIMEOUT):
             await self._containers_listed.wait()
-        await TaskShutdown(self._handles, self._networks, self._persister).run()
+        await TaskShutdown(self._handles, self._networks, self._persister).run(is_reboot=is_reboot)
 
     async def save_users_of(self, volumes: Collection[str]) -> bool:
         """Save the state of the tasks that mount these volumes. False if the disk refuses that."""

@@ -18,6 +18,7 @@ from swarmlet.api.routes import (
 )
 from swarmlet.control import fallback, service_notes
 from swarmlet.control.images import logins
+from swarmlet.control.running_jobs import runs_already
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
     previous_spec,
@@ -219,6 +220,7 @@ async def _write(
             author=author,
             reason=reason,
             deployment=_deployment(call),
+            keeps_execution=not rollback and runs_already(view, service, changed.spec),
         ),
     )
     warnings = await admission.warnings(call, admitted, service)

@@ -58,7 +58,7 @@ SLOW_START: Final = 300 * SECOND
 UNDONE_RUNS: Final = 3
 SLOWER: Final = 3
 
-#: Planned work may wait this long for a budget without any progress.
+#: Planned work may wait this long for a budget or a job without any progress.
 LONG_WAIT: Final = 600 * SECOND
 
 #: This many failures of one slot, each at most CRASH_GAP after the last, are repeated crashes.
@@ -86,7 +86,7 @@ def service_problems(
     problems = [
         *_paused_update(view, service, health),
         *_service_rollbacks(view, service, health, now),
-        *_waiting_work(view, service, now),
+        *(_drain_behind_job(view, service, now) or _waiting_work(view, service, now)),
         *_other_volumes(view, service, health),
         *_unapplied_files(service, health),
         *_lost_image(view, service),
@@ -658,6 +658,16 @@ def _job_failure(
 
 
 # --- updates --------------------------------------------------------------------------------------
+
+
+def _drain_behind_job(view: StoreView, service: Service, now: Instant) -> list[ClusterProblem]:
+    """A drain that has long left a task of this service on its node, because a job goes on."""
+    for task, line in planned_work.kept_for_jobs(view, service, now):
+        node = view.node(task.node_id)
+        if node is not None and now - node.updated_at >= LONG_WAIT:
+            problem = service_problem(ProblemKind.WORK_WAITING, service, line, node.updated_at)
+            return [replace(problem, headline=f"a drain waits to move {service.spec.name}")]
+    return []
 
 
 def _waiting_work(view: StoreView, service: Service, now: Instant) -> Iterator[ClusterProblem]:

@@ -2,6 +2,7 @@
 
 from swarmlet.control.health import ServiceHealth, SlotProblem, total_completions
 from swarmlet.control.releases.status import awaits_promotion
+from swarmlet.control.running_jobs import tasks_at_work
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.dependencies import DependencyCondition
@@ -11,7 +12,6 @@ from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.store import StoreView
-from swarmlet.state.task_claims import may_run
 
 
 def judge_condition(
@@ -95,12 +95,7 @@ def _count_wanted(service: Service, health: ServiceHealth) -> int:
 
 def is_at_work(view: StoreView, service: Service) -> bool:
     """Whether a job without a schedule has a task that runs, or may start at any moment."""
-    if not is_unscheduled_job(service.spec):
-        return False
-    if any(task.running_at and may_run(view, task) for task in view.stopping_tasks(service.id)):
-        return True  # it may write until its grace period ends
-    tasks = view.active_tasks(service.id)
-    return any(task.desired is TaskState.RUNNING and may_run(view, task) for task in tasks)
+    return is_unscheduled_job(service.spec) and any(tasks_at_work(view, service))
 
 
 def running_migrations(view: StoreView, stack: str) -> list[str]:

@@ -23,7 +23,7 @@ async def inspect_drain(call: ApiCall) -> ApiResponse:
     view = await fresh_view(call)
     node = find_node(view, call.params["id"])
     tasks = [task for task in view.tasks_on_node(node.id) if task.is_active]
-    waiting = sorted(planned_work.waiting_lines(view, tasks, call.backend.now(), drains=True))
+    waiting = sorted(set(planned_work.waiting_lines(view, tasks, call.backend.now(), drains=True)))
     one_offs = planned_work.one_off_lines(view, node.id)
     warnings = planned_work.risk_warnings(view, tasks)
     return ApiResponse(DrainBudgets((*waiting, *one_offs), tuple(warnings), len(one_offs)))
@@ -49,6 +49,8 @@ async def override(call: ApiCall) -> ApiResponse:
     tasks = planned_work.due_tasks(view, service)
     if not budget_of(view, service):
         tasks = [task for task in tasks if planned_work.refused_successor(view, task)]
+    kept = planned_work.kept_for_jobs(view, service, call.backend.now())
+    tasks += [task for task, _ in kept if task not in tasks]
     if not tasks:
         raise FailedPrecondition(
             f"no planned work waits for a budget of {service.spec.name}",

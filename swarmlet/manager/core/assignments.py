@@ -11,6 +11,7 @@ from swarmlet.control.filters import would_run_wrongly
 from swarmlet.control.images.logins import is_same_registry
 from swarmlet.control.images.store import image_source
 from swarmlet.control.lost_nodes import is_withdrawn
+from swarmlet.control.running_jobs import is_deployed_job
 from swarmlet.control.serving import with_other_replicas
 from swarmlet.manager.core.peers import manager_peers
 from swarmlet.model import daemon_ports, defaults
@@ -108,6 +109,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         granted_volumes=grants.of(VOLUME) if is_confined else (),
         serving=_serving_rule(view, service, task) if service else None,
         withdrawn=is_withdrawn(view, task),
+        delays_reboot=service is not None and is_deployed_job(view, service),
     )
 
 

@@ -241,6 +241,8 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     withdrawn: bool = False
     #: None for a service without ``depends_on``.
     start_order: StartOrder | None = None
+    #: It is the job of a deployment, which a reboot of its host lets end.
+    delays_reboot: bool = False
 
     @property
     def name(self) -> str:

@@ -1,0 +1,145 @@
+"""Drains, reboots and Docker's client let the job of a deployment end."""
+
+import pytest
+from swarmlet.model.dependencies import DEPENDS_ON
+from swarmlet.model.objects import HostShutdown
+
+from tests.commands.stacks.shop import Shop
+from tests.commands.stacks.test_start_order import on
+from tests.sim.cluster.backups import DAY
+from tests.sim.cluster.engine import service_of
+
+WAY_OUT = "to cut it short: swarmlet stop shop_migrate"
+
+
+def start_migration(cluster, *, db=(), migrate=()):
+    """Deploy a stack whose migration runs until the test ends it."""
+    shop = Shop(cluster)
+    after_job = {"migrate": {"condition": "service_completed_successfully"}}
+    services = {
+        "db": {"image": "app:1", "restart": "always", **dict(db)},
+        "mail": {"image": "app:1", "restart": "always"},
+        "migrate": {"image": "app:2", "depends_on": ["db"], **dict(migrate)},
+        "web": {"image": "app:1", "restart": "always", "depends_on": after_job},
+    }
+    command = shop.start_deploying({"services": services}, "--as-compose")
+    cluster.until(lambda: {"db", "mail"} <= set(shop.running()))
+    command.kill()
+    return shop
+
+
+def migrating_on_n2(make_cluster, **services):
+    cluster = make_cluster(workers=1)
+    cluster.ok("node", "update", "--availability=pause", "n1")
+    shop = start_migration(cluster, **services)
+    cluster.until(lambda: "migrate" in services or shop.containers("migrate"))
+    cluster.ok("node", "update", "--availability=active", "n1")
+    cluster.until(lambda: shop.containers("migrate"))
+    return shop
+
+
+def running_on(shop, node):
+    return sorted(map(service_of, shop.cluster.machines[node].engine.running()))
+
+
+def end_migration(shop, node):
+    shop.cluster.machines[node].engine.end(shop.containers("migrate")[0]["Id"], 0)
+
+
+def count_runs(shop):
+    journals = (machine.engine.journal for machine in shop.cluster.machines.values())
+    return sum(journal.count(("start", "shop_migrate")) for journal in journals)
+
+
+@pytest.mark.parametrize(
+    "db",
+    [{}, {"volumes": ["./rows:/rows"]}, {"deploy": {"mode": "global"}}],
+    ids=["plain", "with data", "global"],
+)
+def test_a_drain_leaves_a_migration_and_its_database_until_it_has_ended(make_cluster, db):
+    shop = migrating_on_n2(make_cluster, db=db)
+    drain = shop.cluster.start("node", "drain", "--wait", "n2")
+    shop.cluster.sleep(15)
+    assert running_on(shop, "n2") == ["shop_db", "shop_migrate"]
+    assert f"the job shop_migrate keeps its node until it ends; {WAY_OUT}" in drain.err
+    end_migration(shop, "n2")
+    assert shop.cluster.finish(drain).status == 0, drain.err
+    shop.run("work follow shop")
+    assert count_runs(shop) == 1
+
+
+def test_a_drain_that_waits_for_a_job_on_another_node_names_a_way_out_that_works(make_cluster):
+    shop = migrating_on_n2(make_cluster, migrate=on("n1"))
+    line = f"shop_db.1 keeps its node until the end of shop_migrate; {WAY_OUT}"
+    assert line in shop.run("node drain n2").err
+    shop.cluster.sleep(15)
+    assert running_on(shop, "n2") == ["shop_db"]
+    assert line in " ".join(shop.run("service why shop_db").out.split())
+    shop.cluster.world.time_skipped += DAY
+    assert line in " ".join(shop.run("status", 9).out.split())
+    shop.run("stop shop_migrate")
+    shop.run("node drain --wait n2")
+    assert count_runs(shop) == 1
+
+
+def test_an_override_lets_a_drain_run_a_job_again_on_another_node(make_cluster):
+    shop = migrating_on_n2(make_cluster)
+    shop.run("node drain n2")
+    shop.run("service override shop_migrate")
+    shop.cluster.until(lambda: "shop_migrate" in running_on(shop, "n1"))
+
+
+def test_a_drain_does_not_wait_for_a_scheduled_job(shop):
+    deploy = {"mode": "replicated-job", "labels": {"swarmlet.schedule": "* * * * *"}}
+    shop.deploy({"services": {"export": {"image": "app:1", "deploy": deploy}}})
+    shop.cluster.until(shop.running, within=70)
+    shop.run("node drain --wait --timeout 30s n1")
+
+
+def test_the_plan_of_a_reboot_waits_for_a_migration_instead_of_interrupting_it(make_cluster):
+    plan = migrating_on_n2(make_cluster).run("node reboot --dry-run n2").out
+    assert WAY_OUT in plan
+    assert "interrupts shop_migrate" not in plan
+
+
+def begin_shutdown(cluster, kind):
+    shop = start_migration(cluster)
+    cluster.until(lambda: shop.containers("migrate"))
+    cluster.sleep(1)
+    cluster.world.nursery.start_soon(cluster.machines["n1"].shut_down, kind)
+    return shop
+
+
+def test_a_plain_reboot_lets_a_migration_end_and_does_not_run_it_again(cluster):
+    shop = begin_shutdown(cluster, HostShutdown.REBOOT)
+    cluster.sleep(30)
+    assert shop.running() == ["db", "mail", "migrate"]
+    end_migration(shop, "n1")
+    cluster.until(lambda: cluster.machines["n1"].shutdown is None)
+    cluster.machines["n1"].power_on()
+    cluster.until(lambda: shop.running() == ["db", "mail", "web"], within=60)
+    assert count_runs(shop) == 1
+
+
+def test_a_job_that_hangs_delays_a_plain_reboot_for_a_limited_time(cluster, monkeypatch):
+    monkeypatch.setattr("swarmlet.agent.tasks.shutdown.JOB_TIMEOUT", 5)
+    shop = begin_shutdown(cluster, HostShutdown.REBOOT)
+    cluster.until(lambda: not shop.running(), within=60)
+
+
+def test_a_machine_that_is_switched_off_waits_for_no_job(cluster):
+    shop = begin_shutdown(cluster, HostShutdown.POWER_OFF)
+    cluster.until(lambda: not shop.running(), within=60)
+
+
+@pytest.mark.parametrize(
+    ("change", "runs"),
+    [(f"--label-rm {DEPENDS_ON.name}", 1), ("--image app:3", 2), ("--force", 2)],
+    ids=["as docker stack deploy sends it", "changed", "forced"],
+)
+def test_a_write_replaces_a_running_job_only_if_it_changes_it(cluster, change, runs):
+    shop = start_migration(cluster)
+    cluster.until(lambda: shop.containers("migrate"))
+    shop.run(f"service update -d {change} shop_migrate")
+    cluster.sleep(15)
+    assert count_runs(shop) == runs
