@@ -36,7 +36,9 @@ from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
 from swarmlet.state.access import grants_of
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService
+from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.https.routes import is_leftover
+from swarmlet.state.stacks.deployments import changed_since
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
@@ -138,14 +140,27 @@ def plan(
     return steps + [Step(service.spec.name, Action.KEEP, service, service.spec) for service in held]
 
 
-def remaining_steps(view: StoreView, stack: str) -> list[Step]:
-    """The steps that the newest deployment of a stack has yet to take, if it is a rollback."""
-    *earlier, last = view.deployments[stack]
-    if last.returns_to is None:
+def untaken_steps(view: StoreView, stack: str, version: Deployment) -> list[Step]:
+    """The steps that a version has not taken, if it is a rollback."""
+    if version.returns_to is None:
         return []
-    steps = plan(view, stack, earlier, last.returns_to, automatic=last.author == THE_CLUSTER)
-    steps = [step for step in steps if step.name not in last.changes]
-    return confined(view, steps, by_deployer=last.by_deployer)
+    earlier = [each for each in view.deployments[stack] if each.number < version.number]
+    steps = plan(view, stack, earlier, version.returns_to, automatic=version.author == THE_CLUSTER)
+    steps = [step for step in steps if step.name not in version.changes]
+    return confined(view, steps, by_deployer=version.by_deployer)
+
+
+def remaining_steps(view: StoreView, stack: str, version: Deployment) -> list[Step]:
+    """The steps that a rollback has yet to take. It spares what others have written since."""
+    spared = changed_since(view, stack, version)
+    # A spared service may still run the undone version, and need a service that came with that.
+    services = filter(None, map(view.service_by_name, spared))
+    needed = {name for service in services for name in with_all_needed(view, service)}
+    return [
+        step
+        for step in untaken_steps(view, stack, version)
+        if step.name not in (spared | needed if step.action is Action.REMOVE else spared)
+    ]
 
 
 def _never_worked(deployment: Deployment, change: ServiceChange, later: ServiceChange) -> bool:

@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping, Sequence
 from graphlib import CycleError
 
+from swarmlet.control import running_jobs
 from swarmlet.control.stacks import conditions, rollback, verdict
-from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.dependencies import (
     Dependency,
@@ -15,7 +15,7 @@ from swarmlet.model.dependencies import (
 )
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, decode_spec
-from swarmlet.model.stacks import Action
+from swarmlet.model.stacks import Action, Deployment
 from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
@@ -26,9 +26,10 @@ _Needs = Mapping[str, Sequence[Dependency]]
 class RollbackOrder:
     """Answers for one state of the cluster. ``steps`` are those that have not been taken."""
 
-    def __init__(self, view: StoreView, stack: str, steps: Sequence[Step]) -> None:
+    def __init__(self, view: StoreView, stack: str, version: Deployment) -> None:
+        steps = self.steps = rollback.remaining_steps(view, stack, version)
         self._view = view
-        self._changes = view.deployments[stack][-1].changes
+        self._changes = version.changes
         self._held = {service.spec.name for service in held_for_job(view, stack)}
         self._removed = {step.name for step in steps if step.action is Action.REMOVE}
         self._pending = self._held | {step.name for step in steps if step.action in rollback.WRITES}
@@ -73,11 +74,14 @@ class RollbackOrder:
             if met.progress in {Readiness.STARTING, Readiness.HINDERED}:
                 yield met.of(need.service)
 
+    def first_held_by_job(self) -> str:
+        """The name of a service whose step waits for a job; "" if none does."""
+        return min(filter(self.awaited_job, self._pending | self._removed), default="")
+
     def describe_wait(self) -> str:
         """What holds the remaining steps up, in a line; "" if nothing does."""
-        for name in sorted(self._pending | self._removed):
-            if job := self.awaited_job(name):
-                return f"{name} waits for the end of {job}; to cut it short: swarmlet stop {job}"
+        if name := self.first_held_by_job():
+            return f"{name} waits for {running_jobs.describe_wait(self.awaited_job(name))}"
         for name in sorted(self._pending):
             if awaited := next(self.starting_dependencies(name), None):
                 return f"{name} waits for {awaited.service}"

@@ -13,6 +13,7 @@ from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Goal, PlanKind, PlanState, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.state.plans import find_plan
+from swarmlet.state.stacks.deployments import last_announced
 from swarmlet.state.store import StoreView
 
 _WORKED: Final = frozenset({DeploymentState.SUCCEEDED, DeploymentState.UNRECORDED})
@@ -33,6 +34,9 @@ def default_target(view: StoreView, stack: str) -> int:
     if last.returns_to and (last.state.is_open or last.author == THE_CLUSTER):
         # Who repeats the command, or comes after the cluster, means the same deployment.
         return last.returns_to
+    rollback = last_announced(history)
+    if rollback and rollback.returns_to and _has_crossed(last, rollback):
+        return rollback.returns_to  # the newest version that has succeeded may be the undone one
     worked = [d.number for d in reversed(earlier) if d.state in _WORKED]
     undecided = [d.number for d in reversed(earlier) if d.state is DeploymentState.SUPERSEDED]
     candidates = worked + undecided
@@ -47,6 +51,13 @@ def default_target(view: StoreView, stack: str) -> int:
         if _make_a_difference(view, stack, [d for d in history if d.number > number]):
             return number
     return candidates[0]
+
+
+def _has_crossed(change: Deployment, rollback: Deployment) -> bool:
+    """Whether a change by hand came before the end of a rollback."""
+    if not change.inferred or rollback.state is DeploymentState.SUCCEEDED:
+        return False
+    return rollback.state.is_open or change.started_at <= rollback.ended_at
 
 
 def last_good_before(view: StoreView, stack: str, number: int) -> int | None:

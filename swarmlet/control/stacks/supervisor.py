@@ -17,6 +17,7 @@ from swarmlet.control.stacks.rollback_order import RollbackOrder
 from swarmlet.control.stacks.rollback_target import history_as_reported
 from swarmlet.control.stacks.verdict import MONITOR, Readiness, Verdict
 from swarmlet.model.objects import THE_CLUSTER, Author
+from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
@@ -31,7 +32,13 @@ from swarmlet.state.commands import (
     SetStopped,
 )
 from swarmlet.state.plans import running_plan
-from swarmlet.state.stacks.deployments import SAME_DEPLOYMENT, is_removed, latest
+from swarmlet.state.stacks.deployments import (
+    SAME_DEPLOYMENT,
+    changed_since,
+    current,
+    is_removed,
+    latest,
+)
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import ChangeSet, StoreView
 
@@ -48,6 +55,9 @@ FINAL_AFTER: Final = 600 * SECOND
 #: times. To give up instead would leave a mix of versions.
 STUCK_DEPENDENCY: Final = 30 * SECOND
 SLOW_DEPENDENCY: Final = 300 * SECOND
+#: A rollback rests this long after somebody else's write. Docker's client may be about to write the
+#: next service, and would fail if that had changed.
+REST_AFTER_WRITE: Final = 5 * SECOND
 
 
 @dataclass
@@ -88,7 +98,7 @@ def begin_rollback(  # noqa: PLR0913 - the fields of the new deployment
 
 
 class DeploymentSupervisor:
-    """Decides on the newest deployment of each stack. A new leader starts all its timers again."""
+    """Decides on the current deployment of each stack. A new leader starts its timers again."""
 
     def __init__(self, new_id: Callable[[], str]) -> None:
         self._new_id = new_id
@@ -118,17 +128,17 @@ class DeploymentSupervisor:
         for stack in sorted(stacks):
             history = view.deployments.get(stack, ())
             commands += _late_failures(view, stack, history, now)
-            if not history or not history[-1].state.is_open:
+            last = current(view, stack)
+            if last is None or not last.state.is_open:
                 self._timers.pop(stack, None)
                 if history and history[-1].needs_rollback and not running_plan(view, stack):
                     commands.append(self._begin_automatic_rollback(view, stack, history))
                 continue
-            last = history[-1]
             timers = self._timers.get(stack)
             if timers is None or timers.id != last.id or not steady_since <= timers.started <= now:
                 timers = self._timers[stack] = _Timers(last.id, started=now, written=now)
-            if timers.version != last.version:
-                timers.version = last.version
+            if timers.version != history[-1].version:
+                timers.version = history[-1].version
                 timers.written = now
             commands += _OpenDeployment(view, stack, timers, now, self._new_id).decide()
             wakeups[stack] = Instant(now + CHECK_INTERVAL)
@@ -158,7 +168,9 @@ class _OpenDeployment:
     ) -> None:
         self._view = view
         self._stack = stack
-        self._deployment = view.deployments[stack][-1]
+        self._deployment = next(d for d in reversed(view.deployments[stack]) if d.id == timers.id)
+        #: The services that others have written during this rollback.
+        self._spared = changed_since(view, stack, self._deployment)
         self._timers = timers
         self._now = now
         self._new_id = new_id
@@ -169,8 +181,13 @@ class _OpenDeployment:
             # empty for a moment. Its history must outlast that.
             if self._now - self._timers.written <= SAME_DEPLOYMENT:
                 return []
-            return [DeleteDeployments(stack=self._stack, expect=self._deployment.version)]
+            return [DeleteDeployments(stack=self._stack, expect=self._timers.version)]
         is_written = self._deployment.state is not DeploymentState.APPLYING
+        if self._spared:
+            if is_written and not self._rollback_removals():
+                return self._give_way()
+            if self._now - self._timers.written < REST_AFTER_WRITE:
+                return []
         plan = running_plan(self._view, self._stack)
         if plan is not None and plan.id == self._deployment.id:
             # The plan has its own verdict. An atomic deployment also fails by the stricter one.
@@ -180,6 +197,12 @@ class _OpenDeployment:
         if self._deployment.returns_to is None:
             return self._watch_client()
         return self._roll_back()
+
+    def _give_way(self) -> list[AnyCommand]:
+        """End a rollback that has done its part. It is no success: the stack is not as it was."""
+        names = name_first(sorted(self._spared))
+        message = f"somebody has changed {names} meanwhile, and only the rest was rolled back"
+        return self._set_state(DeploymentState.SUPERSEDED, message)
 
     def _watch_client(self) -> list[AnyCommand]:
         """Fail a deployment whose client is gone, or an atomic one as soon as a service fails."""
@@ -239,7 +262,7 @@ class _OpenDeployment:
         return self._remove(self._obsolete_removals()) or self._set_state(DeploymentState.SUCCEEDED)
 
     def _rollback_removals(self) -> "list[Step]":
-        steps = rollback.remaining_steps(self._view, self._stack)
+        steps = rollback.remaining_steps(self._view, self._stack, self._deployment)
         return [step for step in steps if step.action is Action.REMOVE]
 
     def _obsolete_removals(self) -> "list[Step]":
@@ -281,7 +304,8 @@ class _OpenDeployment:
     def _roll_back(self) -> list[AnyCommand]:
         """Roll back the next service; one at a time, for small log entries and to free ports."""
         view = self._view
-        steps = rollback.remaining_steps(view, self._stack)
+        order = RollbackOrder(view, self._stack, self._deployment)
+        steps = order.steps
         writes = [step for step in steps if step.action in rollback.WRITES]
         if writes and (failure := self._fail_if_impossible(steps)):
             return failure
@@ -291,7 +315,6 @@ class _OpenDeployment:
         writes.sort(
             key=lambda s: (s.action not in rollback.JOB_WRITES, not rollback.stays_sidecar(s))
         )
-        order = RollbackOrder(view, self._stack, steps)
         if due := [step for step in writes if self._is_due(order, step)]:
             return self._write_next(order, due, steps)
 
@@ -366,11 +389,15 @@ class _OpenDeployment:
     def _fail(self, failure: Verdict) -> list[AnyCommand]:
         return [_fail_command(self._stack, self._deployment, failure)]
 
-    def _set_state(self, state: DeploymentState) -> list[AnyCommand]:
+    def _set_state(self, state: DeploymentState, message: str = "") -> list[AnyCommand]:
         last = self._deployment
         if state is last.state:
             return []
-        return [SetDeploymentState(stack=self._stack, id=last.id, expect=last.version, state=state)]
+        return [
+            SetDeploymentState(
+                stack=self._stack, id=last.id, expect=last.version, state=state, message=message
+            )
+        ]
 
 
 def _late_failures(

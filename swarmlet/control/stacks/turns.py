@@ -15,7 +15,11 @@ from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, Step
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.plans import open_plans
-from swarmlet.state.stacks.deployments import is_same_version, latest, stack_services
+from swarmlet.state.stacks.deployments import (
+    current,
+    is_same_version,
+    stack_services,
+)
 from swarmlet.state.store import StoreView
 
 #: Commands that began within this time of each other may take their turns in either order.
@@ -33,8 +37,8 @@ def ahead_of(view: StoreView, stack: str, plan_id: str) -> list[Plan | Deploymen
 
 
 def unfinished_version(view: StoreView, stack: str) -> Deployment | None:
-    """The newest version, if services may still be written for it or somebody awaits its end."""
-    last = latest(view, stack)
+    """The current version, if services may still be written for it or somebody awaits its end."""
+    last = current(view, stack)
     if last is None or last.needs_rollback or last.state is DeploymentState.APPLYING:
         return last
     if not last.state.is_open or not (last.atomic or last.returns_to is not None):

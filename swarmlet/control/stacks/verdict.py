@@ -15,7 +15,11 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state.stacks.deployments import is_same_version, stack_services
+from swarmlet.state.stacks.deployments import (
+    changed_since,
+    is_same_version,
+    stack_services,
+)
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
@@ -70,6 +74,10 @@ def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
     names = deployment.services
     if deployment.inferred:
         names = tuple(sorted(service.spec.name for service in stack_services(view, stack)))
+    elif deployment.returns_to is not None:
+        # A service that somebody has changed since would fail the rollback of the others.
+        spared = changed_since(view, stack, deployment)
+        names = tuple(name for name in names if name not in spared)
 
     verdicts: dict[str, Verdict] = {}
     in_looping_group: set[str] = set()

@@ -15,7 +15,12 @@ from swarmlet.model.specs import decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.state.plans import KEPT
-from swarmlet.state.stacks.deployments import is_same_version, stack_services
+from swarmlet.state.stacks.deployments import (
+    changed_since,
+    is_same_version,
+    last_announced,
+    stack_services,
+)
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
@@ -180,18 +185,32 @@ def _of_rollback(view: StoreView, stack: str, version: Deployment) -> Iterator[R
     history = view.deployments[stack]
     earlier = [each for each in history if each.number < version.number]
     target = version.returns_to
-    if target is None or not earlier or not version.changes or version.id != history[-1].id:
+    if target is None or not earlier or version != last_announced(history):
         return
     is_automatic = version.author == THE_CLUSTER
-    steps = rollback.remaining_steps(view, stack)
-    reached, _ = _deployed_since(view, stack, version)
+    changed = changed_since(view, stack, version)
+    done = [name for name in version.changes if name not in changed]
+    steps = rollback.untaken_steps(view, stack, version) if done else []
+    reached, completed = _deployed_since(view, stack, version)
+    # A service whose variable or port somebody has set still runs the program that was undone.
+    mended = completed | (reached - changed) | set(_with_other_image(history, version))
     writes = (step.name for step in steps if step.action in rollback.WRITES)
-    left = [name for name in writes if name not in reached]
+    left = [name for name in writes if name not in mended]
     advice = "deploy the version that you want"
     if target:
         advice += f"; or try again: swarmlet stack rollback --to {target} {stack}"
     ident = earlier[-1].id if is_automatic else version.id
-    yield Remainder(ident, "taken back", [*version.changes], left, advice)
+    yield Remainder(ident, "taken back", done, left, advice)
+
+
+def _with_other_image(history: Sequence[Deployment], since: Deployment) -> Iterator[str]:
+    """The services that later versions have created, removed or given another image."""
+    for later in (each for each in history if each.number > since.number):
+        for name, change in later.changes.items():
+            specs = map(decode_spec, (change.before, change.after))
+            before, after = (spec.task_template.container.image if spec else "" for spec in specs)
+            if before != after:
+                yield name
 
 
 # --- starts, stops and removals -------------------------------------------------------------------

@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from swarmlet.control.stacks import rollback, turns, verdict
+from swarmlet.control.stacks import turns, verdict
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.rollback_order import RollbackOrder
 from swarmlet.control.stacks.verdict import Readiness
@@ -16,12 +16,14 @@ from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.stack_plans import FailureCause, Goal, Plan, PlanKind, PlanState
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState
 from swarmlet.model.work import Cancellation, Work, WorkState, WorkSubject, work_id
-from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.stacks.deployments import is_removed
 from swarmlet.state.store import StoreView
 
 #: Work is overdue after this many times its timeout, or the default timeout if that is longer.
 OVERDUE_FACTOR: Final = 3
+#: A rollback that waits for a job is overdue sooner: the bad version serves meanwhile, or none.
+OVERDUE_BEHIND_JOB: Final = 60 * SECOND
 
 _MONITORING: Final = "checking that the tasks keep running"
 
@@ -38,9 +40,13 @@ def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iter
             versions.pop(ident, None)
             yield _open_plan(view, stack, plan, now)
     ended = {ident: plan for ident, plan in plans.items() if not plan.is_open}
+    # Changes by hand may follow a rollback that goes on.
+    announced = [each for each in history if not each.inferred]
+    is_open = bool(announced) and announced[-1].state.is_open
+    newest = {each.id for each in (*history[-2:], *(announced[-2:] if is_open else ()))}
     for ident, record in (versions | ended).items():
         is_halfway = remainder is not None and remainder.id == ident
-        may_go_on = any(version.id == ident for version in history[-2:])
+        may_go_on = ident in newest
         if record.ended_at < since and not (is_halfway or may_go_on):
             continue
         work = _outline(stack, record)
@@ -144,7 +150,9 @@ def _with_version(view: StoreView, work: Work, version: Deployment) -> Work:
         return work
     if version.state is DeploymentState.SUPERSEDED:
         work = replace(work, was_overtaken=True)
-        return _failed(work, "the stack was changed again before all services ran")
+        return _failed(
+            work, version.message or "the stack was changed again before all services ran"
+        )
     if version.state.is_open:
         return _open_version(view, work, version)
     return replace(work, state=WorkState.SUCCEEDED, ended_at=version.ended_at)
@@ -167,14 +175,17 @@ def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
     else:
         reason = "its command writes the services itself"
         advice = "end that command with Ctrl-C"
+    # A slow update of many replicas is no fault, and its service tells if it gets stuck.
+    overdue_at = Instant(0) if is_written else _overdue_at(version.started_at, version.timeout)
     details = f"services changed so far: {len(version.changes)}"
     if is_written:
         details = worst.plain_reason or _MONITORING
     elif version.returns_to is not None:
-        order = RollbackOrder(view, stack, rollback.remaining_steps(view, stack))
+        order = RollbackOrder(view, stack, version)
         details = order.describe_wait() or details
-    # A slow update of many replicas is no fault, and its service tells if it gets stuck.
-    overdue_at = Instant(0) if is_written else _overdue_at(version.started_at, version.timeout)
+        if held := order.first_held_by_job():
+            overdue_at = Instant(version.started_at + OVERDUE_BEHIND_JOB)
+            advice = f"wait, or end the job: swarmlet stop {order.awaited_job(held)}"
     return replace(
         work,
         state=WorkState.RUNNING,
@@ -197,6 +208,8 @@ def _with_undoing(view: StoreView, failed: Work, version: Deployment) -> Work:
     back = _with_version(view, going_on, undoing) if undoing else going_on
     if back.is_open:
         details = f"{failed.details}; it is being taken back"
+        if undoing:
+            details += f": {back.details}"
         return replace(back, details=details, is_gone_when_done=False)
     ending = "it was taken back"
     if back.state == WorkState.FAILED:

@@ -52,7 +52,11 @@ from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
-from swarmlet.state.stacks.deployments import earlier_specs, is_removed, stack_services
+from swarmlet.state.stacks.deployments import (
+    earlier_specs,
+    is_removed,
+    stack_services,
+)
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import policy_of
@@ -205,7 +209,7 @@ async def inspect_deployment(call: ApiCall) -> ApiResponse:
         awaits_start=verdict.progress is Readiness.STOPPED,
     )
     if deployment.state is DeploymentState.APPLYING and deployment.returns_to is not None:
-        order = RollbackOrder(view, stack, rollback.remaining_steps(view, stack))
+        order = RollbackOrder(view, stack, deployment)
         progress = replace(progress, next_waits_for=order.describe_wait())
     return ApiResponse(progress)
 

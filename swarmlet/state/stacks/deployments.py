@@ -1,10 +1,12 @@
-"""Records the deployments of stacks. Only the newest deployment of a stack can be open.
+"""Records the deployments of stacks.
+
+Only the newest deployment of a stack can be open, and a rollback that only changes by hand follow.
 
 A deployment keeps the specs that it replaced. So an earlier version of the stack is the present one
 with all later deployments undone (:mod:`swarmlet.control.stacks.rollback`).
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -49,6 +51,23 @@ _UNFINISHED_UPDATES: Final = frozenset({UpdateState.UPDATING, UpdateState.PAUSED
 def latest(view: StoreView, stack: str) -> Deployment | None:
     history = view.deployments.get(stack)
     return history[-1] if history else None
+
+
+def current(view: StoreView, stack: str) -> Deployment | None:
+    """The deployment that the leader attends to: a rollback that goes on, or else the newest."""
+    announced = last_announced(view.deployments.get(stack, ()))
+    return announced if announced and announced.state.is_open else latest(view, stack)
+
+
+def last_announced(history: Sequence[Deployment]) -> Deployment | None:
+    """The newest version that is neither a change by hand nor a deployment by Docker's client."""
+    return next((each for each in reversed(history) if not each.inferred), None)
+
+
+def changed_since(view: StoreView, stack: str, version: Deployment) -> set[str]:
+    """The names of the services that later versions have written."""
+    later = (each for each in view.deployments[stack] if each.number > version.number)
+    return {name for each in later for name in each.changes}
 
 
 def stack_services(view: StoreView, stack: str) -> Iterator[Service]:
@@ -114,6 +133,9 @@ def _begin_deployment(store: Store, command: BeginDeployment, now: Instant) -> O
 @applies
 def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outcome:
     last = latest(store, command.stack)
+    if rollback := _rollback_under_way(store, command.stack):
+        if rollback.id == command.id:
+            last = rollback
     if last is not None and last.id != command.id and store.effective_format >= formats.V0_5:
         return _fail_earlier(store, command, now)
     if last is None or last.id != command.id or command.expect not in {None, last.version}:
@@ -123,15 +145,27 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
     new = _with_state(last, command, now)
     earlier = store.deployments[command.stack][:-1]
     is_repetition = earlier and earlier[-1].state is DeploymentState.SUCCEEDED
+    is_newest = last is latest(store, command.stack)
+    if not is_newest and new.state in {DeploymentState.MONITORING, DeploymentState.SUCCEEDED}:
+        return STALE  # decided before a change by hand, after which the rollback is not whole
     if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
         # Repeated deployments must not push out real versions.
         _put_history(store, command.stack, earlier)
         record_origins(store, command.stack, new.service_origins)
     else:
-        _replace_latest(store, command.stack, new)
+        _replace_version(store, command.stack, new)
     if new.state is DeploymentState.FAILED and last.state is not DeploymentState.FAILED:
         _announce_failure(store, command.stack, new)
     return None
+
+
+def _rollback_under_way(store: Store, stack: str) -> Deployment | None:
+    """A rollback that may have services left to write or remove, and so outlasts other writes."""
+    version = current(store, stack)
+    if version is None or version.returns_to is None or store.effective_format < formats.V0_6:
+        return None
+    has_steps = version.state in {DeploymentState.APPLYING, DeploymentState.CONVERGING}
+    return version if has_steps else None
 
 
 def _with_state(deployment: Deployment, command: SetDeploymentState, now: Instant) -> Deployment:
@@ -156,8 +190,8 @@ def _fail_earlier(store: Store, command: SetDeploymentState, now: Instant) -> Ou
         return STALE  # only the leader names a version; a client's late report changes nothing
     if (old.state, command.state) != (DeploymentState.SUCCEEDED, DeploymentState.FAILED):
         return STALE
-    new = replace(_with_state(old, command, now), version=store.index)
-    _put_history(store, command.stack, tuple(new if d is old else d for d in history))
+    new = _with_state(old, command, now)
+    _replace_version(store, command.stack, new)
     _announce_failure(store, command.stack, new)
     return None
 
@@ -191,14 +225,17 @@ def _append_deployment(
         history = []  # that stack was removed; this is a new one of the same name
     elif not history and existed:
         history.append(Deployment(id="", number=1, state=DeploymentState.UNRECORDED))
-    elif history and history[-1].state.is_open:
-        ran = history[-1].state is DeploymentState.MONITORING and not history[-1].obsolete
-        state = DeploymentState.SUCCEEDED if ran else DeploymentState.SUPERSEDED
-        history[-1] = replace(history[-1], state=state, ended_at=now)
+    # A change by hand that ended a rollback would leave the other services on the bad version.
+    going_on = _rollback_under_way(store, stack) if new.inferred else None
+    for index, old in enumerate(history):
+        if old.state.is_open and old is not going_on:
+            ran = old.state is DeploymentState.MONITORING and not old.obsolete
+            state = DeploymentState.SUCCEEDED if ran else DeploymentState.SUPERSEDED
+            history[index] = replace(old, state=state, ended_at=now)
     number = history[-1].number + 1 if history else 1
     new = with_inherited_origins(new, history)
     new = replace(new, number=number, version=store.index, started_at=now, written_at=now)
-    _put_history(store, stack, (*_trimmed_history(history, new.returns_to), new))
+    _put_history(store, stack, (*_trimmed_history(history, (going_on or new).returns_to), new))
 
 
 def _trimmed_history(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
@@ -221,18 +258,20 @@ def _trimmed_history(history: list[Deployment], returns_to: int | None) -> list[
     return history[-kept:]
 
 
-def _replace_latest(store: Store, stack: str, new: Deployment) -> None:
-    _put_history(store, stack, (*store.deployments[stack][:-1], replace(new, version=store.index)))
+def _replace_version(store: Store, stack: str, new: Deployment) -> None:
+    new = replace(new, version=store.index)
+    history = tuple(new if old.number == new.number else old for old in store.deployments[stack])
+    _put_history(store, stack, history)
 
 
 def _put_history(store: Store, stack: str, history: tuple[Deployment, ...]) -> None:
-    before = latest(store, stack)
+    before = current(store, stack)
     if history:
         store.put(store.deployments, stack, history)
     else:
         store.delete(store.deployments, stack)
     if before is not None and before.state is DeploymentState.APPLYING:
-        after = latest(store, stack)
+        after = current(store, stack)
         if after is None or (after.id, after.state) != (before.id, before.state):
             settle_routes(store, stack)
 
@@ -274,7 +313,7 @@ def _is_taken_over(
 
 def applying_deployment(view: StoreView, command: PutService) -> Deployment | None:
     """The deployment that a write belongs to, if that is still writing its stack's services."""
-    last = latest(view, stack_of(command.service.spec))
+    last = current(view, stack_of(command.service.spec))
     if last is None or last.id != command.deployment:
         return None
     return last if last.state is DeploymentState.APPLYING else None
@@ -296,9 +335,9 @@ def record_write(
     stack = stack_of(new) or stack_of(before)
     if not stack or store.effective_format < formats.V0_3:
         return
-    last = latest(store, stack)
+    last = current(store, stack)
     if last is not None and command.deployment and command.deployment == last.id:
-        _add_change(store, stack, old, new)
+        _add_change(store, stack, last, old, new)
         return
     # A new version supersedes the open deployment, which could then no longer count as failed. So
     # the cluster's own writes add none, nor does the rollback of a service of that deployment.
@@ -317,14 +356,6 @@ def _record_unannounced(
     """Record a change made outside a deployment, grouped with the same client's recent ones."""
     last = latest(store, stack)
     name = _service_name(old, new)
-    if old and new and is_same_version(*(as_format_reads(store, s) for s in (old.spec, new))):
-        return
-    plan = running_plan(store, stack)
-    if new and plan and last and plan.id == last.id:
-        if any(step.writes and step.service == name for step in plan.pending()):
-            # The plan will replace this spec, so it still ends with the version that was asked for.
-            _add_change(store, stack, old, new)
-            return
     joins = (
         last is not None
         and last.inferred
@@ -332,17 +363,36 @@ def _record_unannounced(
         and name not in last.changes
         and 0 <= store.at - last.written_at <= SAME_DEPLOYMENT
     )
+    if old and new and is_same_version(*(as_format_reads(store, s) for s in (old.spec, new))):
+        # Docker's client also sends the unchanged services of its file. A rollback must know them,
+        # or it would take a part of that deployment back.
+        is_deployed = joins or _adjusts_nothing(old.spec, new)
+        if not (is_deployed and _rollback_under_way(store, stack)):
+            return
+    plan = running_plan(store, stack)
+    if new and plan and last and plan.id == last.id:
+        if any(step.writes and step.service == name for step in plan.pending()):
+            # The plan will replace this spec, so it still ends with the version that was asked for.
+            _add_change(store, stack, last, old, new)
+            return
     if not joins:
         existed = old is not None or any(s.spec.name != name for s in stack_services(store, stack))
         deployment = Deployment(
             id=f"{store.index}-{name}", author=author, inferred=True, timeout=DEFAULT_TIMEOUT
         )
         _append_deployment(store, stack, deployment, store.at, existed=existed)
-    _add_change(store, stack, old, new)
+    _add_change(store, stack, store.deployments[stack][-1], old, new)
 
 
-def _add_change(store: Store, stack: str, old: Service | None, new: ServiceSpec | None) -> None:
-    last = store.deployments[stack][-1]
+def _adjusts_nothing(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether a write of the same version neither scales, nor restarts, nor sets a label."""
+    has_same_tasks = (old.mode, old.template) == (new.mode, new.template)
+    return has_same_tasks and new.labels.items() <= old.labels.items()
+
+
+def _add_change(
+    store: Store, stack: str, last: Deployment, old: Service | None, new: ServiceSpec | None
+) -> None:
     name = _service_name(old, new)
     change = last.changes.get(name) or _initial_change(store, old)
     if decode_spec(change.before) != new:
@@ -359,7 +409,7 @@ def _add_change(store: Store, stack: str, old: Service | None, new: ServiceSpec 
             plain_message="",
             ended_at=Instant(0),
         )
-    _replace_latest(store, stack, last)
+    _replace_version(store, stack, last)
 
 
 def _initial_change(view: StoreView, old: Service | None) -> ServiceChange:

@@ -32,7 +32,12 @@ from swarmlet.state.commands import (
     TakeSteps,
 )
 from swarmlet.state.plans import close_plan, find_plan, open_plans, running_plan, store_plan
-from swarmlet.state.stacks.deployments import latest, service_versions, stack_services
+from swarmlet.state.stacks.deployments import (
+    current,
+    latest,
+    service_versions,
+    stack_services,
+)
 from swarmlet.state.stacks.origins import record_origins
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 
@@ -94,7 +99,7 @@ def _with_all_services(store: Store, stack: str, removal: Plan) -> Plan:
 
 def _supersede_version(store: Store, stack: str) -> None:
     """A rollback that went on would bring removed services back."""
-    last = latest(store, stack)
+    last = current(store, stack)
     if last is not None and last.state is DeploymentState.APPLYING:
         state = DeploymentState.SUPERSEDED
         message = "somebody has removed the stack"

@@ -9,6 +9,7 @@ from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.dependencies import Dependency, DependencyCondition
 from swarmlet.model.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.problems import ProblemKind
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 
 from tests.sim.cluster.backups import DAY
@@ -143,6 +144,43 @@ def test_a_cancelled_atomic_deployment_has_failed_although_its_rollback_succeeds
         assert "it was taken back" in shop.run("work follow shop", 9).err
     assert shop.images()["worker"] == "app:1"
     assert HALFWAY not in problems(shop)
+
+
+def hold_rollback(shop, *, is_automatic):
+    """Return the command that waits for a rollback, which the migration of version 2 holds."""
+    shop.deploy(release(1), "--as-compose")
+    command = shop.start_deploying(release(2, "app:4"), "--as-compose", "--atomic")
+    shop.cluster.until(lambda: shop.containers("migrate"))
+    if is_automatic:
+        shop.run("work cancel shop")
+    else:
+        command = shop.cluster.start("stack", "rollback", "shop")
+    shop.cluster.until(lambda: "swarmlet stop shop_migrate" in command.err)
+    return command
+
+
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_a_rollback_that_a_job_holds_names_the_way_out_everywhere(shop, is_automatic):
+    command = hold_rollback(shop, is_automatic=is_automatic)
+    assert "swarmlet stop shop_migrate" in shop.run("work ls").out
+    shop.cluster.world.time_skipped += 120 * SECOND
+    assert "end the job: swarmlet stop shop_migrate" in shop.run("status", 9).out
+    shop.run("stop shop_migrate")
+    assert "shop is back at version 1" in shop.cluster.finish(command).err
+    assert shop.running_images("web") == ["app:1"]
+    assert HALFWAY not in problems(shop)
+
+
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_a_rollback_outlasts_a_change_by_hand_and_does_not_claim_success(shop, is_automatic):
+    command = hold_rollback(shop, is_automatic=is_automatic)
+    for version in (3, 4):
+        shop.run(f"service update -d --image app:{version} shop_worker")
+    assert "swarmlet stop shop_migrate" in shop.run("work ls").out
+    end_migration(shop)
+    assert shop.cluster.finish(command).status == 9
+    assert "somebody has changed shop_worker meanwhile" in command.err
+    assert shop.images() == {"migrate": "completes:1", "web": "app:1", "worker": "app:4"}
 
 
 def test_a_place_in_line_is_cancelled_by_its_id_and_does_not_hide_the_outcome(shop):

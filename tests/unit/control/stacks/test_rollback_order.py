@@ -3,6 +3,8 @@
 import pytest
 from swarmlet.control.problems.services import _way_out_of_pause
 from swarmlet.control.stacks.supervisor import SLOW_DEPENDENCY
+from swarmlet.control.stacks.turns import unfinished_version
+from swarmlet.control.work.remainders import find_remainder
 from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.objects import TaskState
 from swarmlet.runtime.clock import SECOND
@@ -67,3 +69,73 @@ def test_a_new_database_is_not_removed_under_a_running_job():
     world.report(world.running("shop_seed")[0].id, TaskState.COMPLETE)
     world.conclude()
     assert "shop_db" not in world.images()
+
+
+# --- writes of others during a rollback ---
+
+
+def waiting_for_db():
+    """A rollback that has taken db back, and has app and mail to write and cache to remove."""
+    world = StackWorld()
+    for version, added in ((1, []), (2, [member("shop_cache")])):
+        clients = (member(f"shop_{n}", f"app:{version}", labels=NEEDS_DB) for n in ("app", "mail"))
+        world.deploy(member("shop_db", f"db:{version}"), *clients, *added)
+    world.fates["db:1"] = TaskState.STARTING
+    world.start_rollback()
+    world.tick(3)
+    del world.fates["db:1"]
+    return world
+
+
+def test_a_rollback_goes_on_for_the_services_that_nobody_has_updated():
+    world = waiting_for_db()
+    world.write(member("shop_mail", "app:3"))
+    assert unfinished_version(world.store, "shop").returns_to == 1, "a deployment must wait"
+    world.elect()
+    world.conclude()
+    assert world.images() == FIRST | {"shop_mail": "app:3"}
+    assert world.states()[2:] == ["superseded", "succeeded"]
+    assert find_remainder(world.store, "shop") is None
+
+
+def test_a_service_that_keeps_the_undone_image_is_a_problem_until_the_rollback_is_repeated():
+    world = waiting_for_db()
+    world.write(member("shop_mail", "app:2", labels={"debug": "1"}))
+    world.conclude()
+    assert find_remainder(world.store, "shop").left == ["shop_mail"]
+    world.roll_back_stack()
+    assert world.images() == FIRST | {"shop_mail": "app:1"}
+    assert find_remainder(world.store, "shop") is None
+
+
+def test_a_rollback_does_not_remove_what_a_spared_service_depends_on():
+    world = waiting_for_db()
+    world.write(member("shop_mail", "app:3", labels={DEPENDS_ON.name: "cache:service_started"}))
+    world.conclude()
+    assert world.images() == FIRST | {"shop_mail": "app:3", "shop_cache": "app:1"}
+
+
+def test_scaling_does_not_take_a_service_out_of_a_rollback():
+    world = waiting_for_db()
+    world.write(member("shop_mail", "app:2", labels=NEEDS_DB, replicas=3))
+    world.conclude()
+    assert (world.images()["shop_mail"], world.states()[2:]) == ("app:1", ["succeeded"])
+
+
+def test_dockers_deployment_wins_whole_over_a_rollback_also_with_unchanged_services():
+    world = waiting_for_db()
+    file = {"shop_app": "app:2", "shop_db": "db:2", "shop_mail": "app:3", "shop_cache": "app:1"}
+    for name, image in file.items():
+        world.write(member(name, image))
+        world.tick(3)
+    world.conclude()
+    assert world.images() == file
+    assert find_remainder(world.store, "shop") is None
+
+
+def test_a_stack_that_docker_removes_during_a_rollback_stays_removed():
+    world = waiting_for_db()
+    for name in world.images():
+        world.remove(name)
+    world.tick(35)
+    assert (world.images(), world.history) == ({}, ())
