@@ -197,17 +197,22 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
             app.warn(f"service {name} was stopped by hand, and would be started")
 
 
-def check_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
-    """Warn of services that get other volumes or another namespace. Raises FailedPrecondition."""
+def require_known_settings(app: App, changes: Mapping[str, DesiredService]) -> None:
+    """Raise FailedPrecondition for what a manager of an older release would ignore."""
+    for name, change in changes.items():
+        old_labels = change.existing.details.spec.labels if change.existing else {}
+        require_support(app, change.spec_json, old_labels)
+        if change.existing is None and change.is_idle:
+            require_idle_creation(app, name)
+
+
+def warn_of_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
+    """Warn of services that get other volumes or another namespace."""
     for name, change in changes.items():
         if change.existing is None:
-            require_support(app, change.spec_json, {})
-            if change.is_idle:
-                require_idle_creation(app, name)
             continue
         old = change.existing.details.spec
         new = change.spec
-        require_support(app, change.spec_json, old.labels)
         warnings = list(changed_volume_warnings(old, new))
         if text := change_warning(name, old.labels, new.labels):
             warnings.append(SpecNotice(text, NoticeCause.SIDECAR_CHANGED, (name,)))

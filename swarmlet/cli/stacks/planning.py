@@ -155,7 +155,10 @@ class Planner:
         for text in unsent_route_secrets(asked, options.treatments):
             app.warn(text)
         changes.require_platforms(app, desired, detach=options.goal is Goal.WRITTEN)
-        changes.check_changes(app, desired)
+        # Managers that take plans know all settings, and the check costs a request per service.
+        if options.turns is None:
+            changes.require_known_settings(app, desired)
+        changes.warn_of_changes(app, desired)
         warn_of_loosened_guards(
             app,
             [spec for name, spec in current.items() if options.prune or name in desired],

@@ -173,3 +173,8 @@ def test_sigterm_stops_the_services_of_an_attached_up_with_status_130(cluster, s
     command.terminate()
     assert cluster.finish(command).status == 130
     assert shop.running() == []
+
+
+@pytest.mark.usefixtures("running")
+def test_up_does_not_ask_a_manager_that_takes_plans_for_its_version(cluster):
+    assert not cluster.sent("GET /version")

@@ -57,6 +57,7 @@ class Shop:
         """Let the manager pass for one of an older release."""
         parts = [{"Name": "swarmlet", "Version": version}]
         self.cluster.script("GET /version", (200, {"Components": parts}))
+        self.refuse_plans()
 
     def refuse_plans(self) -> None:
         """Answer as while a manager runs 0.5, so that commands take each step themselves."""
