@@ -102,10 +102,12 @@ def test_a_deployers_config_does_not_pass_for_an_upgrade(cluster):
     assert states(cluster) == {}
 
 
-def test_a_name_with_two_meanings_cancels_nothing(cluster):
+def test_cancel_refuses_a_name_that_a_stack_shares_with_other_work(cluster):
     cluster.post("/swarmlet/stacks/encryption/plans/p1/wait", {"Kind": "stop"})
     cluster.post("/swarmlet/encryption/change", {"Enabled": True})
     assert cluster.run("work", "cancel", "encryption").status == 2
+    listed = cluster.get("/swarmlet/work")["Work"]
+    assert [work["State"] for work in listed] == ["running", "waiting"]
 
 
 def test_an_older_manager_is_named_as_the_reason_that_there_is_no_list(cluster):

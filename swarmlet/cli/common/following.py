@@ -32,7 +32,11 @@ def fetch_work(app: App, name: str = "") -> Sequence[Work]:
 def follow_work(
     app: App, work: Work, limit: float | None = None, *, earlier: Sequence[Work] = ()
 ) -> Work:
-    """Print each step of work, and return it as it has ended. Raises DidNotConverge."""
+    """Print the progress of open work until it ends, and return its last record, failed or not.
+
+    ``earlier`` has the records that were listed before; an ended one of them is not the outcome.
+    Raises DidNotConverge after ``limit`` seconds.
+    """
     shown = ""
     for latest in poll(app, partial(fetch_work, app, work.id), limit):
         # Scheduled work shares its ID with its previous run, whose outcome is not this one's.

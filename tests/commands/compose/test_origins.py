@@ -47,6 +47,7 @@ def test_file_may_be_left_out_if_that_changes_nothing(compose, shop):
     compose("-f compose.yml -f more.yml up -d")
     shop.run("stack deploy -c compose.yml shop")
     compose("up -d", env=BLUE)
+    assert shop.container("web")["Env"] == ["COLOUR=blue"], "more.yml is no longer asked for"
 
 
 def test_yes_of_a_pipeline_does_not_accept_a_missing_variable(compose, shop):
@@ -79,7 +80,7 @@ def test_override_of_a_developer_is_deployed_only_if_it_is_named(compose):
 
 
 @pytest.mark.usefixtures("running")
-def test_deployment_is_compared_with_the_one_that_came_first(cluster, shop):
+def test_deployment_that_has_waited_stops_if_it_lacks_a_variable_of_the_one_before(cluster, shop):
     variables = BLUE | {"USER": "Zoë\x1b"}
     first = shop.hold_before_its_first_change("compose", "up", "--wait", env=variables)
     late = shop.hold_before_its_first_change("compose", "up", "-d")
@@ -125,6 +126,7 @@ def test_only_those_who_may_deploy_a_stack_get_its_dotenv(cluster, compose, shop
     shop.run("config create shop.swarmlet.env -", stdin="COLOUR=blue")
     assert "blue" in compose("config", caller=DEPLOYER).out
     assert "green" in compose("config", env={"COLOUR": "green"}).out
+    assert "blue" in shop.run("config inspect --pretty shop.swarmlet.env").out
     viewer = Caller(role=ClientRole.VIEWER, name="eve")
     stranger = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("blog",))
     for caller in (viewer, stranger):

@@ -18,7 +18,7 @@ def site(cluster):
     return Site(cluster)
 
 
-def test_a_one_off_of_a_service_that_has_stayed_old_does_not_hide_that(site, monkeypatch):
+def test_status_still_reports_half_a_deployment_after_compose_run(site, monkeypatch):
     monkeypatch.setattr("swarmlet.cli.task.one_off.attend", mock.Mock(return_value=0))
     site.migrating(2)
     site.end_migration(1)
@@ -68,21 +68,21 @@ def test_a_change_by_hand_is_told_that_a_remaining_step_may_undo_it(site):
 
 
 @pytest.mark.parametrize("line", ["stop shop", "compose down"])
-def test_a_deployment_that_a_stop_or_a_removal_ends_promises_no_start(site, line):
+def test_a_deployment_ended_by_stop_or_down_does_not_say_that_services_start_again(site, line):
     command = site.migrating(2)
     site.run(line)
     assert site.status_of(command) == 9
     assert "starts again" not in command.err
 
 
-def test_a_second_restart_does_not_call_the_first_a_lost_change(site):
+def test_a_repeated_restart_does_not_warn_that_it_undoes_a_change_by_hand(site):
     for _ in range(2):
         told = site.run("compose restart worker").err
         assert "added:" not in told
         assert "loses" not in told
 
 
-def test_a_deployment_goes_on_when_the_job_that_it_waits_for_is_cut_as_it_advises(site):
+def test_a_deployment_that_waits_for_a_job_goes_on_after_the_stop_that_it_advises(site):
     site.migrating(2)
     correction = site.up(3, "--replace")
     site.cluster.until(lambda: "to cut it short: swarmlet stop shop_migrate" in correction.err)
@@ -132,7 +132,9 @@ def test_a_restart_that_has_waited_does_not_promote_the_release_before_it(shop, 
     shop.write(text.replace("N", "2"))
     release = shop.cluster.start("compose", "up", "-d")
     shop.cluster.until(lambda: "shop_db  updated" in release.err)
-    assert "a release in progress" in error_of(shop.run(line, 1))
+    restart = shop.run(line, 1)
+    assert "waiting for the deployment" in restart.err
+    assert "a release in progress" in error_of(restart)
     assert "app:1" in shop.running_images("web")
 
 

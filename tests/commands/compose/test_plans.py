@@ -225,7 +225,7 @@ def test_replace_fails_the_first_command_and_spares_its_migration(site):
     assert site.versions() == {"web": 3, "worker": 3}
 
 
-def test_a_stuck_deployment_gives_way_to_its_correction(shop):
+def test_a_deployment_whose_tasks_find_no_node_fails_when_another_one_waits(shop):
     text = "services: {web: {image: 'app:1', deploy: {placement: {constraints: [node.role==%s]}}}}"
     stuck = shop.start_deploying(text % "worker")
     shop.cluster.until(shop.services)

@@ -78,7 +78,7 @@ def test_a_removal_also_takes_what_the_replaced_deployment_has_just_created(shop
 
 
 @pytest.mark.usefixtures("deployed")
-def test_a_partial_removal_waits_and_spares_a_volume_that_was_not_in_its_question(shop, compose):
+def test_a_partial_removal_waits_and_spares_a_volume_that_its_user_has_not_confirmed(shop, compose):
     shop.write(FILE % "data:/data, more:/more")
     down = shop.cluster.start("compose", "down", "-v", "--yes", "db", on_request=hold_at_turns)
     shop.cluster.until(lambda: "removes data" in down.err)
@@ -124,6 +124,7 @@ def test_the_record_of_a_volume_goes_although_its_nodes_answer_was_lost(shop, co
             raise FailedPrecondition("the connection was lost")
 
     monkeypatch.setattr("swarmlet.features.volumes.removal.remove_from", lose_first_answer)
+    shop.cluster.until(lambda: shop.cluster.world.view.volumes.get("shop_data"))
     compose("down -v --yes")
     assert shop.cluster.world.view.volumes.get("shop_data") is None
 

@@ -34,7 +34,7 @@ def test_a_rollback_passes_over_reruns_and_restarts_and_runs_no_job(compose, sho
     assert "rollback to 1" in compose("history").out
 
 
-def test_a_version_counts_if_up_has_reported_it_although_it_was_not_healthy_yet(compose, shop):
+def test_a_rollback_returns_to_a_version_whose_up_succeeded_before_it_was_healthy(compose, shop):
     for service in ("'app:1'", "'slow:1', healthcheck: {test: check, interval: 1h}", "'app:3'"):
         shop.write(f"services: {{web: {{image: {service}}}}}")
         compose(UP)

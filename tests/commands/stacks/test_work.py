@@ -92,7 +92,9 @@ def test_a_cancelled_deployment_is_a_problem_until_it_is_mended(shop, cure):
         ("--env-add V=2 --label-rm swarmlet.depends-on", True),  # as docker stack deploy does
     ],
 )
-def test_only_another_release_of_the_old_service_ends_a_mix(shop, change, mends, is_during):
+def test_half_a_deployment_is_mended_by_a_new_release_and_not_by_a_variable_set_by_hand(
+    shop, change, mends, is_during
+):
     leave_in_migration(shop)
     lines = [f"service update -d {change} shop_web", "work cancel shop"]
     for line in lines if is_during else reversed(lines):
@@ -102,7 +104,7 @@ def test_only_another_release_of_the_old_service_ends_a_mix(shop, change, mends,
     assert mends or found[HALFWAY]["Reason"].count("shop_web") == 1
 
 
-def test_a_rollback_into_a_mix_keeps_its_problem_and_the_advised_one_ends_it(shop):
+def test_half_a_deployment_stays_a_problem_until_a_rollback_returns_to_a_version_before_it(shop):
     leave_in_migration(shop)
     shop.run("work cancel shop")
     end_migration(shop)
@@ -116,7 +118,7 @@ def test_a_rollback_into_a_mix_keeps_its_problem_and_the_advised_one_ends_it(sho
 
 
 @pytest.mark.parametrize("worker", [1, 2])
-def test_a_failed_migration_is_told_once_and_is_the_cause_of_a_mix(shop, worker):
+def test_a_failed_migration_gets_a_second_problem_only_if_other_services_have_changed(shop, worker):
     shop.deploy(release(1), "--as-compose")
     shop.deploy(release(2, "crashes:1", worker), "--as-compose", status=9)
     causes = {ident: problem["CausedBy"] for ident, problem in problems(shop).items()}
@@ -124,7 +126,7 @@ def test_a_failed_migration_is_told_once_and_is_the_cause_of_a_mix(shop, worker)
     assert causes == {job: []} | ({HALFWAY: [job]} if worker == 2 else {})
 
 
-def test_a_deployment_that_is_replaced_by_one_of_a_part_has_stopped_halfway(shop):
+def test_a_deployment_has_stopped_halfway_if_one_with_fewer_services_replaces_it(shop):
     leave_in_migration(shop)
     follower = shop.cluster.start("work", "follow", "shop")
     shop.cluster.until(lambda: follower.err)

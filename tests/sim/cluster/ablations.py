@@ -100,7 +100,7 @@ def _moved_when_node_is_down(with_first_use):
     return decide
 
 
-def _but_for_waiting(next_spec):
+def _skipping_steps_with_dependencies(next_spec):
     return lambda view, plan, step, old: None if step.after else next_spec(view, plan, step, old)
 
 
@@ -193,7 +193,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (module, "is_at_work", lambda *_: False) for module in (turns, plan_steps)
     ],
     "plan-skips-waiting-services": [
-        (plan_steps, "_next_spec", _but_for_waiting(plan_steps._next_spec))
+        (plan_steps, "_next_spec", _skipping_steps_with_dependencies(plan_steps._next_spec))
     ],
     "name-for-any-service": [(http_routes, "route_refusal", lambda *_: None)],
     "policy-without-address": [(allocator, "needs_address", lambda _: False)],

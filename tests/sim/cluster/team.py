@@ -56,7 +56,7 @@ class Team:
         self._last: _Replacement | None = None
         #: The execution of the migration that each version has had, by era and version.
         self._executions: dict[tuple[int, int], int] = {}
-        #: By task: whether it was meant to run when its execution was last the job's.
+        #: By task: whether it was still meant to run just before its job got a new execution.
         self._is_wanted: dict[str, bool] = {}
         self._is_watching = False
 
@@ -104,7 +104,7 @@ class Team:
         return not is_writing and not any(plan.is_open for plan in view.plans.get("shop", ()))
 
     def _check_one_version(self) -> None:
-        """A fault may fail a deployment halfway. The next one that ends must mend that."""
+        """Check that all services have one version, unless the last deployment has failed."""
         history = self._history()
         if not history or history[-1].state is DeploymentState.FAILED:
             return

@@ -44,13 +44,15 @@ def test_service_depends_on_the_variables_that_make_a_difference_to_it(tmp_path)
         ("a.yml a.swarmlet.yml", "b.yaml b.swarmlet.yaml", ""),
     ],
 )
-def test_new_file_stands_for_one_of_its_kind(earlier, now, missing):
+def test_renamed_file_is_not_missing_but_an_override_replaces_no_other_kind_of_file(
+    earlier, now, missing
+):
     choice = FileChoice(now.split(), is_default=False, at_hand=earlier.split())
     assert missing_files(Origin(files=tuple(earlier.split())), choice) == missing.split()
 
 
 @pytest.mark.parametrize("at_hand", [[], ["production.yml"]])
-def test_default_file_stands_only_for_one_that_is_gone(at_hand):
+def test_file_that_is_left_out_without_f_counts_as_missing_while_it_is_in_the_folder(at_hand):
     choice = FileChoice(["compose.yml"], is_default=True, at_hand=at_hand)
     assert missing_files(Origin(files=("production.yml",)), choice) == at_hand
 
@@ -69,7 +71,7 @@ def spec(labels):
         ({}, {"backup.to": "none"}, "will not be backed up"),
     ],
 )
-def test_less_protection_is_named_and_more_is_not(old, new, words):
+def test_fewer_copies_or_backups_get_a_warning_and_more_get_none(old, new, words):
     [line] = describe_endings({"db": spec(old)}, {"db": spec(new)})
     assert words in line
     assert not list(describe_endings({"db": spec(new)}, {"db": spec(old)}))

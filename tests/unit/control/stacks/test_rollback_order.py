@@ -47,6 +47,7 @@ def test_a_dependency_that_fails_leaves_no_mix_and_no_advice_to_undo_the_rollbac
 
 def test_a_dependency_that_never_comes_up_holds_a_rollback_for_a_limited_time():
     world = rolling_back(TaskState.STARTING)
+    assert world.images()["shop_app"] == "app:2"
     world.pass_time(SLOW_DEPENDENCY // SECOND)
     world.tick()
     assert world.images() == FIRST

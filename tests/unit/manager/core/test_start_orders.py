@@ -52,7 +52,7 @@ def test_only_a_dependency_that_is_on_its_way_up_is_awaited(db):
         pytest.param(lambda w: w.remove("shop_db"), id="removed"),
     ],
 )
-def test_the_wait_ends_with_the_dependency(end):
+def test_a_dependency_that_is_stopped_or_removed_is_no_longer_awaited(end):
     leader = Leader("slow")
     assert leader.waits()
     end(leader)
@@ -68,7 +68,7 @@ def test_a_dependency_is_awaited_after_one_crash_but_not_in_a_crash_loop():
     assert not leader.waits()
 
 
-def test_a_dependency_that_has_had_its_time_is_awaited_again_when_its_node_returns():
+def test_the_time_limit_for_a_dependency_begins_anew_when_its_node_reconnects():
     leader = Leader("slow")
     assert leader.waits()
     assert not leader.waits(LONGEST_WAIT)

@@ -99,7 +99,7 @@ def test_a_rollback_keeps_the_versions_that_it_undoes(world, monkeypatch):
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_late_writes_are_refused_if_a_later_one_is_atomic_or_has_their_service(world, atomic):
+def test_a_late_write_is_refused_if_a_later_deployment_is_atomic_or_has_its_service(world, atomic):
     earlier = world.begin("web")
     world.send(member("web", "app:3"), atomic=atomic)
     assert world.write(member("web", "app:2"), earlier) is not None
