@@ -109,7 +109,11 @@ def is_sent_again(view: StoreView, old: ServiceSpec, new: ServiceSpec) -> bool:
     if not new.labels.items() <= old.labels.items():
         return False
     template = _with_equal_files(view, old.template, new.template)
-    return (template, old.mode, old.ports) == (new.template, new.mode, new.ports)
+    if not is_same_version(replace(old, task_template=template), new):
+        return False
+    # The platforms only tell whether a client has asked the registry.
+    before, after = (replace(s.template.effective_placement, platforms=()) for s in (old, new))
+    return before == after and old.mode == new.mode and has_same_endpoint(old, new)
 
 
 def _with_equal_files(view: StoreView, spec: TaskSpec, desired: TaskSpec) -> TaskSpec:

@@ -132,14 +132,22 @@ def test_a_machine_that_is_switched_off_waits_for_no_job(cluster):
     cluster.until(lambda: not shop.running(), within=60)
 
 
+def test_dockers_deployment_of_an_unchanged_file_lets_a_job_run_on(cluster):
+    shop = start_migration(cluster)
+    [container] = cluster.until(lambda: shop.containers("migrate"))
+    job = shop.service("migrate")
+    del job["Spec"]["Labels"][DEPENDS_ON.name]
+    job["Spec"]["TaskTemplate"]["ContainerSpec"]["Privileges"] = {"NoNewPrivileges": False}
+    cluster.post(f"/services/{job['ID']}/update?version={job['Version']['Index']}", job["Spec"])
+    cluster.sleep(15)
+    assert [each["Id"] for each in shop.containers("migrate")] == [container["Id"]]
+
+
 @pytest.mark.parametrize(
-    ("change", "runs"),
-    [(f"--label-rm {DEPENDS_ON.name}", 1), ("--image app:3", 2), ("--force", 2)],
-    ids=["as docker stack deploy sends it", "changed", "forced"],
+    "change", ["--image app:3", "--force", "--constraint-add node.role==manager"]
 )
-def test_a_write_replaces_a_running_job_only_if_it_changes_it(cluster, change, runs):
+def test_an_update_that_changes_a_running_job_replaces_it(cluster, change):
     shop = start_migration(cluster)
     cluster.until(lambda: shop.containers("migrate"))
     shop.run(f"service update -d {change} shop_migrate")
-    cluster.sleep(15)
-    assert count_runs(shop) == runs
+    cluster.until(lambda: count_runs(shop) == 2)
