@@ -408,7 +408,8 @@ class Checks:
 
 
 def _count_logs(image: Image) -> int:
-    files = [name for name, data in image.items() if data is not None and name[-4:] != ".tmp"]
+    names = [name for name in image if "raft/" in name]
+    files = [name for name in names if image[name] is not None and name[-4:] != ".tmp"]
     folders = {name.rpartition("/")[0] for name in files}
     return sum(folder == "raft" or folder.endswith("/raft") for folder in folders)
 

@@ -25,7 +25,6 @@ from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.images.store import STORE_ADDRESSES, ImageReference
 from swarmlet.model.volumes.requests import SNAPSHOTS
 from swarmlet.runtime.clock import Instant, format_time
-from trio.testing import memory_stream_pair
 
 from tests.fakes.fake_engine import FakeEngine, Refusal, _has
 from tests.sim.cluster.container_files import ContainerFiles
@@ -33,6 +32,7 @@ from tests.sim.cluster.container_logs import ContainerLogs
 from tests.sim.cluster.disk import Image, VolumeDisk
 from tests.sim.cluster.health_checks import run_health_checks
 from tests.sim.cluster.host.storage import CONTAINER_SIZE
+from tests.sim.cluster.local_socket import socket_pair
 
 IMAGES = (
     "serves:1",
@@ -345,7 +345,7 @@ class _DirectClient(EngineHttpClient):
         """Connect by HTTP, for the requests that the daemon passes on for its clients."""
         if not self._process.is_alive:
             raise EngineUnavailable("the daemon has ended")
-        client_end, server_end = memory_stream_pair()
+        client_end, server_end = socket_pair()
         self._process.start_soon(self._engine._connection, server_end)
         return client_end
 

@@ -25,10 +25,10 @@ from swarmlet.node.node import LocalNode
 from swarmlet.runtime.clock import Instant
 from swarmlet.security import ca
 from swarmlet.state.commands import FORMAT
-from trio.testing import memory_stream_pair
 
 from tests.sim.cluster.disk import Disk, Image, read_image, write_image
 from tests.sim.cluster.engine import MachineEngine
+from tests.sim.cluster.local_socket import socket_pair
 
 #: The daemon that the running code belongs to.
 PROCESS: contextvars.ContextVar["Process"] = contextvars.ContextVar("process")
@@ -329,7 +329,7 @@ class Machine:
             await trio.sleep(0.0001)
             if not (self.is_up and self.process is process):
                 raise EngineUnavailable("no daemon")
-            client_end, server_end = memory_stream_pair()
+            client_end, server_end = socket_pair()
             process.serve(server_end, caller)
             return client_end
 

@@ -18,12 +18,12 @@ from swarmlet.net.kernel.ping import PingResults
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.planner import build_plan
 from swarmlet.node import addresses, agent, membership
-from trio.testing import memory_stream_pair
 
 from tests.sim.cluster.edges import here, returning
 from tests.sim.cluster.engine import Kernel
 from tests.sim.cluster.host import task_files
 from tests.sim.cluster.laptop.connection import os_error
+from tests.sim.cluster.local_socket import socket_pair
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.network import Listener
 
@@ -117,7 +117,7 @@ async def _listen(port: int, **_) -> list[Listener]:
 
 
 async def _connect_to_own_api():
-    client_end, server_end = memory_stream_pair()
+    client_end, server_end = socket_pair()
     PROCESS.get().serve(server_end)
     return client_end
 

@@ -194,7 +194,10 @@ class Command:
 
     async def _until_awake(self) -> None:
         try:
-            await self._awake.wait()
+            if self._awake.is_set():
+                await trio.lowlevel.checkpoint_if_cancelled()
+            else:
+                await self._awake.wait()
         except trio.Cancelled:
             self.kill()  # before its threads are unwound, or their handlers could still print
             raise

@@ -10,11 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import trio
-from trio.testing import memory_stream_pair
 
 from tests.fakes.api_server import Request
 from tests.sim.cluster.laptop.blocking import wait
 from tests.sim.cluster.laptop.command import COMMAND
+from tests.sim.cluster.local_socket import socket_pair
 
 #: A result of ``on_request``: the daemon carries the request out, but its answer does not arrive.
 LOST = object()
@@ -70,7 +70,7 @@ class _Socket:
     def __init__(self, command, machine) -> None:
         self._command = command
         self._machine = machine
-        self._stream, self._far_end = memory_stream_pair()
+        self._stream, self._far_end = socket_pair()
         self._process = None
         self._timeout = math.inf
         self._loses_answer = False
@@ -82,7 +82,7 @@ class _Socket:
     def open(self, fate) -> None:
         self._loses_answer = fate is LOST
         if isinstance(fate, tuple):
-            self._stream.receive_stream.put_data(_response(*fate))
+            self._far_end.send_nowait(_response(*fate))
         elif self._machine.is_up:
             self._process = self._machine.process
             self._process.serve(self._far_end, self._command.caller)
@@ -94,7 +94,7 @@ class _Socket:
 
     def sendall(self, data: bytes) -> None:
         try:
-            wait(self._stream.send_all, data)
+            self._stream.send_nowait(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             raise os_error(errno.EPIPE) from None
 
@@ -110,7 +110,7 @@ class _Socket:
             # What the tasks of a dead daemon still write must have no effect.
             if self._loses_answer or (self._process and not self._process.is_alive):
                 raise os_error(errno.ECONNRESET)
-            return bytes(data)
+            return data
         raise TimeoutError("timed out")
 
     def makefile(self, _mode: str) -> io.BufferedReader:
@@ -130,9 +130,7 @@ class _Socket:
     def shutdown(self, _how: int = 0) -> None:
         if self in self._command.connections:
             self._command.connections.remove(self)
-            self._stream.receive_stream.close()
-            with suppress(trio.BrokenResourceError):
-                self._stream.send_stream.close()
+            self._stream.close()
 
 
 class _Reader(io.RawIOBase):
