@@ -1,5 +1,7 @@
 """Brings a cluster into the troubles that tests of many commands need."""
 
+import trio
+
 from tests.fakes.fake_engine import Refusal
 from tests.sim.cluster.laptop.blocking import wait
 
@@ -53,3 +55,17 @@ def refusing(engine, calls: str, message: str):
         raise Refusal(500, message)
 
     return engine.fault(calls, refuse)
+
+
+def crash_for(cluster, image: str, seconds: float) -> None:
+    """Let the containers of an image crash that are created in the next seconds."""
+    engines = [machine.engine for machine in cluster.machines.values()]
+
+    async def recover() -> None:
+        await trio.sleep(seconds)
+        for engine in engines:
+            del engine.programs[image]
+
+    for engine in engines:
+        engine.programs[image] = "crashes"
+    cluster.world.nursery.start_soon(recover)

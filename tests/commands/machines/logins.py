@@ -3,17 +3,32 @@
 import shlex
 from collections import defaultdict
 from functools import partial
+from ipaddress import IPv4Interface
 from types import SimpleNamespace
 
 import trio
+from msgspec.structs import replace
 from swarmlet import __version__
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts
+from swarmlet.cli.machines import bundle
+from swarmlet.cli.machines.core.facts import DeviceAddress, NodeFacts, SystemFacts
 from swarmlet.cli.machines.machine import Machine
 from swarmlet.cli.machines.ssh import LoginFailed
+from swarmlet.client.dial import DEFAULT_SOCKET
+from swarmlet.host.core.checks import PROBLEM, HostCheckResult
 
 from tests.sim.cluster.laptop.blocking import wait
 from tests.sim.cluster.laptop.command import COMMAND
+
+#: What the operations return that change nothing in a simulated machine.
+_RESULTS = {
+    "connect": "",
+    "install_packages": (0, ""),
+    "listen": None,
+    "probe": [],
+    "stop_listening": None,
+    "prune": None,
+}
 
 
 class Logins:
@@ -31,6 +46,14 @@ class Logins:
         self.fates = defaultdict(lambda: "returns")
         #: By a node's name: the wrong machine that a login to that name reaches.
         self.detours: dict[str, str] = {}
+        #: By machine: the fields of ``SystemFacts`` and ``NodeFacts`` that differ from those of a
+        #: sound installation of this build.
+        self.systems = defaultdict(dict)
+        self.installations = defaultdict(dict)
+        #: By machine: what still differs once this build is activated.
+        self.after_activation = defaultdict(dict)
+        #: Further operations of the remote program, as functions of a machine and the arguments.
+        self.operations = {}
 
     def run(self, *words, **options):
         return self.cluster.run(*words, on_request=self._note_request, **options)
@@ -80,9 +103,12 @@ class Logins:
         login.system = SystemFacts(
             hostname=self.cluster.machines[login.host].hostname,
             boot_id=f"{machine.name}-{machine.boots}",
+            identity=machine.name,
             has_swarmlet="yes" if machine.node_id else "",
             python="python3",
             has_ip="yes",
+            addresses=(DeviceAddress("eth0", IPv4Interface(f"{machine.address}/24")),),
+            **self.systems[machine.name],
         )
         run_bash = partial(self._run_bash, machine)
         login._session = SimpleNamespace(uses_sudo=False, run_bash=run_bash, close=lambda **_: None)
@@ -92,16 +118,9 @@ class Logins:
         login.check()
 
     def _check(self, login: Machine) -> NodeFacts:
-        swarm = _call(self._target(login), "GET", "/info")["Swarm"]
-        is_member = swarm["LocalNodeState"] != "inactive"
-        login.node = NodeFacts(
-            version=__version__,
-            is_current=True,
-            node_id=swarm["NodeID"],
-            is_member=is_member,
-            has_state=is_member,
-            managers=[manager["NodeID"] for manager in swarm["RemoteManagers"] or ()],
-        )
+        machine = self._target(login)
+        facts = _ask_daemon(machine) if machine.is_up else NodeFacts(is_broken=True)
+        login.node = replace(facts, **self.installations[machine.name])
         return login.node
 
     def _request(self, login: Machine, operation: str, **arguments):
@@ -112,7 +131,18 @@ class Logins:
         if operation == "uninstall":
             self._step(f"uninstall {machine}")
             return wait(machine.call, "POST", "/swarm/leave?force=1")
-        return {"connect": "", "install_packages": (0, "")}[operation]
+        if operation == "activate":
+            return self._activate(machine)
+        if operation in self.operations:
+            return self.operations[operation](machine, **arguments)
+        return _RESULTS[operation]
+
+    def _activate(self, machine) -> None:
+        self._step(f"activate {machine}")
+        self.installations[machine.name] = self.after_activation[machine.name]
+        if not machine.is_up:
+            machine.power_on()
+            self.cluster.until(lambda: machine.is_up)
 
     # The scripts.
 
@@ -154,7 +184,26 @@ def _changes(old: dict, new: dict) -> list[str]:
     return changes
 
 
-def _call(machine, method: str, path: str, body=None):
+def _ask_daemon(machine) -> NodeFacts:
+    swarm = _call(machine, "GET", "/info")["Swarm"]
+    is_member = swarm["LocalNodeState"] != "inactive"
+    locked = HostCheckResult("autolock", PROBLEM, "it is locked", "unlock it")
+    is_locked = swarm["LocalNodeState"] == "locked"
+    return NodeFacts(
+        socket=str(DEFAULT_SOCKET),
+        version=__version__,
+        build=bundle.read_build(),
+        is_current=True,
+        node_id=swarm["NodeID"],
+        is_member=is_member,
+        is_manager=swarm["ControlAvailable"],
+        has_state=is_member,
+        managers=[manager["NodeID"] for manager in swarm["RemoteManagers"] or ()],
+        checks=(locked,) if is_locked else (),
+    )
+
+
+def _call(machine, method: str, path: str, body=None, **_):
     answer = wait(machine.call, method, path, body)
     if not answer.ok:
         raise CliError(f"{machine}: {answer.body}")

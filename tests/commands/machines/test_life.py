@@ -7,6 +7,7 @@ from swarmlet.cli.common import polling
 from swarmlet.cli.diagnostics import ChecksFailed
 from swarmlet.cli.machines.machine import Machine
 from swarmlet.cli.machines.traffic import TrafficCheck
+from swarmlet.host.core.checks import PROBLEM, HostCheckResult
 
 from tests.commands.outages import restart_daemon, take_down
 from tests.sim.cluster.image_store import push_to_store
@@ -280,3 +281,28 @@ def test_uninstall_refuses_a_manager_that_the_command_or_the_quorum_needs(make_l
     assert "only through n1" in refusal(logins, "n1")
     take_down(cluster, "n2")
     assert "would lose its quorum" in refusal(logins, "n3")
+
+
+def test_node_add_only_warns_of_a_dns_setting_that_lego_cannot_serve(make_encrypted):
+    _, logins = make_encrypted(spare=1)
+    problem = HostCheckResult("lego", PROBLEM, "orders fail", "use a token")
+    logins.installations["n2"]["checks"] = (problem,)
+    result = logins.run("node", "add", "n2")
+    assert (result.status, result.err.count("warning: n2: orders fail; use a token")) == (0, 1)
+
+
+def test_the_hosts_of_the_context_follow_the_managers(make_cluster, save_context):
+    cluster = make_cluster(managers=3)
+    store = save_context(cluster)
+
+    def hosts_after(*words):
+        cluster.ok("node", *words)
+        return [host.removeprefix("ssh://root@") for host in store.get("prod").hosts]
+
+    for demotion in (["demote"], ["update", "--role=worker"]):
+        assert hosts_after(*demotion, "n2") == ["n1", "n3"]
+        assert len(store.get("prod").machines) == 3
+        assert hosts_after("promote", "n2") == ["n1", "n3", "n2"]
+    take_down(cluster, "n3")
+    assert hosts_after("rm", "n3") == ["n1", "n2"]
+    assert len(store.get("prod").machines) == 2

@@ -129,8 +129,11 @@ def test_drain_succeeds_when_the_node_has_left(cli, cluster, is_older):
 
 
 @pytest.mark.parametrize("availability", ["active", "drain"])
-def test_drain_waits_for_copies_of_images_that_only_the_node_stores(cli, cluster, availability):
+def test_drain_waits_for_copies_of_images_that_only_the_node_stores(
+    cli, cluster, monkeypatch, availability
+):
     """That none can be made is a failure only while another node may need the image."""
+    monkeypatch.setattr("swarmlet.features.images.leader.LONG_POLL", 0.5)  # it must ask again
     silence(cluster, "n2")
     cluster.ok("node", "update", "--availability", availability, "n2")
     wait(push_to_store, cluster.machines["n1"], "app:1")

@@ -1,6 +1,4 @@
-"""``node drain`` with a wrong option, and in states that the simulated cluster does not reach."""
-
-import pytest
+"""``node drain`` with a wrong option, and beside a one-off, whose streams are not simulated."""
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
@@ -28,14 +26,3 @@ def test_a_node_with_a_one_off_is_not_called_empty(cli, api):
 def test_invalid_timeout_drains_no_node(cli, api):
     assert cli("node", "drain", "--wait", "--timeout=soon", "wrk-1").status == 2
     assert not api.requests
-
-
-@pytest.mark.parametrize("has_failed", [False, True])
-def test_drain_asks_again_while_the_images_of_the_node_are_being_copied(cli, api, has_failed):
-    _node_routes(api, "wrk-1")
-    api.on("GET /tasks", [])
-    answers = iter([{"Pending": True}, {"Problem": "only it has app:1", "Failed": has_failed}])
-    api.on(f"GET /swarmlet/nodes/{swarm.node('wrk-1')['ID']}/image-copies", lambda _: next(answers))
-    result = cli("node", "drain", "--wait", "wrk-1")
-    assert "only it has app:1" in result.err
-    assert bool(result.status) == has_failed

@@ -1,14 +1,12 @@
 """``setup`` and ``upgrade`` with an ssh that fails, and with machines that are not real."""
 
 import os
-import shlex
 import shutil
 import subprocess
 from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
 
-import msgspec
 import pytest
 from swarmlet import __version__
 from swarmlet.cli import contexts
@@ -24,13 +22,11 @@ from swarmlet.cli.machines.core.facts import (
 )
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
-from swarmlet.cli.machines.enrolment import Enrolment
 from swarmlet.cli.machines.machine import Machine, _script
 from swarmlet.cli.machines.remote import node as remote_node
 from swarmlet.cli.machines.remote.node import find_start_error
-from swarmlet.cli.machines.ssh import LoginFailed
 from swarmlet.cli.system.install import DAEMON_START, VERSIONS
-from swarmlet.client.dial import DaemonUnreachable, SshAddress
+from swarmlet.client.dial import SshAddress
 from swarmlet.client.error_record import recording_errors
 from swarmlet.config import DaemonConfig
 from swarmlet.errors import SwarmletError
@@ -68,22 +64,6 @@ def test_failed_login_is_one_error(cli, tmp_path, monkeypatch, printed, expected
 def test_invalid_machines_are_refused_before_any_login(cli, monkeypatch, words):
     monkeypatch.setenv("PATH", "")
     assert cli("setup", *words).status == 2
-
-
-def test_upgrade_refuses_a_cluster_with_a_node_that_is_down(cli, api, monkeypatch):
-    monkeypatch.setenv("PATH", "")
-    down = swarm.node("wrk-1") | {"Status": {"State": "down"}}
-    api.on("GET /nodes", [swarm.node("mgr-1", leader=True), down])
-    result = cli("upgrade")
-    assert result.status == 1
-    assert "--skip wrk-1" in result.err
-
-
-def test_upgrade_says_how_to_keep_a_proxys_headers_before_it_reaches_a_node(cli, api, monkeypatch):
-    api.on("GET /nodes", [swarm.node("mgr-1", leader=True)])
-    api.on("GET /swarm", {"Spec": {"Labels": {"swarmlet.http.trusted-proxies": "192.0.2.1"}}})
-    monkeypatch.setattr(NodeFinder, "find", Mock(side_effect=KeyboardInterrupt))
-    assert "--http-trusted-headers" in cli("upgrade").err
 
 
 def _machine(cli, name: str, facts: NodeFacts) -> Machine:
@@ -134,33 +114,6 @@ def test_installing_an_older_build_needs_allow_older(cli, monkeypatch, own, ther
         assert "--allow-older" in raised.value.advice
     else:
         rolling_upgrade._check(cli.app(), machines)
-
-
-@pytest.mark.parametrize(
-    ("folder", "times", "options", "message"),
-    [
-        ("99.0.0-other-py3.11", "1", ["--allow-older"], "would be a downgrade"),
-        (f"{__version__}-other-py3.11", "3", [], "is older than the one on"),
-        (f"{__version__}-other-py3.11", "", [], "may be older"),
-        (f"{__version__}-other-py3.11", "3", ["--allow-older"], "would lose its quorum"),
-        (f"{__version__}-other-py3.11", "1", [], "would lose its quorum"),
-        (f"{__version__}-own-py3.11", "3", [], "the copy begins"),
-        ("", "", [], "the copy begins"),
-    ],
-)
-def test_upgrade_refuses_what_the_login_shows_before_it_copies(
-    cli, api, monkeypatch, *, folder, times, options, message
-):
-    nodes = [swarm.node(f"mgr-{number}") for number in (1, 2, 3)]
-    nodes[2]["ManagerStatus"]["Reachability"] = "unreachable"
-    api.on("GET /nodes", nodes)
-    api.on("GET /nodes/mgr-3", nodes[2])
-    machine = _machine(cli, "mgr-1", NodeFacts())
-    machine.system = machine.system._replace(build_folder=folder, build_times=times)
-    machine.upload = Mock(side_effect=CliError("the copy begins"))
-    monkeypatch.setattr(NodeFinder, "find", lambda *_: {nodes[0]["ID"]: machine})
-    monkeypatch.setattr(bundle, "read_build", lambda: Build(__version__, "own", (2,)))
-    assert message in cli("upgrade", "--skip", "mgr-3", *options).err
 
 
 def test_the_login_shows_the_build_that_setup_installed(tmp_path):
@@ -265,45 +218,6 @@ def test_only_the_script_says_what_it_has_installed_and_warns_of():
     assert RESULT_MARK not in result.printed
 
 
-def test_upgrade_stops_at_the_first_node_that_is_not_well(cli, api):
-    names = ("wrk-1", "wrk-2")
-    api.on("GET /nodes", [swarm.node(name) for name in names])
-    nodes = [ClusterNode(swarm.node(name)["ID"], name) for name in names]
-    old = NodeFacts(version="0.2.0", program="/old/swarmlet")
-    first, second = (_machine(cli, name, old) for name in names)
-    broken = NodeFacts(is_current=True, checks=(HostCheckResult("peers", PROBLEM, "no peer"),))
-    first.request = lambda *_, **__: setattr(first, "node", broken)
-    upgrade = rolling_upgrade.RollingUpgrade(cli.app(), {nodes[0].id: first, nodes[1].id: second})
-    with pytest.raises(CliError, match="wrk-1 is not well: no peer") as raised:
-        upgrade.run(nodes)
-    assert "Not upgraded: wrk-2." in raised.value.outcome
-    assert "sudo /old/swarmlet install" in raised.value.outcome
-    second.request.assert_not_called()
-
-
-@pytest.mark.parametrize(
-    ("step", "state"),
-    [
-        ("_check", "No node was upgraded."),
-        ("RollingUpgrade._upgrade", "The upgrade stopped at wrk-1. Not upgraded: wrk-2."),
-    ],
-)
-def test_interrupted_upgrade_reports_its_progress_and_how_to_continue(
-    cli, api, monkeypatch, step, state
-):
-    nodes = [swarm.node(name) for name in ("wrk-1", "wrk-2")]
-    api.on("GET /nodes", nodes)
-    machines = {node["ID"]: _machine(cli, node["ID"], NodeFacts()) for node in nodes}
-    monkeypatch.setattr(NodeFinder, "find", lambda *_: machines)
-    monkeypatch.setattr(Machine, "url", "ssh://a")
-    monkeypatch.setattr(rolling_upgrade, "_check", Mock())
-    monkeypatch.setattr(rolling_upgrade, "_back_up", Mock())
-    monkeypatch.setattr(f"{rolling_upgrade.__name__}.{step}", Mock(side_effect=KeyboardInterrupt))
-    result = cli("upgrade")
-    assert result.status == 130
-    assert f"{state} Repeat the command to continue." in result.err
-
-
 def test_repeated_upgrade_stops_at_a_problem_that_only_upgraded_nodes_have(cli):
     checks = (HostCheckResult("peers", PROBLEM, "no peer"),)
     upgraded = _machine(cli, "a", NodeFacts(node_id="1", is_current=True, checks=checks))
@@ -319,72 +233,6 @@ def test_upgrade_warns_of_a_problem_that_is_older_than_the_upgrade(cli):
     app.warn = Mock()
     rolling_upgrade._check(app, {"1": _machine(cli, "a", NodeFacts(node_id="1", checks=checks))})
     app.warn.assert_called_once_with("a has a problem already: no peer; open the port")
-
-
-@pytest.mark.parametrize("command", ["upgrade", "node add"])
-def test_a_dns_setting_that_lego_cannot_serve_is_only_a_warning(cli, api, command):
-    manager = swarm.node("mgr-1", leader=True)
-    api.on("GET /nodes", [manager])
-    api.on(f"GET /nodes/{manager['ID']}", manager)
-    api.on("GET /swarm/unlockkey", {"UnlockKey": ""})
-    checks = (HostCheckResult("lego", PROBLEM, "orders fail", "use a token"),)
-    facts = NodeFacts(node_id=manager["ID"], is_current=True, checks=checks)
-    app = cli.app()
-    app.warn = Mock()
-    if command == "upgrade":
-        machine = _machine(cli, "mgr-1", NodeFacts())
-        machine.request = lambda *_, **__: setattr(machine, "node", facts)
-        upgrade = rolling_upgrade.RollingUpgrade(app, {manager["ID"]: machine})
-        upgrade.run([ClusterNode(manager["ID"], "mgr-1")])
-    else:
-        machine = _machine(cli, "mgr-1", facts)
-        machine.request.return_value = msgspec.to_builtins(facts)
-        Enrolment(app, [machine]).verify(app.client.get)
-    app.warn.assert_called_once_with("mgr-1: orders fail; use a token")
-
-
-@pytest.mark.parametrize("pending", [["wrk-2"], []])
-def test_upgrade_fails_if_an_upgraded_node_goes_down_later(cli, api, pending):
-    api.on("GET /nodes", [swarm.node("wrk-1", state="down"), swarm.node("wrk-2")])
-    ids = {name: swarm.node(name)["ID"] for name in ("wrk-1", "wrk-2")}
-    machines = {ids[name]: _machine(cli, name, NodeFacts()) for name in ids}
-    upgrade = rolling_upgrade.RollingUpgrade(cli.app(), machines)
-    with pytest.raises(CliError, match="down or unreachable: wrk-1"):
-        upgrade.run([ClusterNode(ids[name], name) for name in pending])
-    machines[ids["wrk-2"]].request.assert_not_called()
-
-
-def test_failed_upgrade_of_the_last_manager_warns_that_a_downgrade_may_be_impossible(cli, api):
-    manager = swarm.node("mgr-1", leader=True)
-    api.on("GET /nodes", [manager])
-    api.on("GET /swarm/unlockkey", {"UnlockKey": ""})
-    machine = _machine(cli, "mgr-1", NodeFacts(program="/old/swarmlet"))
-    machine.request = Mock(side_effect=CliError("swarmletd does not start"))
-    upgrade = rolling_upgrade.RollingUpgrade(cli.app(), {manager["ID"]: machine})
-    with pytest.raises(CliError, match="does not start") as raised:
-        upgrade.run([ClusterNode(manager["ID"], "mgr-1")])
-    assert "format-raised" in raised.value.outcome
-
-
-def test_backup_before_an_upgrade_names_its_restore_command(cli, api, tmp_path, monkeypatch):
-    for variable in ("XDG_STATE_HOME", "XDG_CONFIG_HOME"):
-        monkeypatch.setenv(variable, str(tmp_path / "my files"))
-    api.on("GET /swarm", {"ID": "cluster"})
-    monkeypatch.setattr(rolling_upgrade, "save_backup", save := Mock())
-    app = cli.app()
-    app.note = Mock()
-    node = ClusterNode("1", "a", manager_address="10.0.0.1:2378")
-    rolling_upgrade._back_up(app, "", None, node, "ssh://root@a")
-    _, backup, get_passphrase = save.call_args.args
-    preparation, _, restore = app.note.call_args.args[0].partition(", then run: ")
-    assert "set the state of a aside" in preparation
-    *words, file, path = shlex.split(restore)
-    assert " ".join(words) == (
-        "swarmlet -H ssh://root@a system restore --advertise-addr 10.0.0.1:2378 "
-        "--listen-addr 0.0.0.0:2378 --passphrase-file"
-    )
-    assert path == str(backup)
-    assert rolling_upgrade.read_passphrase(file, confirm=False) == get_passphrase()
 
 
 @pytest.mark.parametrize("has_repository", [False, True])
@@ -460,59 +308,6 @@ def store(tmp_path, monkeypatch):
     store.update(store.get("prod")._replace(machines=machines))
     monkeypatch.setattr(current_context, "selected_context", lambda _: store.get("prod"))
     return store
-
-
-@pytest.mark.parametrize(
-    ("words", "logins"), [(["rm"], 1), (["demote"], 2), (["update", "--role=worker"], 2)]
-)
-def test_former_manager_is_taken_out_of_the_context(cli, api, store, words, logins):
-    node = swarm.node("wrk-1", Role="manager")
-    api.on("GET /nodes", [node])
-    api.on("GET /nodes/wrk-1", node)
-    api.on(f"DELETE /nodes/{node['ID']}", {})
-    api.on(f"POST /nodes/{node['ID']}/update", {})
-    assert cli("node", *words, "wrk-1").status == 0
-    assert store.get("prod").hosts == ("ssh://root@wrk-2",)
-    assert len(store.get("prod").machines) == logins
-
-
-def test_promoted_node_is_added_to_the_context(cli, store):
-    store.update(store.get("prod")._replace(hosts=("ssh://root@wrk-2",)))
-    current_context.record_role(cli.app(), swarm.node("wrk-1")["ID"], "manager")
-    assert store.get("prod").hosts == ("ssh://root@wrk-2", "ssh://root@wrk-1")
-
-
-@pytest.mark.parametrize("manager_answers", [True, False])
-def test_upgrade_repairs_silent_nodes_except_skipped_ones(store, monkeypatch, manager_answers):
-    def connect(machine):
-        if machine.name == "root@off":
-            raise LoginFailed("cannot run commands")
-        machine.system = machine.system._replace(hostname=machine.name.removeprefix("root@"))
-
-    nodes = [swarm.node(name, state="down") for name in ("wrk-1", "wrk-2")]
-    app = Mock(addresses=(SshAddress("root@wrk-2"),))
-    app.client.get.side_effect = [nodes if manager_answers else DaemonUnreachable(Mock(), "")]
-    repaired = []
-    monkeypatch.setattr(rolling_upgrade, "resolve_node", lambda _, name: swarm.node(name))
-    monkeypatch.setattr(Machine, "connect", connect)
-    monkeypatch.setattr(Machine, "upload", Mock())
-    monkeypatch.setattr(Machine, "repair", lambda machine, **_: repaired.append(machine.name))
-    rolling_upgrade._repair_silent_nodes(app, ["root@off"], ["wrk-1"], allow_older=False)
-    assert repaired == ["root@wrk-2"]
-
-
-@pytest.mark.parametrize("name", ["wrk-1", "stranger"])
-def test_upgrade_unlocks_a_silent_manager_of_its_own_cluster(store, monkeypatch, name):
-    locked = (HostCheckResult("autolock", PROBLEM, "locked", "unlock"),)
-    facts = NodeFacts(node_id=swarm.node(name)["ID"], checks=locked)
-    app = Mock()
-    app.client.get.side_effect = [[swarm.node("wrk-1", state="down")], {"UnlockKey": "key"}]
-    monkeypatch.setattr(Machine, "connect", Mock())
-    monkeypatch.setattr(Machine, "upload", lambda machine: setattr(machine, "node", facts))
-    monkeypatch.setattr(Machine, "call_api", call_api := Mock())
-    rolling_upgrade._repair_silent_nodes(app, [], [], allow_older=False)
-    expected = [("POST", "/swarm/unlock", {"UnlockKey": "key"})] if name == "wrk-1" else []
-    assert [call.args for call in call_api.call_args_list] == expected
 
 
 def test_upgrade_does_not_log_in_to_a_skipped_node(store, monkeypatch):
