@@ -1,15 +1,15 @@
 """Two fake machines: each is a temporary folder, served by the import's program in a thread."""
 
 import os
-import socket
-import threading
 from contextlib import ExitStack
 
 import pytest
 from swarmlet.cli.swarm_import.copying import MachineFolder
 from swarmlet.cli.swarm_import.core.facts import DataPlace
-from swarmlet.cli.swarm_import.helper_program import FrameStream, HelperSession
+from swarmlet.cli.swarm_import.helper_program import HelperSession
 from swarmlet.cli.swarm_import.helpers import MachineSession
+
+from tests.fakes.import_sources import start_program
 
 
 @pytest.fixture
@@ -25,16 +25,8 @@ def containers(monkeypatch):
 def folders(tmp_path, containers):
     with ExitStack() as stack:
 
-        def stream(end):
-            return FrameStream(*(stack.enter_context(end.makefile(mode)) for mode in ("rb", "wb")))
-
         def folder(name):
-            near, far = map(stack.enter_context, socket.socketpair())
-            machine = MachineSession(name, stream(near), bytearray())
-            thread = threading.Thread(target=HelperSession(stream(far), {}).run)
-            thread.start()
-            stack.callback(thread.join)
-            stack.callback(near.shutdown, socket.SHUT_RDWR)
+            machine = MachineSession(name, start_program(stack), bytearray())
             return MachineFolder(machine, DataPlace(name, str(tmp_path / name)))
 
         (tmp_path / "old").mkdir()

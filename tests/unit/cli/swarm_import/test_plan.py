@@ -4,6 +4,7 @@ import pytest
 from swarmlet.cli.swarm_import.core.facts import (
     ClusterState,
     DataPlace,
+    DataTransfer,
     ImportChoices,
     ImportRecord,
     ImportSurvey,
@@ -11,22 +12,15 @@ from swarmlet.cli.swarm_import.core.facts import (
 )
 from swarmlet.cli.swarm_import.core.plan import ImportPlan
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, constraints_of
+from swarmlet.cli.swarm_import.restart import slot_nodes
+
+from tests.fakes.import_sources import node
 
 DATA = {"Name": "data", "Driver": "local", "kind": "data", "size": 100, "free": 1000}
 EMPTY = DATA | {"kind": "empty", "size": 0}
 NFS = DATA | {"kind": "shared", "Options": {"type": "nfs", "device": ":/data"}}
 DISK = NFS | {"Options": {"type": "ext4", "device": "/dev/sdb"}}
 BIND = {"Type": "bind", "Source": "/srv/db", "Target": "/db"}
-
-
-def node(name, state="ready", **labels):
-    platform = {"Architecture": "x86_64", "OS": "linux"}
-    return {
-        "ID": name,
-        "Spec": {"Role": "worker", "Availability": "active", "Labels": labels},
-        "Description": {"Hostname": name, "Platform": platform},
-        "Status": {"State": state},
-    }
 
 
 def service(*on, source="data", mount=None, mode=None, constraints=(), history=()):
@@ -282,3 +276,27 @@ def test_a_half_imported_service_cannot_be_skipped(done):
 def test_a_disk_without_room_for_an_undo_is_reported(free):
     result = plan(service("a"), {"a": has(data=DATA | {"free": free})})
     assert any("over half full" in finding.text for finding in result.findings) == (free < 100)
+
+
+@pytest.mark.parametrize(
+    ("ran_on", "taken_from", "old_data", "expected"),
+    [
+        ({}, "a", False, "a"),
+        ({1: "b"}, "a", False, "a"),
+        ({1: "b"}, "a", True, "b"),
+        ({1: "a", 2: "b", 3: "b"}, "abb", False, "abb"),
+        ({1: "b", 3: "a"}, "bba", False, "bba"),
+        ({}, "aba", False, "aba"),
+        ({1: "a", 2: "a", 3: "b"}, "bab", False, "bab"),
+        ({1: "a", 3: "b"}, "bbb", True, "abb"),
+    ],
+)
+def test_a_slot_returns_to_where_its_data_came_from_or_with_old_data_to_where_it_ran(
+    ran_on, taken_from, old_data, expected
+):
+    source = "d1" if len(taken_from) == 1 else "d{{.Task.Slot}}"
+    db = service(*taken_from, source=source)._replace(places=tuple(ran_on.items()))
+    places = [DataPlace(name, f"d{slot}") for slot, name in enumerate(taken_from, 1)]
+    transfers = [DataTransfer(source=p, target=p, copies=False, pins=True) for p in places]
+    swarm = SwarmState({}, "a", {name: node(name) for name in "ab"}, (db,))
+    assert "".join(slot_nodes(swarm, db, transfers, old_data=old_data)) == expected

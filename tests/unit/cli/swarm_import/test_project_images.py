@@ -7,7 +7,8 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.swarm_import.core.facts import MachineFacts
 from swarmlet.cli.swarm_import.project_images import ProjectImages
 
-from tests.unit.cli.swarm_import.test_project_plan import IMAGE, container, plan, spec
+from tests.fakes.import_sources import IMAGE
+from tests.unit.cli.swarm_import.test_project_plan import container, plan, spec
 
 
 @pytest.mark.parametrize(

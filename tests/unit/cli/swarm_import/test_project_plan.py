@@ -20,33 +20,10 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.anchors import anchor_of
 
-from tests.unit.cli.swarm_import.test_plan import DATA, NFS, node, refusals
+from tests.fakes.import_sources import IMAGE, details, node
+from tests.unit.cli.swarm_import.test_plan import DATA, NFS, refusals
 
 ANONYMOUS = "a" * 64
-IMAGE = {"Config": {"Env": ["PATH=/bin", "VERSION=1"], "Cmd": ["serve"]}}
-
-
-def details(service="db", *mounts, runs=True, number=1, labels=(), **config):
-    """A container as an engine inspects it. A mount is a source and a target."""
-    own = {"project": "shop", "config-hash": "1", "service": service} | dict(labels)
-    own["container-number"] = str(number)
-    return {
-        "Id": f"{service}{number}",
-        "Name": f"/shop-{service}-{number}",
-        "Created": "2020-01-01T00:00:00.123456789Z",
-        "Image": "sha256:1",
-        "State": {"Running": runs, "Status": "running" if runs else "exited", "StartedAt": "1"},
-        "HostConfig": {"RestartPolicy": {"Name": "always"}},
-        "NetworkSettings": {},
-        "Config": IMAGE["Config"]
-        | {"Image": "app", "Labels": {f"com.docker.compose.{k}": v for k, v in own.items()}}
-        | config,
-        "Mounts": [
-            {"Destination": target, "RW": True, "Source": source}
-            | ({"Type": "bind"} if source.startswith("/") else {"Type": "volume", "Name": source})
-            for source, target in mounts
-        ],
-    }
 
 
 def container(*args, **more):

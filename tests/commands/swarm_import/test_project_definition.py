@@ -12,8 +12,8 @@ from swarmlet.cli.swarm_import.core.project import SOURCE, ProjectContainer
 from swarmlet.cli.swarm_import.project_definition import DefinitionReader
 from swarmlet.model.file_archives import read_archive
 
+from tests.fakes.import_sources import details
 from tests.needs import needs
-from tests.unit.cli.swarm_import.test_project_plan import details
 
 #: The project's folder on its machine. This one has no such folder.
 FOLDER = "/nowhere/srv/shop"
@@ -21,22 +21,12 @@ LONG_AGO = (0, 0)
 
 
 class Machine:
-    """A machine whose folder /nowhere is a temporary folder of this one."""
+    """The machine that has the project's files."""
 
-    def __init__(self, session, root, app):
-        self._session, self._app = session, app
-        self.title = "old"
-        self.root = root
-        self.folder = root / "srv/shop"
-
-    def _own(self, path):
-        return path.replace("/nowhere", str(self.root), 1)
-
-    def call(self, request, path):
-        return self._session.call(request, path=self._own(path))
-
-    def frames(self, request, path, **more):
-        return self._session.frames(request, path=self._own(path), **more)
+    def __init__(self, host, app):
+        self._host, self._app = host, app
+        self.root = host.root
+        self.folder = host.root / "srv/shop"
 
     def write(self, name, content=b"text"):
         file = self.folder / name
@@ -50,7 +40,7 @@ class Machine:
         containers = [
             ProjectContainer.parse(details(name, *mounts, labels=labels), {}) for name in services
         ]
-        sides = Mock(app=self._app, old={SOURCE: self}, machine="old")
+        sides = Mock(app=self._app, old={SOURCE: self._host}, machine="old")
         sides.name = "shop"
         images = {"sha256:1": {"Config": {"Volumes": {"/declared": {}}}}}
         scratch = self.root / "scratch"
@@ -65,11 +55,9 @@ class Machine:
 
 
 @pytest.fixture
-def machine(folders, tmp_path, api, cli):
-    api.on("GET /services", [])
-    api.on("GET /configs", [])
-    api.on("GET /swarmlet/volumes", {"Volumes": []})
-    return Machine(folders[0].machine, tmp_path, cli.app())
+def machine(make_host, cluster):
+    with cluster.app() as app:
+        yield Machine(make_host("old"), app)
 
 
 def data_paths(files):
