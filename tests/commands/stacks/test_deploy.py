@@ -239,6 +239,21 @@ def test_port_of_another_stack_is_refused_before_anything_is_created(shop):
     assert "port 80/tcp of shop_web is taken by other_web" in result.err
 
 
+def test_with_older_managers_deploy_repeats_an_update_after_a_version_conflict(shop):
+    def scale_first(request):
+        shop.cluster.script(route, None)
+        scaled = shop.spec("web") | {"Mode": {"Replicated": {"Replicas": 2}}}
+        version = shop.service("web")["Version"]["Index"]
+        shop.cluster.post(f"{request.path}?version={version}", scaled)
+
+    shop.refuse_plans()
+    shop.deploy("services: {web: {image: 'app:1'}}")
+    route = f"POST /services/{shop.service('web')['ID']}/update"
+    shop.cluster.script(route, scale_first)
+    shop.deploy("services: {web: {image: 'app:2'}}", "-d")
+    assert (shop.images(), len(shop.cluster.sent(route))) == ({"web": "app:2"}, 2)
+
+
 def test_a_port_moves_from_one_service_to_another_whatever_their_order_in_the_file(shop):
     shop.deploy(publishing(old=80, web=443))
     moved = publishing(proxy=443, web=80)

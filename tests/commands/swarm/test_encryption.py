@@ -89,3 +89,15 @@ def test_an_older_daemon_is_not_asked_to_encrypt(cli, cluster):
     for command in ("init", "update"):
         assert "older release" in cli(command, "--encrypt").err
         assert not cluster.sent(f"POST /swarm/{command}")
+
+
+def test_with_older_managers_the_command_goes_on_from_the_stage_of_a_killed_one(cluster):
+    cluster.script("POST /swarmlet/encryption/change", (501, {"message": "an older manager"}))
+    command = cluster.start("update", "--encrypt")
+    pass_through(cluster, "send")
+    command.kill()
+    cluster.ok("update", "--encrypt")
+    cluster.machines["n2"].host.blocked_devices.add(ENCRYPTED_DEVICE)
+    cluster.ok("update", "--no-encrypt")
+    sent = [request.body["Labels"][LABEL] for request in cluster.sent("POST /swarm/update")]
+    assert sent == ["receive", "send", "true", "send", "receive", "false"]

@@ -109,6 +109,7 @@ def test_the_first_tier_needs_no_root_and_ends_by_saying_what_it_left_out(checko
 
 def test_a_quick_run_leaves_out_the_simulation_and_says_so(checkout):
     output = run_script(checkout, "--quick")
+    assert output.startswith("install --dev --no-engine\n")
     assert passed(output) == {"unit plain"}
     assert "This run left out:\n  the simulation" in output
 
