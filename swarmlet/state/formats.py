@@ -162,7 +162,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "stands_by": V0_5,
     },
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5},
-    volumes.BackupRecord: {"data_at": V0_5, "names": V0_6, "kept": V0_6},
+    volumes.BackupRecord: {"data_at": V0_5, "names": V0_6, "kept": V0_6, "rank": V0_6},
     volumes.OperationResult: {"output": V0_4, "data_at": V0_5}
     | dict.fromkeys(("was_saved", "attempt"), V0_6),
     volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4},

@@ -466,3 +466,23 @@ def test_check_advises_an_upgrade_if_only_an_older_worker_uses_a_services_own_pl
     result = cluster.run("backup", "check")
     assert result.status == 1
     assert "node n2 runs an older release" in result.err
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("backup check", "cannot be restored"),
+        ("volume restore -y data", "is no longer in the repository"),
+        ("volume backup data", "the store has lost"),
+    ],
+)
+def test_a_copy_of_the_repository_with_only_expired_backups_is_not_taken_for_the_present_one(
+    cluster, store, line, words
+):
+    copy = {kind: dict(store.files[kind]) for kind in KINDS}
+    cluster.ok(*ENABLE, "--keep", "1")
+    cluster.ok("volume", "backup", "data")
+    assert copy["snapshots"].keys().isdisjoint(store.files["snapshots"])
+    store.files.update(copy)
+    result = cluster.run(*line.split())
+    assert words in result.out + result.err

@@ -139,6 +139,7 @@ def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) ->
     return replace(
         order(check, began_at, expected),
         unexpired=tuple(all_unexpired),
+        ranks={name: record.rank for group, record in users for name in group.names},
         refuted=tuple(sorted(refuted)),
         verified=tuple(sorted(verified)),
     )
@@ -306,11 +307,13 @@ def has_displaced_latest(group: VolumeGroup, record: BackupRecord) -> bool:
     return any(other.data_at > record.data_at for other in group.replaced_backups)
 
 
-def lacks_latest(record: BackupRecord, name: str, newest_id: str) -> bool:
+def lacks_latest(record: BackupRecord, name: str, newest_id: str, newest_at: Instant) -> bool:
     """Whether a volume's newest backup in a repository is not the last that was made there."""
     if name not in record.names:
         return False  # it has joined the group since, so its latest backup is another one
-    return newest_id[:SHORT_ID] in record.kept[:-1]
+    if newest_id[:SHORT_ID] not in record.kept:
+        return newest_at < record.rank  # an old copy of the repository has backups that expired
+    return newest_id[:SHORT_ID] != record.kept[-1]
 
 
 def missing_latest(
@@ -318,17 +321,16 @@ def missing_latest(
 ) -> list[str]:
     """A warning if a volume's newest backup in a repository is not its latest one anywhere."""
     own = group.backup_record(repository)
-    if own:
-        # The leader dates records, and a node whose clock may be behind dates backups.
-        newest_at = max(newest_at, own.data_at)
+    # The leader dates records, and a node whose clock may be behind dates backups.
+    last_here = max(newest_at, own.data_at) if own else newest_at
     later = [
         other
         for other in group.backups + group.replaced_backups
-        if other.data_at > newest_at
+        if other.data_at > last_here
         if other.backup_id != newest_id  # a copy of a repository has the same backups
         if name in (other.names or group.names)
     ]
-    if own and lacks_latest(own, name, newest_id):
+    if own and lacks_latest(own, name, newest_id, newest_at):
         later.append(own)
     if not later:
         return []

@@ -430,8 +430,9 @@ def _merged_record(major: BackupRecord, minor: BackupRecord) -> BackupRecord:
     kept = major.kept
     if kept and minor.repository_id == major.repository_id:
         kept = (*(ident for ident in minor.kept if ident not in kept), *kept)
+    rank = min(major.rank, minor.rank)  # either may have a later backup whose reply was lost
     # The later date: the backups before it are another volume's, and must not expire.
-    return replace(major, since=max(major.since, minor.since), kept=kept)
+    return replace(major, since=max(major.since, minor.since), kept=kept, rank=rank)
 
 
 def _can_merge(group: VolumeGroup, other: VolumeGroup) -> bool:

@@ -112,6 +112,8 @@ class CheckOrder(msgspec.Struct, frozen=True, kw_only=True):
     expected: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = ()
     #: Those of them that cannot have expired. See :func:`perhaps_expired`.
     unexpired: tuple[str, ...] = ()
+    #: The date in the repository of each volume's latest known backup.
+    ranks: dict[str, Instant] = msgspec.field(default_factory=dict[str, Instant])
     #: The short IDs of backups to remove if they are still damaged.
     to_forget: tuple[str, ...] = ()
     #: The short IDs of the backups that were given up. The check says which of them are back.

@@ -90,6 +90,8 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     #: first. restic does not miss a backup whose file the store has lost.
     names: tuple[str, ...] = ()
     kept: tuple[str, ...] = ()
+    #: That backup's date in the repository, where each later one gets a later date; 0 if unknown.
+    rank: Instant = Instant(0)
 
 
 class EarlierBackup(msgspec.Struct, frozen=True, kw_only=True):

@@ -166,6 +166,7 @@ class VolumeBackups:
                 since=since,
                 names=names,
                 kept=(*vanished, *kept)[-MAX_REMEMBERED:],
+                rank=backups[-1].rank,
             ),
             earlier=foreign,
             pause=saved.pause,
@@ -277,7 +278,7 @@ def _vanished_and_expired(
     """The remembered backups that are gone: those that should be there, and the others."""
     remembered = last.kept if last else ()
     absent = checks.absent(remembered, (backup.id for backup in listed))
-    latest = latest_of_each(request.names, listed)
+    latest = latest_of_each(request.names, listed, last.rank if last else 0)
     excused = checks.perhaps_expired(remembered, latest, request.unexpired)
     vanished = [ident for ident in absent if ident not in excused]
     return vanished, [ident for ident in absent if ident in excused]

@@ -350,7 +350,10 @@ def _vanished(snapshots: Sequence[Snapshot], order: CheckOrder, tag: str) -> lis
     # One set for all groups: after a split, each of them may let a common backup expire.
     excused = set(order.to_forget)
     for names, remembered in order.expected:
-        latest = latest_of_each(names, backups) if names else {state.id for state in states[-1:]}
+        if names:
+            latest = latest_of_each(names, backups, order.ranks.get(names[0], 0))
+        else:
+            latest = {state.id for state in states[-1:]}
         unknown = [ident for ident in latest if ident[:SHORT_ID] not in known]
         excused |= checks.perhaps_expired(remembered, unknown, order.unexpired)
         for ident in checks.absent(remembered, listed):

@@ -604,9 +604,13 @@ def backups_among(snapshots: Sequence[Snapshot]) -> list[Backup]:
     return sorted(backups, key=lambda backup: backup.rank)
 
 
-def latest_of_each(names: Collection[str], backups: Sequence[Backup]) -> set[str]:
-    """The ID of the latest backup of each of these volumes."""
-    latest = {name: backup.id for backup in backups for name in backup.names}
+def latest_of_each(names: Collection[str], backups: Sequence[Backup], since: int) -> set[str]:
+    """The ID of the latest backup of each of these volumes, unless it ranks before ``since``.
+
+    Else an expired backup in an old copy of the repository would pass for a new one.
+    """
+    recent = (backup for backup in backups if backup.rank >= since)
+    latest = {name: backup.id for backup in recent for name in backup.names}
     return {latest[name] for name in names if name in latest}
 
 
