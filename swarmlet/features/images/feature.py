@@ -25,7 +25,7 @@ from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.images import lookups, messages, pruning
 from swarmlet.features.images.node import NodeImages
-from swarmlet.model.images.lookups import LOOK_UP
+from swarmlet.model.image_lookups import LOOK_UP
 from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.node_reports import ImageCopies, ImageLoss

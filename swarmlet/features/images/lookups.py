@@ -17,7 +17,7 @@ from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.features.images.messages import CheckMirrored, MirrorProgress
 from swarmlet.features.images.node import NodeImages
 from swarmlet.model.access.roles import ClientRole
-from swarmlet.model.images.lookups import (
+from swarmlet.model.image_lookups import (
     DIGEST_TIMEOUT,
     Answer,
     Lookup,

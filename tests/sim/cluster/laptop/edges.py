@@ -7,8 +7,8 @@ import traceback
 from swarmlet.cli import app, diagnostics, logs, main
 from swarmlet.cli.common import completion
 from swarmlet.cli.compose import foreground
-from swarmlet.cli.images import lookups
 from swarmlet.cli.machines import machine
+from swarmlet.cli.service import image_lookups
 from swarmlet.client import connections
 
 from tests.sim.cluster.laptop import threads
@@ -37,5 +37,5 @@ REPLACEMENTS = [
     (diagnostics, "Thread", threads.Thread),
     (diagnostics, "SimpleQueue", threads.Queue),
     (machine, "ThreadPoolExecutor", threads.ThreadPoolExecutor),
-    (lookups, "ThreadPoolExecutor", threads.ThreadPoolExecutor),
+    (image_lookups, "ThreadPoolExecutor", threads.ThreadPoolExecutor),
 ]

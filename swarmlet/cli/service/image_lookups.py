@@ -10,7 +10,7 @@ from urllib.parse import quote
 from swarmlet.cli.app import App
 from swarmlet.client.api import Client, DaemonTimeout, RemoteError
 from swarmlet.client.typed import ask
-from swarmlet.model.images.lookups import (
+from swarmlet.model.image_lookups import (
     AT_ONCE,
     DIGEST_TIMEOUT,
     LOOK_UP,
