@@ -31,7 +31,7 @@ class ComposeFacts:
     volumes: Collection[str] = ()
     #: The volumes of others that the stack may mount by a grant. A deployer may not move them.
     granted_volumes: Collection[str] = ()
-    #: The names of the nodes that are down, or have failed to list their volumes.
+    #: The names of the nodes that are not down, and have failed to list their volumes.
     silent_nodes: Collection[str] = ()
     #: A service is missing if nothing is known of its image.
     image_volumes: ImageVolumes = field(default_factory=dict[str, Collection[str]])

@@ -136,7 +136,7 @@ async def list_volumes(call: ApiCall) -> ApiResponse:
         for name in group.names
     ]
     entries = await run_steps(_listing_entries(view, survey, stored, call.backend.now()))
-    silent = sorted(node_name(view, node_id) for node_id in unasked)
+    silent = sorted(node_name(view, node_id) for node_id in survey.errors)
     return ApiResponse(
         {"Volumes": entries, "SilentNodes": silent, "Warnings": _unasked_nodes(view, survey)}
     )
