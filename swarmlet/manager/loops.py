@@ -4,7 +4,6 @@ A loop keeps only a set of dirty keys. After a refused proposal the keys stay di
 decides again on the new state. All loops work in short steps that share one time slice.
 """
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -135,8 +134,7 @@ class ReconcileLoop(LeaderTask):
         backoff = Backoff(CONFLICT_PAUSE, MAX_CONFLICT_PAUSE)
         with self._replica.watch() as watch:
             while True:
-                with trio.move_on_after(self._seconds_until(timers.wake_at)):
-                    await watch.wait()
+                await self._wait_for_work(watch, timers.wake_at)
                 decided_ids, decision = await self._decide(watch, dirty, timers)
                 self.decisions += 1
                 if await self._propose(decision.commands):
@@ -190,10 +188,13 @@ class ReconcileLoop(LeaderTask):
             if outcome := await run_step(step):
                 return outcome
 
-    def _seconds_until(self, wake_at: Instant | None) -> float:
+    async def _wait_for_work(self, watch: Watch, wake_at: Instant | None) -> None:
+        # Each write wakes every loop, so one without a deadline is spared the cost of a timer.
         if wake_at is None:
-            return math.inf
-        return min(max(0.0, (wake_at - self._now()) / 1e9), CLOCK_CHECK)
+            await watch.wait()
+            return
+        seconds = min(max(0.0, (wake_at - self._now()) / 1e9), CLOCK_CHECK)
+        await watch.wait_until(trio.current_time() + seconds)
 
     async def _propose(self, commands: Sequence[AnyCommand]) -> bool:
         """Propose commands in batches; return whether all were accepted."""

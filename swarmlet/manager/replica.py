@@ -38,6 +38,10 @@ class Watch:
         """Return when something changed or :meth:`wake` was called since the last :meth:`take`."""
         await self._wakeup.wait()
 
+    async def wait_until(self, deadline: float) -> None:
+        """Like :meth:`wait`, but return at the deadline at the latest."""
+        await self._wakeup.wait_until(deadline)
+
     def take(self) -> tuple[ChangeSet, bool]:
         """Return and clear the changes, and whether the whole state may have changed."""
         pending = self._change, self._reset
