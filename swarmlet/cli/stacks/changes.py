@@ -33,6 +33,7 @@ class DesiredService(NamedTuple):
     ``is_idle``: if it exists, it is left alone; else it is created, and stays stopped.
     ``is_start_wanted``: the user expects that it is started if it is stopped.
     ``reruns``: whether it runs again although it is unchanged; None leaves that to its spec.
+    ``is_unfinished``: it is a job whose last run has not completed.
     """
 
     spec_json: Json
@@ -44,6 +45,7 @@ class DesiredService(NamedTuple):
     is_idle: bool = False
     is_start_wanted: bool = False
     reruns: bool | None = None
+    is_unfinished: bool = False
 
     @property
     def spec(self) -> ServiceSpec:

@@ -7,6 +7,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_all_progress
 from swarmlet.cli.stacks.changes import DesiredService, replaces_tasks
 from swarmlet.model.dependencies import Dependency
+from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.spec_diff import comparable
 
@@ -29,15 +30,20 @@ def with_reruns(
         if service.existing is not None and service.is_as_compose and not service.is_idle
     }
     replaced = {name for name in existing if _gets_new_tasks(services[name])}
-    kept = [name for name in existing if name not in replaced]
+    jobs = {name for name in existing if is_unscheduled_job(services[name].spec)}
+    asked = [name for name in existing if name not in replaced or name in jobs]
     result = dict(services)
-    fetched = fetch_all_progress(app.client, [existing[name] for name in kept])
-    for name, (_, status) in zip(kept, fetched, strict=True):
+    fetched = fetch_all_progress(app.client, [existing[name] for name in asked])
+    for name, (_, status) in zip(asked, fetched, strict=True):
+        if name in jobs and status.health.state != ServiceState.COMPLETE:
+            result[name] = result[name]._replace(is_unfinished=True)
+        if name in replaced:
+            continue
         follows = any(need.restart and need.service in replaced for need in after.get(name, ()))
         if follows and not status.scheduled:
-            result[name] = services[name]._replace(is_forced=True)
+            result[name] = result[name]._replace(is_forced=True)
         else:
-            result[name] = services[name]._replace(reruns=_reruns(status))
+            result[name] = result[name]._replace(reruns=_reruns(status))
     for name in result.keys() & jobs_run:
         result[name] = result[name]._replace(reruns=False)
     return result

@@ -87,13 +87,19 @@ def _step(change: StackChange, name: str, options: DeployOptions) -> StepRequest
 
 
 def migrations_of(change: StackChange, name: str) -> list[str]:
-    """The new or changed jobs that a running service of a Compose file waits for."""
+    """The new, changed or unfinished jobs that a running service of a Compose file waits for."""
     service = change.desired[name]
     if service.existing is None or service.existing.details.stopped or service.is_idle:
         return []
     if not service.is_as_compose or service.spec.is_job or is_sidecar(service.spec):
         return []
-    return sorted(job for job in _awaited_jobs(change, name) if _is_changed(change.desired[job]))
+
+    def migrates(job: DesiredService) -> bool:
+        # After a failed try the job has its new spec, while its work and the old program remain.
+        is_tried_again = job.is_unfinished and job.needs_write and _is_changed(service)
+        return is_tried_again or _is_changed(job)
+
+    return sorted(job for job in _awaited_jobs(change, name) if migrates(change.desired[job]))
 
 
 def _awaited_jobs(change: StackChange, name: str) -> list[str]:
@@ -109,12 +115,12 @@ def _awaited_jobs(change: StackChange, name: str) -> list[str]:
     return reachable(jobs_before(name), jobs_before)
 
 
-def _is_changed(job: DesiredService) -> bool:
-    """Whether a job does other work than before. One that only runs again finds nothing to do."""
-    if job.existing is None or job.is_unbuilt:
+def _is_changed(service: DesiredService) -> bool:
+    """Whether a service does other work than before, and does not only run again."""
+    if service.existing is None or service.is_unbuilt:
         return True
-    changed = job._replace(is_forced=False, reruns=False).changed
-    return changed is not None and replaces_tasks(comparable(job.existing.spec_json), changed)
+    changed = service._replace(is_forced=False, reruns=False).changed
+    return changed is not None and replaces_tasks(comparable(service.existing.spec_json), changed)
 
 
 def reason_to_serve(spec: ServiceSpec) -> str:

@@ -351,6 +351,20 @@ def test_a_service_stops_before_its_changed_migration_and_returns_if_that_fails(
     site.until_runs(web=1)
 
 
+@pytest.mark.parametrize(("is_cut", "options"), [(True, ()), (False, ("--force-recreate",))])
+def test_a_service_also_stops_before_the_second_try_of_its_migration(site, is_cut, options):
+    first = site.migrating(2)
+    if is_cut:
+        site.run("stop shop_migrate")
+    else:
+        site.end_migration(1)
+    assert site.status_of(first) == 9
+    site.until_runs(web=1)
+    site.up(2, *options)
+    site.until_runs(migrate=2)
+    assert "web" not in site.running()
+
+
 def test_a_cancelled_deployment_starts_the_old_program_only_after_the_migration(site):
     command = site.migrating(2)
     site.cluster.post(f"{site.plan_path}/cancel")
