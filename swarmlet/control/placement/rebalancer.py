@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import evictions, scheduler
+from swarmlet.control import evictions, running_jobs, scheduler
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.lost_nodes import is_down
@@ -67,6 +67,7 @@ class RebalancePlan:
         #: Whether another plan has to follow this one.
         self.is_partial = False
         self._view = view
+        self._jobs = running_jobs.jobs_by_needed_service(view)
         self._services = [s for s in services if s.spec.replicas and not is_sidecar(s.spec)]
 
     def compute(self) -> Iterator[None]:
@@ -100,6 +101,10 @@ class RebalancePlan:
         if is_unsettled(self._view, service):
             self.postponed.add(service.id)
             reason = reason or "some of its tasks are starting"
+        if not reason and (job := self._jobs.get(service.spec.name)):
+            # A migration would lose its connection halfway.
+            self.postponed.add(service.id)
+            reason = f"the running job {job} needs it"
         if reason:
             self.skipped[service.spec.name] = reason
             return []

@@ -8,12 +8,12 @@ from msgspec.structs import replace
 from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
-from swarmlet.model.dependencies import dependencies_in
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.plans import open_plans
 from swarmlet.state.stacks.deployments import (
     current,
@@ -93,8 +93,8 @@ def awaited_jobs(view: StoreView, stack: str, plan: Plan) -> list[str]:
         spec = decode_spec(pending[name].spec) if name in pending else None
         # With the same spec, the run that is under way is the one that the plan asks for.
         is_replaced = name in disturbed and not (spec and _only_runs_again(job.spec, spec))
-        needs = dependencies_in(job.spec.labels)
-        if is_replaced or any(need.service in disturbed for need in needs):
+        needs = set(with_all_needed(view, job)) - {name}
+        if is_replaced or needs & disturbed:
             names.append(name)
     return sorted(names)
 

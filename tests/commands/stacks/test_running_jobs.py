@@ -89,6 +89,29 @@ def test_an_override_lets_a_drain_run_a_job_again_on_another_node(make_cluster):
     shop.cluster.until(lambda: "shop_migrate" in running_on(shop, "n1"))
 
 
+def test_a_rebalance_leaves_a_migration_its_database(make_cluster):
+    shop = migrating_on_n2(make_cluster)
+    shop.cluster.start("rebalance")
+    shop.cluster.until(lambda: running_on(shop, "n1"))
+    assert running_on(shop, "n2") == ["shop_db", "shop_migrate"]
+
+
+def test_a_deployment_spares_the_database_that_a_job_reaches_through_a_pool(cluster):
+    shop = Shop(cluster)
+    services = {
+        "db": {"image": "app:1"},
+        "pool": {"image": "app:1", "depends_on": ["db"]},
+        "migrate": {"image": "app:2", "depends_on": ["pool"], "deploy": {"mode": "replicated-job"}},
+    }
+    shop.deploy({"services": services}, "--as-compose", "-d")
+    cluster.until(lambda: shop.containers("migrate"))
+    shop.start_deploying({"services": services | {"db": {"image": "app:3"}}})
+    cluster.sleep(5)
+    assert shop.images()["db"] == "app:1"
+    end_migration(shop, "n1")
+    cluster.until(lambda: shop.images()["db"] == "app:3")
+
+
 def test_a_drain_does_not_wait_for_a_scheduled_job(shop):
     deploy = {"mode": "replicated-job", "labels": {"swarmlet.schedule": "* * * * *"}}
     shop.deploy({"services": {"export": {"image": "app:1", "deploy": deploy}}})
