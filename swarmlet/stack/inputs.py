@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from swarmlet.stack.compose.discovery import FILE_LIST, PROFILES
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
@@ -35,6 +36,10 @@ def name_in_project(path: str, folder: str) -> str:
 
 
 def service_inputs(project: Project, service: str) -> ServiceInputs:
+    if service not in node_at(project.root, "services").fields:
+        # Its profile is off, perhaps only because a clone has no .env.
+        lacking = () if project.variables.get(PROFILES) else (PROFILES,)
+        return ServiceInputs(lacking=frozenset(lacking))
     written = project.as_written or project.root
     node = node_at(written, "services", service)
     entries = [("services", service), *_used_entries(node)]
@@ -49,6 +54,7 @@ def service_inputs(project: Project, service: str) -> ServiceInputs:
     uses = [use for tree in trees for use in _filled_in(project, tree)]
     uses += _passed_on(project, node)
     uses += _env_files(project, node)
+    uses.append(_selected_by(project, node))
     for name, value in environment.fields.items():
         if Path(value.mark.source.name).name == DOTENV:
             uses.append(_use_of(name, is_given=bool(value.text)))
@@ -58,6 +64,12 @@ def service_inputs(project: Project, service: str) -> ServiceInputs:
         lacking=frozenset(name for use in uses for name in use.lacking),
         takes_dotenv=any(file.name == DOTENV for file in _env_file_paths(node)),
     )
+
+
+def _selected_by(project: Project, service: YamlNode) -> VariableUse:
+    """The variables that bring a service into the project. None is lacking, since it is there."""
+    names = (FILE_LIST, PROFILES) if "profiles" in service.fields else (FILE_LIST,)
+    return VariableUse(given=[name for name in names if project.variables.get(name)])
 
 
 def _used_entries(service: YamlNode) -> Iterator[tuple[str, str]]:

@@ -42,7 +42,7 @@ def read_checkout(
         for file in project.files
     }
     services = {}
-    for name in node_at(project.root, "services").fields:
+    for name in node_at(project.as_written or project.root, "services").fields:
         inputs = service_inputs(project, name)
         inputs = inputs._replace(files=frozenset(names[file] for file in inputs.files))
         services[f"{stack}_{fit_service_name(stack, name)}"] = inputs

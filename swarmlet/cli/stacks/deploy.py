@@ -166,8 +166,9 @@ def deploy_stack(
     if _only_prepares_one_off(existing, options):
         return planner.work_out(stores_needs=False).asked
     change, outcome = _carry_out(app, name, planner, turn, options)
+    pruning = "--remove-orphans" if options.is_brief else "--prune"
     for service_name in () if options.prune else change.obsolete:
-        app.note(f"service {service_name}  is not in the file; --prune would remove it")
+        app.note(f"service {service_name}  is not in the file; {pruning} would remove it")
     if options.goal is not Goal.WRITTEN:
         _conclude(app, name, change, outcome, options, start=start)
     elif not any(service.is_idle for service in change.desired.values()):
@@ -238,11 +239,13 @@ def _conclude(
     time_left = options.timeout and max(0.0, options.timeout - (app.monotonic() - start))
     registry.wait_for_copies(app, {"stack": name}, time_left)
     count = count_of(len(outcome.statuses), "service")
+    has_written = any(each.needs_write for each in change.desired.values())
+    has_removed = options.prune and bool(change.obsolete)
     if outcome.unsettled:
         _warn_of_unsettled(app, outcome.unsettled)
     elif releasing := in_release(outcome.statuses):
         app.note(f"{name}: waits for the promotion of {', '.join(releasing)}")
-    elif options.is_brief and not any(each.needs_write for each in change.desired.values()):
+    elif options.is_brief and not has_written and not has_removed:
         app.note(f"{name}: {count} unchanged")
         return
     else:

@@ -5,6 +5,7 @@ from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from swarmlet.model.origins import Origin
+from swarmlet.stack.compose.discovery import FILE_LIST
 from swarmlet.stack.inputs import ServiceInputs
 
 _OVERRIDE: Final = ".override"
@@ -61,9 +62,13 @@ def missing_variables(
     return [name for name in earlier.variables if name in lacking and name not in inputs.given]
 
 
-def is_cluster_file(file: str) -> bool:
-    """Whether a file has the settings for the cluster, as ``compose.swarmlet.yml`` has."""
-    return _role(file) == _CLUSTER
+def is_left_out_knowingly(file: str, earlier: Origin, choice: FileChoice) -> bool:
+    """False for a missing file that this very command would read in another checkout."""
+    if _role(file) == _CLUSTER:
+        return False
+    # Git often ignores an override, and the .env that lists the files.
+    was_read_unasked = _role(file) == _OVERRIDE or FILE_LIST in earlier.variables
+    return not (choice.is_default and was_read_unasked)
 
 
 def _role(file: str) -> str:

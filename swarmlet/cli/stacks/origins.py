@@ -16,7 +16,7 @@ from swarmlet.cli.stacks.checkout import Checkout
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.omissions import (
     FileChoice,
-    is_cluster_file,
+    is_left_out_knowingly,
     missing_files,
     missing_variables,
     unasked_overrides,
@@ -107,9 +107,8 @@ class OriginCheck:
             found = []
             for file in missing_files(earlier, choice):
                 remedy = "give the same files, with compose -f or stack deploy -c"
-                # To leave a file out and prune is how scripts remove its services. But compose
-                # reads the cluster's file unasked, so whoever lacks it may not know of it.
-                is_asked_for = name in removed and not is_cluster_file(file)
+                # To leave a file out and prune is how scripts remove its services.
+                is_asked_for = name in removed and is_left_out_knowingly(file, earlier, choice)
                 subject = f"with {file}, which is missing"
                 found.append(_Omission(name, subject, remedy, is_asked_for))
             for file in inputs.files.intersection(overrides):

@@ -18,7 +18,8 @@ FILE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yml", "docke
 _STEMS: Final = ("compose", "docker-compose")
 _ENDINGS: Final = ("yml", "yaml")
 
-_PROFILES: Final = "COMPOSE_PROFILES"
+FILE_LIST: Final = "COMPOSE_FILE"
+PROFILES: Final = "COMPOSE_PROFILES"
 _TRUE: Final = ("1", "t", "true", "y", "yes")
 
 
@@ -80,7 +81,7 @@ def find_project(options: ProjectOptions, around: Surroundings) -> FoundProject:
     if files and (own := _cluster_files(files[0], around)) and not {*own} & {*files}:
         files.append(own[0])
         candidates.append(own)
-    listed_profiles = (name.strip() for name in variables.get(_PROFILES, "").split(","))
+    listed_profiles = (name.strip() for name in variables.get(PROFILES, "").split(","))
     profiles = tuple(options.profiles or filter(None, listed_profiles))
     name = _name(options, files, folder, variables, around)
     return FoundProject(
@@ -90,7 +91,7 @@ def find_project(options: ProjectOptions, around: Surroundings) -> FoundProject:
         env_files=tuple(env_files),
         profiles=profiles,
         # With another project's name in it, a volume's name would lead to that project's data.
-        variables={**variables, PROJECT_NAME: name, _PROFILES: ",".join(profiles)},
+        variables={**variables, PROJECT_NAME: name, PROFILES: ",".join(profiles)},
         passed_over=tuple(file for found in candidates for file in found[1:]),
         has_default_files=has_default_files,
     )
@@ -128,7 +129,7 @@ def _env_files(options: ProjectOptions, folder: str, around: Surroundings) -> li
 
 def _listed_files(variables: Environment, around: Surroundings) -> list[str]:
     separator = variables.get("COMPOSE_PATH_SEPARATOR") or ":"
-    listed = variables.get("COMPOSE_FILE", "").split(separator)
+    listed = variables.get(FILE_LIST, "").split(separator)
     return [_absolute(file, around) for file in listed if file]
 
 

@@ -64,6 +64,36 @@ def test_service_of_a_file_that_is_left_out_is_pruned_with_a_warning(compose, sh
     assert shop.services() == ["db", "web"]
 
 
+@pytest.mark.parametrize(
+    ("file", "dotenv", "ignored"),
+    [
+        ("more.yml", "COMPOSE_FILE=compose.yml:more.yml", ".env"),
+        ("compose.override.yml", "", "compose.override.yml"),
+    ],
+)
+def test_clone_prunes_nothing_for_lack_of_an_ignored_file(compose, shop, file, dotenv, ignored):
+    Path(file).write_text("services: {cache: {image: 'db:17'}}")
+    Path(".env").write_text(dotenv)
+    compose("up -d cache db")
+    Path(ignored).unlink()
+    assert "--remove-orphans would remove it" in compose("up -d db").err
+    with shop.unchanged():
+        assert f"with {file}, which is missing" in compose("up -d --remove-orphans db", 7).err
+    assert "unchanged" not in compose("-f compose.yml up -d --remove-orphans db").err
+    assert shop.services() == ["db"]
+
+
+def test_clone_without_the_variable_of_a_profile_does_not_prune_its_services(shop):
+    file = {"services": {"web": {"image": "app:1"}, "db": {"image": "app:1", "profiles": ["own"]}}}
+    Path(".env").write_text("COMPOSE_PROFILES=own")
+    shop.deploy(file, "-d")
+    Path(".env").unlink()
+    assert "with COMPOSE_PROFILES" in shop.deploy(file, "-d", "--prune", status=7).err
+    shop.deploy(file, "-d", "--prune", "--profile=own")
+    shop.deploy(file, "-d", "--prune")
+    assert shop.services() == ["web"]
+
+
 def test_service_of_the_file_that_compose_reads_unasked_is_not_pruned(compose, shop):
     Path("compose.swarmlet.yml").write_text("services: {cache: {image: 'db:17'}}")
     compose("up -d cache")
