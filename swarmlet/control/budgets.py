@@ -174,6 +174,13 @@ class Gate:
                 return self._describe_wait(budget, left | {m.slot_key for m in members})
         return ""
 
+    def obstacle_to_move(self, *tasks: Task) -> str:
+        """What the move of these tasks' volumes must wait for. As a drain, it spares a job."""
+        for task in tasks:
+            if job := self.awaited_job(member_of(self._view, task)):
+                return f"the end of {job}"
+        return self.obstacle(*tasks)
+
     def awaited_job(self, task: Task) -> str:
         """The name of the job that must end before a drain may stop a task; "" if none."""
         if not task.is_active or not may_run(self._view, task) or self._is_overridden(task):

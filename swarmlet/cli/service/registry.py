@@ -338,7 +338,8 @@ def _warn_of_copies(app: App, problems: Json) -> None:
         app.warn(
             f"service {problem['Service']}: the cluster lacks copies of its image, so a drain or a "
             f"lost node may need the registry ({problem['Reason']}); deploy it again with "
-            "--with-registry-auth, or do without copies: swarmlet update --image-mirror false"
+            "--with-registry-auth (compose up also needs --pull always), "
+            "or do without copies: swarmlet update --image-mirror false"
         )
 
 

@@ -23,6 +23,8 @@ class Checkout(NamedTuple):
     commit: Commit | None
     #: The files with variables, as a message names them.
     env_files: tuple[str, ...]
+    #: The paths in whose place the cluster's ``.env`` is read.
+    replaced_env_files: frozenset[str]
 
     def origin_of(self, service: str) -> Origin:
         inputs = self.services.get(service, ServiceInputs())
@@ -46,7 +48,9 @@ def read_checkout(
         inputs = service_inputs(project, name)
         inputs = inputs._replace(files=frozenset(names[file] for file in inputs.files))
         services[f"{stack}_{fit_service_name(stack, name)}"] = inputs
-    env_files = project.env_files or [str(Path(project.folder, DOTENV))]
+    dotenv = str(Path(project.folder, DOTENV))
+    env_files = project.env_files or [dotenv]
+    replaced = (file for file in (dotenv, *env_files) if project.locate(file) != file)
     found = (file for file in env_files if Path(project.locate(file)).is_file())
     return Checkout(
         folder=project.folder,
@@ -54,10 +58,11 @@ def read_checkout(
         has_default_files=has_default_files,
         services=services,
         commit=git.checked_out(project.folder),
-        env_files=tuple(_env_file_name(project, file) for file in found),
+        env_files=tuple(dict.fromkeys(_env_file_name(project, file) for file in found)),
+        replaced_env_files=frozenset(replaced),
     )
 
 
 def _env_file_name(project: Project, file: str) -> str:
     name = name_in_project(file, project.folder)
-    return name if project.locate(file) == file else f"the cluster's {name}"
+    return name if project.locate(file) == file else f"the cluster's {DOTENV}"

@@ -43,9 +43,11 @@ def announce(app: App, stack: str, checkout: Checkout) -> None:
 
 def warn_of_unread_dotenv(app: App, stack: str, checkout: Checkout, turns: StackTurns) -> None:
     """Else somebody edits the file, deploys, and believes that the new value is in use."""
-    local = Path(checkout.folder, DOTENV)
+    local = map(Path, checkout.replaced_env_files)
     with suppress(OSError):
-        if turns.dotenv is not None and local.is_file() and local.read_bytes() != turns.dotenv:
+        if turns.dotenv is not None and any(
+            file.is_file() and file.read_bytes() != turns.dotenv for file in local
+        ):
             config = dotenv_config(stack)
             app.warn(f"your {DOTENV} is not read, and differs from the cluster's: config {config}")
 

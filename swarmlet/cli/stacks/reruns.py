@@ -31,7 +31,8 @@ def with_reruns(
     }
     replaced = {name for name in existing if _gets_new_tasks(services[name])}
     jobs = {name for name in existing if is_unscheduled_job(services[name].spec)}
-    asked = [name for name in existing if name not in replaced or name in jobs]
+    forced_jobs = {name for name in jobs if services[name].is_forced}
+    asked = [name for name in existing if name not in replaced or name in forced_jobs]
     result = dict(services)
     fetched = fetch_all_progress(app.client, [existing[name] for name in asked])
     for name, (_, status) in zip(asked, fetched, strict=True):

@@ -11,8 +11,8 @@ from swarmlet.stack.load import Locator
 from swarmlet.stack.variables import DOTENV
 
 
-def dotenv_locator(turns: StackTurns | None, folder: str) -> Locator:
-    """Leads from the ``.env`` of a project's folder to a copy that ends with the command.
+def dotenv_locator(turns: StackTurns | None, *folders: str) -> Locator:
+    """Leads from the ``.env`` of a project's folders to a copy that ends with the command.
 
     A local file does not win: it may have a developer's settings, or a key that was replaced.
     """
@@ -22,9 +22,9 @@ def dotenv_locator(turns: StackTurns | None, folder: str) -> Locator:
     copy = Path(private, DOTENV)
     copy.write_bytes(turns.dotenv)
     copy.chmod(0o644)  # a container that mounts it gets this mode
-    replaced = os.path.normpath(Path(folder, DOTENV))
+    replaced = {os.path.normpath(Path(folder, DOTENV)) for folder in folders}
 
     def locate(path: str) -> str:
-        return str(copy) if os.path.normpath(Path(path).absolute()) == replaced else path
+        return str(copy) if os.path.normpath(Path(path).absolute()) in replaced else path
 
     return locate

@@ -205,6 +205,8 @@ class PlanWatcher:
             return wait.failure_error(status, reason, trouble)
         why = wait.describe_obstacle(status, trouble) if status else ""
         advice = f"swarmlet service why {name}" if name else ""
+        if failure.cause == FailureCause.SERVICE and not self._taken:
+            advice = "correct that"  # nothing was written, so the service knows no reason
         return ServiceDidNotConverge(name, failure.message, why=why, advice=advice)
 
     def _timeout_error(self, name: str) -> ServiceDidNotConverge:

@@ -1,6 +1,7 @@
 """Decides which images the nodes get before a plan stops a service for a job.
 
-Otherwise that service would be down during their pulls, and also for an image that does not exist.
+Otherwise that service would be down during their pulls, and also for an image that does not exist,
+or that no node may run.
 """
 
 from collections.abc import Iterator, Mapping
@@ -9,11 +10,12 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control import one_offs
+from swarmlet.control.filters import is_eligible
 from swarmlet.control.images.logins import is_same_registry
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import Service
-from swarmlet.model.specs import decode_spec
+from swarmlet.model.specs import Availability, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanStep
 from swarmlet.state.plans import running_plan
 from swarmlet.state.store import StoreView
@@ -36,13 +38,10 @@ class Pull(NamedTuple):
 
 def pulls_of(view: StoreView, plan: Plan) -> Iterator[Pull]:
     """The new images of the jobs that services stop for, and of those services."""
-    if plan.taken:
-        return
     held = [step for step in plan.steps if step.stops_for]
-    names = {name for step in held for name in (step.service, *step.stops_for)}
     freed = {task.node_id for step in held for task in view.active_tasks(step.service_id)}
-    for step in plan.steps:
-        if step.service in names and (service := _with_new_image(view, plan, step)):
+    for step in _steps_to_prepare(plan):
+        if service := _with_new_image(view, plan, step):
             if node_ids := _likely_nodes(view, service, freed):
                 yield Pull(f"{plan.id}/{step.service}", service, node_ids)
 
@@ -54,8 +53,12 @@ def all_pulls(view: StoreView) -> Iterator[Pull]:
 
 
 def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Verdict]:
-    """A verdict on each pull that is under way, or that has failed on all its nodes."""
+    """A verdict on each pull that is under way, has failed on all its nodes, or can have none."""
     optional = {need.service for step in plan.steps for need in step.after if not need.required}
+    for step in _steps_to_prepare(plan):
+        if step.service not in optional and _suits_no_node(view, step):
+            reason = "no active node meets its constraints and its platform"
+            yield Verdict(Readiness.FAILED, reason).of(step.service)
     for pull in pulls_of(view, plan):
         name = pull.service.spec.name
         keys = [(pull.id, node_id) for node_id in pull.node_ids]
@@ -63,6 +66,22 @@ def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Ve
             yield Verdict(Readiness.STARTING, "its image is being pulled").of(name)
         elif all(results[key] for key in keys) and name not in optional:
             yield Verdict(Readiness.FAILED, results[keys[0]]).of(name)
+
+
+def _steps_to_prepare(plan: Plan) -> list[PlanStep]:
+    """Until a plan begins: the steps of the services that will stop, and of their jobs."""
+    if plan.taken:
+        return []
+    jobs = {name for step in plan.steps for name in step.stops_for}
+    return [step for step in plan.steps if step.stops_for or step.service in jobs]
+
+
+def _suits_no_node(view: StoreView, step: PlanStep) -> bool:
+    """Room does not count, since the plan may free some."""
+    spec = decode_spec(step.spec)
+    live = (node for node in view.nodes() if node.id not in view.down_nodes())
+    active = (node for node in live if node.spec.availability is Availability.ACTIVE)
+    return spec is not None and not any(is_eligible(spec.template, node) for node in active)
 
 
 def _with_new_image(view: StoreView, plan: Plan, step: PlanStep) -> Service | None:

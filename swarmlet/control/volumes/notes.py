@@ -273,8 +273,8 @@ def _why_move_waits(view: StoreView, group: VolumeGroup) -> DrainWait:
 
 
 def _budget_line(view: StoreView, group: VolumeGroup) -> str:
-    """What a move waits for, if a budget holds its tasks; also after an override."""
-    reason = Gate(view, Instant(0)).obstacle(*volumes.tasks_of(view, *group.names))
+    """What a move waits for, if a budget or a job holds its tasks; also after an override."""
+    reason = Gate(view, Instant(0)).obstacle_to_move(*volumes.tasks_of(view, *group.names))
     if not reason:
         return ""
     return f"waiting for {reason}; swarmlet service override lets it go on"

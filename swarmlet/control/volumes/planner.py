@@ -348,8 +348,8 @@ class _Planner:
         return stop_tasks(self._view, to_stop, self._inputs.new_id, gate)
 
     def _awaits_budget(self) -> bool:
-        """Whether a move must wait, because a budget holds the tasks that it would stop."""
-        is_held = bool(Gate(self._view, self._now).obstacle(*self._tasks))
+        """Whether a move must wait, because a budget or a job holds its tasks."""
+        is_held = bool(Gate(self._view, self._now).obstacle_to_move(*self._tasks))
         if is_held:
             self._delays.append(RECHECK)
         return is_held

@@ -61,6 +61,8 @@ class FoundProject(NamedTuple):
     passed_over: tuple[str, ...] = ()
     #: Whether the files were found by their usual names, and not named by anybody.
     has_default_files: bool = False
+    #: The folder whose ``.env`` is read first, and wins over that of ``folder``.
+    first_folder: str = ""
 
 
 def find_project(options: ProjectOptions, around: Surroundings) -> FoundProject:
@@ -94,6 +96,7 @@ def find_project(options: ProjectOptions, around: Surroundings) -> FoundProject:
         variables={**variables, PROJECT_NAME: name, PROFILES: ",".join(profiles)},
         passed_over=tuple(file for found in candidates for file in found[1:]),
         has_default_files=has_default_files,
+        first_folder=first_folder,
     )
 
 

@@ -152,6 +152,17 @@ def test_clone_deploys_with_the_dotenv_of_the_cluster(compose, shop):
     assert "KEY=secret" in shop.container("web")["Env"]
 
 
+def test_stored_dotenv_also_replaces_one_that_names_files_in_another_folder(compose, shop):
+    Path("deploy").mkdir()
+    Path("deploy/app.yml").write_text("services: {web: {image: 'app:1', environment: [KEY]}}")
+    dotenv = "COMPOSE_PROJECT_NAME=shop\nCOMPOSE_FILE=deploy/app.yml\nKEY="
+    Path(".env").write_text(dotenv + "local")
+    shop.run("config create shop.swarmlet.env -", stdin=dotenv + "stored")
+    told = compose("up -d").err
+    assert shop.container("web")["Env"] == ["KEY=stored"]
+    assert "your .env is not read" in told
+
+
 def test_only_those_who_may_deploy_a_stack_get_its_dotenv(cluster, compose, shop):
     shop.run("config create shop.swarmlet.env -", stdin="COLOUR=blue")
     assert "blue" in compose("config", caller=DEPLOYER).out

@@ -433,6 +433,17 @@ def test_a_missing_image_fails_a_deployment_before_anything_stops_or_migrates(si
 
 
 @pytest.mark.parametrize("name", ["migrate", "web"])
+def test_a_constraint_that_no_node_meets_fails_a_deployment_before_anything_stops(site, name):
+    text = "services: {%s: {deploy: {placement: {constraints: [node.role==worker]}}}}"
+    (site.folder / "compose.swarmlet.yml").write_text(text % name)
+    command = site.up(2, "--wait-timeout=5")
+    assert site.status_of(command) == 9
+    assert site.take_events() == []
+    assert f"shop_{name}: no active node meets its constraints" in error_of(command)
+    assert "service why" not in error_of(command), "that would describe the old version"
+
+
+@pytest.mark.parametrize("name", ["migrate", "web"])
 def test_a_service_serves_until_its_new_image_and_that_of_its_migration_are_pulled(site, name):
     registry = site.cluster.world.registry
     site.write(with_image(name, registry.push("reg.example/app:3")))

@@ -96,6 +96,16 @@ def test_a_rebalance_leaves_a_migration_its_database(make_cluster):
     assert running_on(shop, "n2") == ["shop_db", "shop_migrate"]
 
 
+def test_the_move_of_a_databases_volume_waits_for_its_migration(make_cluster):
+    shop = migrating_on_n2(make_cluster, db={"volumes": ["./rows:/rows"]})
+    move = shop.cluster.start("volume", "move", shop.run("volume ls -q").out.strip(), "n1")
+    shop.cluster.sleep(10)
+    assert "shop_db" in running_on(shop, "n2")
+    assert "the end of shop_migrate" in move.err
+    end_migration(shop, "n2")
+    assert shop.cluster.finish(move).status == 0, move.err
+
+
 def test_a_deployment_spares_the_database_that_a_job_reaches_through_a_pool(cluster):
     shop = Shop(cluster)
     services = {
