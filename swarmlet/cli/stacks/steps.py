@@ -99,7 +99,14 @@ def migrations_of(change: StackChange, name: str) -> list[str]:
         is_tried_again = job.is_unfinished and job.needs_write and _is_changed(service)
         return is_tried_again or _is_changed(job)
 
-    return sorted(job for job in _awaited_jobs(change, name) if migrates(change.desired[job]))
+    def needed_by(waiting: str) -> Iterator[str]:
+        return (need.service for need in change.after.get(waiting, ()))
+
+    # A worker often names only the web server, and its old version must not run meanwhile either.
+    # A proxy that stays as it is can go on.
+    chain = reachable([name], needed_by) if _is_changed(service) else [name]
+    jobs = {job for waiting in chain for job in _awaited_jobs(change, waiting)}
+    return sorted(job for job in jobs if migrates(change.desired[job]))
 
 
 def _awaited_jobs(change: StackChange, name: str) -> list[str]:

@@ -12,11 +12,13 @@ from msgspec.structs import replace
 from swarmlet.control import one_offs
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.images.logins import is_same_registry
+from swarmlet.control.nodeset import NodeInfo
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.objects import Service
-from swarmlet.model.specs import Availability, decode_spec
-from swarmlet.model.stack_plans import Plan, PlanStep
+from swarmlet.model.objects import Node, Service
+from swarmlet.model.placement import placement_policy
+from swarmlet.model.specs import Availability, ServiceSpec, decode_spec
+from swarmlet.model.stack_plans import Plan, PlanStep, StepAction
 from swarmlet.state.plans import running_plan
 from swarmlet.state.store import StoreView
 
@@ -56,8 +58,7 @@ def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Ve
     """A verdict on each pull that is under way, has failed on all its nodes, or can have none."""
     optional = {need.service for step in plan.steps for need in step.after if not need.required}
     for step in _steps_to_prepare(plan):
-        if step.service not in optional and _suits_no_node(view, step):
-            reason = "no active node meets its constraints and its platform"
+        if step.service not in optional and (reason := _why_no_node_suits(view, plan, step)):
             yield Verdict(Readiness.FAILED, reason).of(step.service)
     for pull in pulls_of(view, plan):
         name = pull.service.spec.name
@@ -76,12 +77,41 @@ def _steps_to_prepare(plan: Plan) -> list[PlanStep]:
     return [step for step in plan.steps if step.stops_for or step.service in jobs]
 
 
-def _suits_no_node(view: StoreView, step: PlanStep) -> bool:
-    """Room does not count, since the plan may free some."""
+def _why_no_node_suits(view: StoreView, plan: Plan, step: PlanStep) -> str:
+    """Why the new version of a service would find no node; "" if it may find one."""
     spec = decode_spec(step.spec)
+    if spec is None:
+        return ""
     live = (node for node in view.nodes() if node.id not in view.down_nodes())
     active = (node for node in live if node.spec.availability is Availability.ACTIVE)
-    return spec is not None and not any(is_eligible(spec.template, node) for node in active)
+    eligible = [node for node in active if is_eligible(spec.template, node)]
+    if not eligible:
+        return "no active node meets its constraints and its platform"
+    loads = (_lasting_load(view, plan, node, spec) for node in eligible)
+    if not any(load.has_capacity(spec.task_template.reservations) for load in loads):
+        return "no node has room for its reservations"
+    return ""
+
+
+def _lasting_load(view: StoreView, plan: Plan, node: Node, newcomer: ServiceSpec) -> NodeInfo:
+    """A node's load without the tasks that end by themselves, by the plan or by a preemption."""
+
+    def priority_of(spec: ServiceSpec) -> int:
+        return placement_policy(spec.labels, view.cluster_labels).priority
+
+    changed = {
+        step.service_id
+        for step in plan.steps
+        if step.writes or step.stops_for or step.action is StepAction.REMOVE
+    }
+    load = NodeInfo(node)
+    for task in view.tasks_on_node(node.id):
+        service = view.service(task.service_id)
+        if service is None or service.id in changed or not task.is_active or task.main_task:
+            continue
+        if not service.spec.is_job and priority_of(service.spec) >= priority_of(newcomer):
+            load.add_task(task)
+    return load
 
 
 def _with_new_image(view: StoreView, plan: Plan, step: PlanStep) -> Service | None:

@@ -456,6 +456,33 @@ def test_a_service_serves_until_its_new_image_and_that_of_its_migration_are_pull
     assert site.status_of(command) == 0, command.err
 
 
+def test_a_migration_without_room_fails_a_deployment_before_anything_stops(site):
+    [node] = site.cluster.get("/nodes")
+    most = node["Description"]["Resources"]["MemoryBytes"] * 2 // 3
+    site.run(f"service create -d --name other --reserve-memory {most} app:1")
+    text = "services: {migrate: {deploy: {resources: {reservations: {memory: '%d'}}}}}"
+    (site.folder / "compose.swarmlet.yml").write_text(text % most)
+    site.cluster.sleep(2)
+    command = site.up(2, "--wait-timeout=5")
+    assert site.status_of(command) == 9
+    assert "shop_migrate: no node has room" in error_of(command)
+    assert "stop web" not in site.take_events()
+
+
+@pytest.mark.parametrize(("version", "stops"), [("${V}", True), ("1", False)])
+def test_a_service_behind_the_one_that_waits_for_a_migration_stops_if_it_changes(
+    site, version, stops
+):
+    worker = f"worker: {{depends_on: [web], labels: {{v: '{version}'}}, "
+    site.write(FILE.replace("worker: {", worker))
+    command = site.up(2)
+    site.until_runs(migrate=2)
+    assert ("worker" not in site.running()) == stops
+    site.end_migration()
+    assert site.status_of(command) == 0, command.err
+    assert site.running() == ["web", "worker"]
+
+
 def test_replicas_serve_throughout_a_migration(site):
     command = site.migrating(2, env={"REPLICAS": "2"})
     assert site.versions()["web"] == 1
