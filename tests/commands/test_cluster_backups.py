@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
 
@@ -486,3 +487,21 @@ def test_a_copy_of_the_repository_with_only_expired_backups_is_not_taken_for_the
     store.files.update(copy)
     result = cluster.run(*line.split())
     assert words in result.out + result.err
+
+
+def test_a_backup_whose_reply_was_lost_is_not_taken_for_an_old_one_after_a_wrong_clock(
+    cluster, store
+):
+    cluster.ok(*ENABLE, "--keep", "1")
+    cluster.machines["n1"].clock_error = 3600 * SECOND
+    cluster.ok("volume", "backup", "data")
+    cluster.machines["n1"].clock_error = 0
+    [known] = store.files["snapshots"]
+    cluster.post("/swarmlet/volumes/data/backup", {})
+    wait(lambda: cluster.world.until(lambda: known not in store.files["snapshots"], every=0.005))
+    cluster.post("/swarmlet/volumes/data/cancel", {})
+    cluster.sleep(5)
+    assert last_backup(cluster) == known[:8]
+    for line in ("volume backups data", "volume restore -y data"):
+        result = cluster.ok(*line.split())
+        assert "the latest backup" not in result.out + result.err

@@ -28,7 +28,7 @@ from swarmlet.model.volumes.records import (
     VolumeOperation,
 )
 from swarmlet.model.volumes.records import OperationKind as Kind
-from swarmlet.model.volumes.requests import VolumeReply
+from swarmlet.model.volumes.requests import ListedBackup, VolumeReply
 from swarmlet.model.volumes.retention import is_recent
 from swarmlet.runtime.clock import SECOND, Instant, format_time, remaining
 from swarmlet.state import formats
@@ -307,30 +307,31 @@ def has_displaced_latest(group: VolumeGroup, record: BackupRecord) -> bool:
     return any(other.data_at > record.data_at for other in group.replaced_backups)
 
 
-def lacks_latest(record: BackupRecord, name: str, newest_id: str, newest_at: Instant) -> bool:
+def lacks_latest(record: BackupRecord, name: str, newest: ListedBackup) -> bool:
     """Whether a volume's newest backup in a repository is not the last that was made there."""
     if name not in record.names:
         return False  # it has joined the group since, so its latest backup is another one
-    if newest_id[:SHORT_ID] not in record.kept:
-        return newest_at < record.rank  # an old copy of the repository has backups that expired
-    return newest_id[:SHORT_ID] != record.kept[-1]
+    if newest.id[:SHORT_ID] not in record.kept:
+        # An old copy of the repository has backups that expired.
+        return (newest.postdated_to or newest.data_at) < record.rank
+    return newest.id[:SHORT_ID] != record.kept[-1]
 
 
 def missing_latest(
-    group: VolumeGroup, repository: str, name: str, newest_id: str, newest_at: Instant
+    group: VolumeGroup, repository: str, name: str, newest: ListedBackup
 ) -> list[str]:
     """A warning if a volume's newest backup in a repository is not its latest one anywhere."""
     own = group.backup_record(repository)
     # The leader dates records, and a node whose clock may be behind dates backups.
-    last_here = max(newest_at, own.data_at) if own else newest_at
+    last_here = max(newest.data_at, own.data_at) if own else newest.data_at
     later = [
         other
         for other in group.backups + group.replaced_backups
         if other.data_at > last_here
-        if other.backup_id != newest_id  # a copy of a repository has the same backups
+        if other.backup_id != newest.id  # a copy of a repository has the same backups
         if name in (other.names or group.names)
     ]
-    if own and lacks_latest(own, name, newest_id, newest_at):
+    if own and lacks_latest(own, name, newest):
         later.append(own)
     if not later:
         return []
@@ -352,7 +353,10 @@ def skipped_latest(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> 
     group = view.volumes.get(name)
     if group is None:
         return []
-    return missing_latest(group, op.backup.repository, name, reply.record.backup_id, reply.data_at)
+    fetched = ListedBackup(
+        reply.record.backup_id, reply.data_at, reply.names, postdated_to=reply.postdated_to
+    )
+    return missing_latest(group, op.backup.repository, name, fetched)
 
 
 def after_failed_read(

@@ -227,6 +227,8 @@ class ListedBackup(msgspec.Struct, frozen=True):
     #: The cluster that has made it; "" if the backup does not say.
     cluster_id: str = ""
     failure: BackupFailure | None = None
+    #: Its date in its repository, if it is not ``data_at``.
+    postdated_to: Instant = Instant(0)
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -154,6 +154,7 @@ class Backup(NamedTuple):
         return ListedBackup(
             id=self.id,
             data_at=self.data_at,
+            postdated_to=self.postdated_to,
             names=self.names,
             is_of_new_volume=self.is_of_new_volume,
             size=self.size,

@@ -28,7 +28,6 @@ class _Unpacked(NamedTuple):
 
     backup: ListedBackup
     warnings: list[str]
-    postdated_to: Instant = Instant(0)
 
 
 class VolumeRestores:
@@ -54,7 +53,7 @@ class VolumeRestores:
         replaced = request.names if request.installs else ()
         await self._storage.require_only_tasks(replaced, running=True)
         async with self._storage.work_folder() as work:
-            backup, warnings, postdated_to = await self._unpack(request, work)
+            backup, warnings = await self._unpack(request, work)
             folders = await _unpacked_folders(request, work)
             # Check this now, before tasks are stopped in vain.
             await self._storage.require_only_tasks(replaced, running=True)
@@ -72,7 +71,7 @@ class VolumeRestores:
         return VolumeReply(
             names=tuple(folders),
             data_at=backup.data_at,
-            postdated_to=postdated_to,
+            postdated_to=backup.postdated_to,
             warnings=tuple(warnings),
             record=BackupRecord(repository=request.backup.repository, backup_id=backup.id),
         )
@@ -107,7 +106,7 @@ class VolumeRestores:
             warnings = await repository.restore(chosen, sources, work)
         if chosen.failure and request.installs:
             warnings.insert(0, choice.failure_warning(chosen.listed))
-        return _Unpacked(chosen.listed, warnings, chosen.postdated_to)
+        return _Unpacked(chosen.listed, warnings)
 
     async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:
         """Copy local volumes into the work folder, as if they were an unpacked backup."""

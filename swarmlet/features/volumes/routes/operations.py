@@ -359,10 +359,9 @@ async def list_backups(call: ApiCall) -> ApiResponse:
     ]
     warnings: list[str] = []
     if backups:
-        newest = backups[-1]
-        warnings = checks.missing_latest(group, backup.repository, name, newest.id, newest.data_at)
+        warnings = checks.missing_latest(group, backup.repository, name, backups[-1])
     if record and not check.is_lost(record.backup_id):
-        if not backups or checks.lacks_latest(record, name, backups[-1].id, backups[-1].data_at):
+        if not backups or checks.lacks_latest(record, name, backups[-1]):
             await report_damage(call, name, backup.repository, None)
     return ApiResponse(
         {"Repository": backup.repository, "Backups": entries, "Notes": notes, "Warnings": warnings}

@@ -14,6 +14,7 @@ from swarmlet.model.volumes.checks import Damage, DamagedBackup
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.records import VolumeOperation
+from swarmlet.model.volumes.requests import ListedBackup
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.state.commands import DeleteNode, DeleteService, PutRepositoryCheck, SetClusterBackups
 
@@ -277,7 +278,8 @@ def test_a_new_backup_is_the_latest_although_a_wrong_clock_has_dated_others_late
     world.ok(operations.write(group))
     back_up_all(world)
     new = world.group().backups[-1]
-    assert not checks.missing_latest(world.group(), new.repository, "data", new.backup_id, 0)
+    listed = ListedBackup(new.backup_id, 0, ("data",))
+    assert not checks.missing_latest(world.group(), new.repository, "data", listed)
 
 
 def test_a_deployer_does_not_see_the_damaged_backups_of_other_stacks(world):
