@@ -48,8 +48,8 @@ def _set_backups(store: Store, command: SetClusterBackups, now: Instant) -> Outc
     store.put(store.backup_progress, ROW, progress)
     if store.effective_format >= formats.V0_6:
         _drop_replaced_backups(store, new)
-        if old and old.volumes_repository_id == new.volumes_repository_id:
-            _follow_copied_backups(store, old.volumes_repository, new.volumes_repository)
+        if source := _former_location(store, old, new.volumes_repository_id):
+            _follow_copied_backups(store, source, new.volumes_repository)
         _resume_replaced_backups(store, new)
         _carry_given_up(store, new.cluster_repository, new.cluster_repository_id)
         _carry_given_up(store, new.volumes_repository, new.volumes_repository_id)
@@ -66,6 +66,16 @@ def _carry_given_up(store: Store, repository: str, repository_id: str) -> None:
     if tuple(given_up) != check.given_up:
         check = replace(check, given_up=tuple(given_up), version=store.index)
         store.put(store.repository_checks, check.key, check)
+
+
+def _former_location(store: Store, old: ClusterBackups | None, repository_id: str) -> str:
+    """Where the cluster has used this repository of volumes so far; "" if it has used another."""
+    if old:
+        return old.volumes_repository if old.volumes_repository_id == repository_id else ""
+    # An admin may disable the backups to move them. Then only the volumes remember the place.
+    records = (record for group in store.volumes.ordered() for record in group.backups)
+    in_it = [record for record in records if record.repository_id == repository_id]
+    return max(in_it, key=lambda record: record.data_at).repository if in_it else ""
 
 
 def _follow_copied_backups(store: Store, source: str, target: str) -> None:

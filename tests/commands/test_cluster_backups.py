@@ -505,3 +505,14 @@ def test_a_backup_whose_reply_was_lost_is_not_taken_for_an_old_one_after_a_wrong
     for line in ("volume backups data", "volume restore -y data"):
         result = cluster.ok(*line.split())
         assert "the latest backup" not in result.out + result.err
+
+
+def test_the_backups_go_on_in_a_place_to_which_they_were_moved_while_disabled(cluster):
+    add_volume(cluster, "data")
+    add_volume(cluster, "logs")
+    cluster.ok(*ENABLE)
+    opt_out(cluster)
+    cluster.ok("backup", "disable", "--yes")
+    assert "another volume" not in cluster.ok(*ENABLE[:-1], f"{PLACE}-moved").err
+    assert "not checked" not in cluster.ok("backup", "check").err
+    assert last_backup(cluster) in cluster.ok("volume", "backups", "data").out
