@@ -3,13 +3,14 @@
 from pathlib import Path
 from typing import Final
 
-from scripts.reference_pages import commands, declarations, log_events, routes
+from scripts.reference_pages import commands, compose, declarations, log_events, routes
 
 FOLDER: Final = Path(__file__).parents[2] / "docs/reference"
 
 _HEADER: Final = "<!-- Written by scripts/reference from the code. Do not edit. -->"
 _PAGES: Final = {
     "commands.md": commands.page,
+    "compose.md": compose.page,
     "labels.md": declarations.labels_page,
     "settings.md": declarations.settings_page,
     "metrics.md": declarations.metrics_page,

@@ -14,6 +14,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from swarmlet.agent import lent_paths
 from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.tasks.executor import (
@@ -43,6 +44,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.one_offs import (
+    LentPath,
     OneOffEnded,
     OneOffNote,
     OneOffOrder,
@@ -103,10 +105,12 @@ class _OneOff:
         self._templates = TemplateContextProvider(host.engine)
         self._container = ""
         self._attached: trio.abc.HalfCloseableStream | None = None
+        self._lent: list[tuple[LentPath, SharedStream]] = []
 
     async def serve(self, client: Multiplexer) -> None:
         control = Channel[OneOffOrder](await client.accept(), OneOffOrder, peer="the client")
         streams_of_command = await client.accept()
+        self._lent = [(path, await client.accept()) for path in self._start.request.lent_paths]
         try:
             ended = await self._run_while_recorded(control, streams_of_command)
         except* SwarmletError as errors:
@@ -131,7 +135,12 @@ class _OneOff:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._fail_without_record)
             await self._create(task, control)
+            for path, stream in self._lent:
+                await lent_paths.receive(self._engine, self._container, path, stream)
             ended = await self._run(control, client)
+            for path, stream in self._lent:
+                if path.is_returned and not ended.error:
+                    await lent_paths.give_back(self._engine, self._container, path, stream)
             nursery.cancel_scope.cancel()
         return ended
 
@@ -186,7 +195,8 @@ class _OneOff:
             nursery.cancel_scope.cancel()
 
     async def _as_requested(self, task: Assignment, plan: MountPlan) -> Assignment:
-        container = replace(task.spec.container, mounts=plan.mounts)
+        lent = lent_paths.volumes_for(self._start.request.lent_paths)
+        container = replace(task.spec.container, mounts=(*plan.mounts, *lent))
         if self._start.request.image:
             container = replace(container, user=await self._user_beside())
         container = with_request(container, self._start.request)

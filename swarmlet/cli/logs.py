@@ -61,6 +61,8 @@ class LogOptions(NamedTuple):
     merges_streams: bool = False
     #: Gets the socket of the log's stream, by which another thread can end it.
     on_open: Callable[[socket.socket], object] | None = None
+    #: Gives the name before a task's lines, in place of ``web.1@wrk-1``.
+    name_of: Callable[[Json], str] | None = None
 
 
 def _options(function: F) -> F:
@@ -156,12 +158,18 @@ def show_stack_logs(app: App, names: Sequence[str], options: LogOptions) -> None
 @pass_app
 def task(app: App, /, task: tuple[str, ...], **how: Json) -> None:
     """Show the logs of tasks, also of tasks that have ended or were removed."""
+    show_task_logs(app, task, LogOptions(**how), show_names=len(task) > 1)
 
+
+def show_task_logs(
+    app: App, names: Sequence[str], options: LogOptions, *, show_names: bool
+) -> None:
     def older_sources() -> list[LogSource]:
-        return [task_log_source(task_lookup.find_latest_task(app, name)) for name in task]
+        return [task_log_source(task_lookup.find_latest_task(app, name)) for name in names]
 
-    references = [_task_reference(app, name) for name in task]
-    _show(app, {"task": ",".join(references)}, older_sources, how, show_names=len(task) > 1)
+    references = [_task_reference(app, name) for name in names]
+    targets = {"task": ",".join(references)}
+    _show(app, targets, older_sources, options._asdict(), show_names=show_names)
 
 
 @click.command(
@@ -204,6 +212,7 @@ def _show(
         timestamps=options["timestamps"],
         show_names=show_names and not options["raw"],
         merges_streams=options.get("merges_streams", False),
+        name_of=options.get("name_of"),
     )
     try:
         chunks = app.client.stream(LOGS_PATH, {**targets, **query}, on_open=options.get("on_open"))
@@ -267,8 +276,15 @@ class LogPrinter:
     """Prints the log lines of many tasks behind their names; their stderr goes to stderr."""
 
     def __init__(
-        self, app: App, *, timestamps: bool, show_names: bool, merges_streams: bool = False
+        self,
+        app: App,
+        *,
+        timestamps: bool,
+        show_names: bool,
+        merges_streams: bool = False,
+        name_of: Callable[[Json], str] | None = None,
     ) -> None:
+        self._name_of = name_of
         self._app = app
         self._merges_streams = merges_streams
         self._timestamps = timestamps
@@ -308,7 +324,7 @@ class LogPrinter:
         name = task["Name"] if is_plain else task_label(task["Name"], task["ID"])
         if task.get("Service", "").endswith(REQUESTS):
             name = task["Service"].removesuffix(REQUESTS)
-        name = one_line(f"{name}@{task['Node']}")
+        name = one_line(self._name_of(task) if self._name_of else f"{name}@{task['Node']}")
         self._tasks[task["ID"]] = name, COLOURS[len(self._tasks) % len(COLOURS)]
         if len(name) > self._width:
             self._width = len(name)

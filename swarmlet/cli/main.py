@@ -21,6 +21,7 @@ from swarmlet import __version__
 from swarmlet.cli import hints, shells
 from swarmlet.cli.app import App, example, wants_color
 from swarmlet.cli.common.options import CONTEXT, FOLDER, OpenChoiceType
+from swarmlet.cli.compose.spelling import respell
 from swarmlet.cli.contexts import ConnectionFlags
 from swarmlet.cli.errors import (
     CliError,
@@ -134,7 +135,8 @@ class LazyGroup(click.Group):
             cmd_name = ALIASES[cmd_name]
         entry = self.tree.get(cmd_name)
         if isinstance(entry, GroupEntry):
-            return LazyGroup(
+            kind = _ComposeGroup if cmd_name == "compose" else LazyGroup
+            return kind(
                 name=cmd_name,
                 tree=entry.verbs,
                 prefix=cmd_name,
@@ -177,6 +179,21 @@ class LazyGroup(click.Group):
         """Write the commands of the help, without importing them, and only then the options."""
         write_sections(formatter, command_sections(ctx))
         write_sections(formatter, option_sections(ctx, self.get_params(ctx)))
+
+
+class _ComposeGroup(LazyGroup):
+    """Reads its command line as Docker Compose does."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Without arguments, show the help and succeed: that is how scripts look for Compose."""
+        return super().parse_args(ctx, respell(self, args) if args else ["--help"])
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command that was typed, and give it its arguments in click's spelling."""
+        name, command, rest = super().resolve_command(ctx, args)
+        return name, command, respell(command, rest) if command else rest
 
 
 def _load(target: str) -> click.Command:

@@ -5,6 +5,8 @@ Each entry is a module and an attribute, and the line that the help shows.
 
 from typing import Final, NamedTuple
 
+from swarmlet.cli.compose.refused import REFUSED_COMMANDS
+
 #: The environment variable by which a shell requests completions (:mod:`swarmlet.cli.shells`).
 COMPLETING: Final = "_SWARMLET_COMPLETE"
 
@@ -256,6 +258,16 @@ ROOT: Final[CommandTree] = {
             "pull": _entry("compose.images:pull", "Let the next up take the newest images"),
             "build": _entry("compose.images:build", "Build images, and push them to the cluster"),
             "config": _entry("compose.config:config", "Check the files, and show them merged"),
+            "create": _entry("compose.up:create", "Create services, and do not start them"),
+            "scale": _entry("compose.shortcuts:scale", "Set replicas until the next up"),
+            "kill": _entry("compose.shortcuts:kill", "Stop services, or send them a signal"),
+            "wait": _entry("compose.shortcuts:wait", "Wait for the end of services"),
+            "ls": _entry("compose.lists:ls", "List the projects of the cluster"),
+            "top": _entry("compose.lists:top", "List the processes of services"),
+            "images": _entry("compose.lists:images", "List the images of the containers"),
+            "port": _entry("compose.lists:port", "Show where a port is published"),
+            "volumes": _entry("compose.lists:volumes", "List the volumes of the project"),
+            "stats": _entry("compose.shortcuts:stats", "Show the use of CPU and memory"),
             "version": _entry("compose.options:version", "Show the version of swarmlet"),
         },
         options=_CLI + "compose.options:project_options",
@@ -417,17 +429,10 @@ _ENGINE_COMMANDS: Final = (
     "container", "plugin", "manifest", "trust", "buildx",
 )  # fmt: skip
 
-_COMPOSE: Final = "swarmlet compose has the commands that install guides use"
-
-_COMPOSE_COMMANDS: Final = (
-    "attach", "bridge", "commit", "create", "events", "export", "images", "kill", "ls", "pause",
-    "port", "publish", "push", "scale", "stats", "top", "unpause", "volumes", "wait", "watch",
-)  # fmt: skip
-
 #: The unsupported commands by path, mostly Docker's, each with the reason or the alternative.
 NOT_SUPPORTED: Final = {
     **{name: _ENGINE.format(name) for name in _ENGINE_COMMANDS},
-    **{f"compose {verb}": _COMPOSE for verb in _COMPOSE_COMMANDS},
+    **{f"compose {verb}": way for verb, way in REFUSED_COMMANDS.items()},
     "checkpoint": "checkpoints are an experimental feature for single containers",
     **{f"network {verb}": _ENGINE.format(f"network {verb}") for verb in ("connect", "disconnect")},
     **{f"volume {verb}": _ENGINE.format(f"volume {verb}") for verb in ("create", "prune")},

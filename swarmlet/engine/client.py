@@ -7,7 +7,14 @@ import contextlib
 import json
 import math
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Collection,
+    Mapping,
+    Sequence,
+)
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
@@ -255,6 +262,20 @@ class Engine:
                 if len(archive) > 1 << 20:
                     break
         return archive
+
+    def archive(
+        self, container: str, path: str
+    ) -> contextlib.AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Stream a tar archive of a container's file or folder. Raises NotFound."""
+        request = EngineRequest("GET", f"/containers/{container}/archive", query={"path": path})
+        return self.http.stream_bytes(request)
+
+    async def put_archive(
+        self, container: str, folder: str, chunks: AsyncIterable[bytes | bytearray]
+    ) -> None:
+        """Unpack a tar archive in a container's folder."""
+        query = {"path": folder, "noOverwriteDirNonDir": "true"}
+        await self.http.upload(f"/containers/{container}/archive", query, chunks)
 
     async def inspect_logging(self, container: str) -> Json:
         """Inspect a container in a form that has the driver and options of its log."""

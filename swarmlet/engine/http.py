@@ -5,8 +5,8 @@ and :class:`EngineError` (the engine refused, with its own message).
 """
 
 import re
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Mapping
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from typing import Final
 from urllib.parse import urlencode
 
@@ -185,6 +185,23 @@ class EngineHttpClient:
             aclosing(connection.iter_body(silence)) as chunks,
         ):
             yield chunks
+
+    async def upload(
+        self, path: str, query: Mapping[str, str], chunks: AsyncIterable[bytes | bytearray]
+    ) -> None:
+        """PUT a body of unknown length. Unlike other requests, it cannot be sent again."""
+        version = format_version(clamp(NEWEST_API, await self.versions(FOREVER)))
+        target = f"/v{version}{path}?{urlencode(query)}"
+        headers = [("Host", "docker"), ("Transfer-Encoding", "chunked")]
+        async with aclosing(await self.open()) as connection:
+            await connection.send(h11.Request(method="PUT", target=target, headers=headers))
+            with suppress(EngineUnavailable):  # an engine that stops reading still says why
+                async for chunk in chunks:
+                    await connection.send(h11.Data(data=bytes(chunk)))
+                await connection.send(h11.EndOfMessage())
+            head = await connection.read_response()
+            if head.status_code >= 400:
+                raise _refusal(head.status_code, await _read_body(connection, FOREVER))
 
     async def upgrade(self, request: EngineRequest) -> trio.abc.HalfCloseableStream:
         """Send a request that takes over its connection, and return that. The caller closes it."""

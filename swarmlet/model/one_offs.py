@@ -12,6 +12,14 @@ from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec
 from swarmlet.model.volumes.labels import holds_local_data
 
 
+class LentPath(msgspec.Struct, frozen=True, rename="pascal"):
+    """A path of a one-off that gets the client's files. If it ``is_returned``, they go back."""
+
+    target: str
+    is_folder: bool = True
+    is_returned: bool = True
+
+
 class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", omit_defaults=True):
     """The body of a request for a one-off. Empty fields keep what the service has.
 
@@ -35,6 +43,7 @@ class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", 
     privileged: bool = False
     task_template: TaskSpec | None = None
     shares_volumes: bool = False
+    lent_paths: tuple[LentPath, ...] = ()
 
 
 class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -46,6 +55,7 @@ class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
 
 # --- messages -----------------------------------------------------------------------------------
 # The client opens two streams: one for these messages, and one for the command's input and output.
+# Then it opens one for each lent path, which carries a tar archive in each direction.
 
 
 class ResizeOneOff(msgspec.Struct, frozen=True, tag=True):

@@ -44,6 +44,8 @@ class ConnectToTask(msgspec.Struct, frozen=True):
 
 
 ONE_OFF: Final = NodeMethod[StartOneOff, None]("one-off", StartOneOff)
+#: A node of 0.5 lacks this method. By the one above, it would run a restore without its files.
+ONE_OFF_WITH_PATHS: Final = NodeMethod[StartOneOff, None]("one-off-paths", StartOneOff)
 TASK_PORT: Final = NodeMethod[ConnectToTask, None]("task-port", ConnectToTask)
 
 

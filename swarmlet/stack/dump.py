@@ -27,7 +27,17 @@ _YAML11: Final = yaml.resolver.Resolver()
 _TEXT: Final = "tag:yaml.org,2002:str"
 
 
-def dump_stack(root: YamlNode) -> str:
+class _ComposeLayout(yaml.Dumper):
+    """Indents lists and prefers double quotes, for scripts that search Compose's output."""
+
+    def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:  # noqa: FBT001, FBT002
+        super().increase_indent(flow, indentless=False)
+
+    def choose_scalar_style(self) -> str:
+        return str(super().choose_scalar_style()).replace("'", '"')
+
+
+def dump_stack(root: YamlNode, *, as_compose: bool = False) -> str:
     """The stack as YAML that other tools, in any folder, read as the same stack."""
     events = [
         StreamStartEvent(),
@@ -36,7 +46,8 @@ def dump_stack(root: YamlNode) -> str:
         DocumentEndEvent(explicit=False),
         StreamEndEvent(),
     ]
-    return str(yaml.emit(events, width=4096, allow_unicode=True))
+    layout = _ComposeLayout if as_compose else yaml.Dumper
+    return str(yaml.emit(events, Dumper=layout, width=4096, allow_unicode=True))
 
 
 def _portable(root: YamlNode) -> YamlNode:

@@ -7,7 +7,7 @@ nor a brace follows.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.model.quantities import quote_input
@@ -68,6 +68,19 @@ def variable_use(text: str, variables: Mapping[str, str]) -> VariableUse:
         elif variables[name] != default:
             given.append(name)
     return VariableUse(given, lacking)
+
+
+def references(text: str) -> Iterator[tuple[str, str, str]]:
+    """Each variable of a text: its name, its sign (``-``, ``?``, ``+`` or none), and its word."""
+    closings = _matching_braces(text)
+    for match in _REFERENCE.finditer(text):
+        if not match[1]:
+            continue
+        end = closings.get(match.start(1))
+        if end and (form := _WORD.match(text, match.end(1))):
+            yield match[1], form[2], text[form.end() : end - 1]
+        else:
+            yield match[1], "", ""
 
 
 class _Substitution(NamedTuple):

@@ -63,6 +63,8 @@ class Project(NamedTuple):
     #: The tree of each file that was asked for, before they were merged.
     files: Mapping[str, YamlNode] = {}
     env_files: Sequence[str] = ()
+    #: The variables of the included files that have their own, by the files' names.
+    file_variables: Mapping[str, Environment] = {}
 
 
 def load_project(  # noqa: PLR0913 - options by keyword
@@ -116,16 +118,28 @@ def load_project(  # noqa: PLR0913 - options by keyword
     findings.warnings.extend(of_paths.warnings)
     by_file = dict(zip(files, trees, strict=True))
     return Project(
-        root, findings, environ, folder, as_written, of_paths.warnings, locate, by_file, env_files
+        root,
+        findings,
+        environ,
+        folder,
+        as_written,
+        of_paths.warnings,
+        locate,
+        by_file,
+        env_files,
+        loader.file_variables,
     )
 
 
-def load_tree(files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
+def load_tree(
+    files: Sequence[str], folder: str, environ: Environment, *, interpolates: bool = True
+) -> YamlNode:
     """Merge a stack's files, with the services of all profiles. Raises StackError.
 
     Only a file that cannot be read is an error: the tree is not checked.
     """
-    return _ProjectLoader(Diagnostics(), is_name_implied=False).load_files(files, folder, environ)
+    loader = _ProjectLoader(Diagnostics(), is_name_implied=False, interpolates=interpolates)
+    return loader.load_files(files, folder, environ)
 
 
 def _enabled_services(services: YamlNode, profiles: Collection[str]) -> YamlNode:
@@ -188,11 +202,14 @@ class _ProjectLoader:
         *,
         is_name_implied: bool,
         includes_pass_variables: bool = False,
+        interpolates: bool = True,
     ) -> None:
         self._includes_pass_variables = includes_pass_variables
         self._locate = locate
         self._findings = findings
         self._is_name_implied = is_name_implied
+        self._interpolates = interpolates
+        self.file_variables: dict[str, Environment] = {}
         self._count = 0
         self._values = 0
         #: Files that are being read, the outermost first.
@@ -253,8 +270,12 @@ class _ProjectLoader:
         roots = load_file(file, folder, self._findings, self._locate)
         for root in roots:
             warn_of_ignored_extensions(root, self._findings)
+            if self._includes_pass_variables and self._open:
+                self.file_variables[root.mark.source.name] = environ
         if self._count > 1:  # one alone is within its limit
             self._values += sum(_size(root, {}) for root in roots)
+        if not self._interpolates:
+            return merge_documents(roots)
         return merge_documents(
             [
                 interpolate(root, environ, self._findings, is_name_implied=self._is_name_implied)

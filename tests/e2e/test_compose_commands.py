@@ -61,6 +61,13 @@ def test_an_application_is_installed_upgraded_and_removed_by_its_guide(cluster, 
         assert output("up", "-d") == []
         assert in_web("exec", "cat /uploads/key") == ["key"]
 
+        # A backup arrives on this machine, and its restore brings the data back.
+        with_backup = ("run", "--rm", "-v", f"{tmp_path}/backup:/backup", "web")
+        compose(*with_backup, "mv", "/uploads/key", "/backup")
+        assert (tmp_path / "backup/key").read_text() == "key\n"
+        compose(*with_backup, "cp", "/backup/key", "/uploads")
+        assert "httpd" in output("top", "db")
+
         # A migration gets the new image and the new variables, while the old version runs.
         reg.push(cluster, "app:latest", "two")
         containers = output("ps", "-q")

@@ -200,7 +200,8 @@ async def _connect(
             beside=beside,
             has_tasks=one_offs.has_tasks(view, service),
         )
-        return await streams.offer(call.backend.nodes(), task.node_id, streams.ONE_OFF, start)
+        method = streams.ONE_OFF_WITH_PATHS if request.lent_paths else streams.ONE_OFF
+        return await streams.offer(call.backend.nodes(), task.node_id, method, start)
 
     failures = []
     for task in drafts:

@@ -38,6 +38,11 @@ def is_before_0_5(app: App) -> bool:
     return _version(app).startswith(("0.1.", "0.2.", "0.3.", "0.4."))
 
 
+def is_before_0_6(app: App) -> bool:
+    """Whether the manager that answers runs swarmlet 0.5 or older."""
+    return _version(app).startswith(("0.1.", "0.2.", "0.3.", "0.4.", "0.5."))
+
+
 def _version(app: App) -> str:
     parts = app.client.get("/version").get("Components") or ()
     return next((part["Version"] for part in parts if part["Name"] == "swarmlet"), "")

@@ -1,7 +1,8 @@
 """``compose config``: the merged files of a project, or a list of names from them."""
 
+import hashlib
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -9,20 +10,31 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FILE
+from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.compose import options as flags
-from swarmlet.cli.compose.options import ignored, refused
+from swarmlet.cli.compose.options import refused
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue
+from swarmlet.cli.stacks import unneeded
 from swarmlet.cli.stacks.config import load_stack, read_project, report_stack_errors
 from swarmlet.model.json_types import Json
 from swarmlet.stack.builds import name_unbuilt
-from swarmlet.stack.compose.nodes import node_at, with_key, without_keys
+from swarmlet.stack.compose import long_forms
+from swarmlet.stack.compose.nodes import map_entries, node_at, node_of, with_key, without_keys
 from swarmlet.stack.compose.outline import profiles_of, with_dependencies
 from swarmlet.stack.dump import dump_stack
-from swarmlet.stack.load import YamlNode
-from swarmlet.stack.problems import StackError
+from swarmlet.stack.interpolation import PROJECT_NAME, references
+from swarmlet.stack.load import YamlNode, resolve_scalar
+from swarmlet.stack.problems import Diagnostics, StackError
+from swarmlet.stack.project import load_tree, resolve_paths
+from swarmlet.stack.variables import inline_env_files
 
-_NO_CLUSTER: Final = "it needs no cluster, so use docker compose config"
+_VARIABLE_COLUMNS: Final = (
+    Column("NAME", "Name"),
+    Column("REQUIRED", "Required"),
+    Column("DEFAULT VALUE", "DefaultValue"),
+    Column("ALTERNATE VALUE", "PresenceValue"),
+)
 
 
 @click.command(epilog=example("swarmlet compose config -q", "swarmlet compose config --services"))
@@ -33,48 +45,88 @@ _NO_CLUSTER: Final = "it needs no cluster, so use docker compose config"
 @click.option("--networks", "listed", flag_value="networks", help="List the declared networks.")
 @click.option("--images", "listed", flag_value="images", help="List the images.")
 @click.option("--profiles", "listed", flag_value="profiles", help="List the profiles.")
+@click.option("--models", "listed", flag_value="models", help="List the models.")
+@click.option("--variables", is_flag=True, help="List the variables that the files use.")
+@click.option("--environment", is_flag=True, help="List the variables that are set for them.")
 @click.option(
-    "--format", "form", type=click.Choice(["yaml", "json"]), default="yaml", help="Output format."
-)
+    "--hash", default="", metavar="SERVICE", type=flags.SHORT_NAME,
+    help="Show a hash of its settings; * for all services.",
+)  # fmt: skip
+@click.option("--format", "form", type=click.Choice(["yaml", "json"]), help="Output format.")
 @click.option("-o", "--output", default="", metavar="FILE", type=FILE, help="Write to this file.")
-@ignored("--no-normalize", "--no-consistency")
-@refused("--hash", way="swarmlet compose up --dry-run shows what has changed", takes_value=True)
-@refused("--no-interpolate", way=_NO_CLUSTER)
-@refused("--no-path-resolution", way=_NO_CLUSTER)
-@refused("--no-env-resolution", way=_NO_CLUSTER)
-@refused("--lock-image-digests", "--resolve-image-digests", way=_NO_CLUSTER)
-@refused("--models", "--environment", "--variables", way=_NO_CLUSTER)
+@click.option("--no-interpolate", is_flag=True, help="Do not fill in variables.")
+@click.option("--no-path-resolution", is_flag=True, help="Leave relative paths as they are.")
+@click.option("--no-env-resolution", is_flag=True, help="Do not read the services' env files.")
+@click.option("--no-normalize", is_flag=True, help="Add no default network and no full names.")
+@click.option("--no-consistency", is_flag=True, help="Do not check that it could be deployed.")
+@refused(
+    "--lock-image-digests", "--resolve-image-digests",
+    way="the cluster pins images by itself; swarmlet compose ps --no-trunc shows the digests",
+)  # fmt: skip
 @pass_app
 def config(app: App, /, names: tuple[str, ...], listed: str | None, **how: Json) -> None:
     """Check the project's files, and show them merged, with variables and profiles applied.
 
     swarmlet stack config --as-compose shows the stack file that they become.
     """
+    if how["hash"] not in {"", "*"}:
+        names = tuple(how["hash"].split(","))
     project = ComposeProject(app, names, needs_cluster=False)
     sources = project.sources()
-    if not listed:
+    if how["environment"]:
+        for name, value in sorted({**sources.environ, PROJECT_NAME: project.name}.items()):
+            app.out(f"{name}={value}")
+        return
+    if how["variables"]:
+        _show_variables(app, _uninterpolated(project), how["form"])
+        return
+    chosen = project.enabled
+    if names:
+        chosen = project.named if how["hash"] else with_dependencies(project.outline, project.named)
+    is_partial = how["no_interpolate"] or how["no_env_resolution"]
+    if not (listed or how["hash"] or is_partial or how["no_consistency"]):
         if project.has_cluster:  # else they are checked as a new stack's
             sources = sources._replace(existing=project.existing)
         load_stack(app, sources, project.name, after="nothing would be deployed")
+    with report_stack_errors(app, after="nothing to show"):
+        root = _merged(project, chosen, how, listed)
     if how["quiet"]:
         return
-    with report_stack_errors(app, after="nothing to show"):
-        merged = read_project(sources, project.name)
+    if listed or how["hash"]:
+        for line in _names(project, root, listed) if listed else _hashes(root):
+            app.out(line)
+    else:
+        _write(app, _document(project.name, root, how), how["output"])
+
+
+def _uninterpolated(project: ComposeProject) -> YamlNode:
+    found = project.found
+    return load_tree(found.files, found.folder, found.variables, interpolates=False)
+
+
+def _merged(project: ComposeProject, chosen: list[str], how: Json, listed: str | None) -> YamlNode:
+    """The tree of the ``chosen`` services, with relative paths. Raises StackError."""
+    if how["no_interpolate"]:
+        root = _uninterpolated(project)
+    else:
+        merged = read_project(project.sources(), project.name)
+        reads_env_files = not (how["no_env_resolution"] or listed)
+        unneeded.forgive_env_files(merged, project.name, chosen if reads_env_files else ())
         if merged.findings.problems:
             raise StackError(merged.findings.problems)
-    if listed == "images":
-        merged, _, _ = name_unbuilt(merged, project.name)
-    root = merged.root
-    if names:
-        services = node_at(root, "services")
-        chosen = with_dependencies(project.outline, project.named)
-        others = (name for name in services.fields if project.fit_name(name) not in chosen)
-        root = with_key(root, ["services"], without_keys(services, *others))
-    if listed:
-        for name in _names(project, root, listed):
-            app.out(name)
-    else:
-        _write(app, _document(project.name, root, how["form"]), how["output"])
+        root = merged.as_written or merged.root
+        if listed == "images":
+            root = name_unbuilt(merged, project.name)[0].root
+        if reads_env_files:
+            services = node_at(root, "services")
+            services = inline_env_files(services, merged.variables, Diagnostics(), merged.locate)
+            root = with_key(root, ["services"], services)
+    services = node_at(root, "services")
+    shown = {*chosen}.intersection(project.enabled)
+    others = (name for name in services.fields if project.fit_name(name) not in shown)
+    root = with_key(root, ["services"], without_keys(services, *others))
+    # Or the output would need the same --profile again.
+    return map_entries(root, "services", lambda _, service: without_keys(service, "profiles"))
 
 
 def _names(project: ComposeProject, root: YamlNode, listed: str) -> Iterable[str]:
@@ -82,14 +134,59 @@ def _names(project: ComposeProject, root: YamlNode, listed: str) -> Iterable[str
         return sorted(profiles_of(project.outline, project.outline))
     if listed == "images":
         return [node_at(each, "image").text for each in node_at(root, "services").fields.values()]
+    if listed == "models":
+        return [node_at(each, "model").text for each in node_at(root, "models").fields.values()]
     return node_at(root, listed).fields
 
 
-def _document(name: str, root: YamlNode, form: str) -> str:
-    if form == "json":
+def _hashes(root: YamlNode) -> Iterator[str]:
+    services = node_at(long_forms.with_long_forms(root), "services").fields
+    for name, service in sorted(services.items()):
+        settings = json.dumps(service.to_builtins(), sort_keys=True)
+        yield f"{name} {hashlib.sha256(settings.encode()).hexdigest()}"
+
+
+def _document(name: str, root: YamlNode, how: Json) -> str:
+    if how["no_path_resolution"]:
+        root = long_forms.with_long_forms(root)
+    else:
+        root = long_forms.with_long_forms(resolve_paths(root, Diagnostics()))
+        root = long_forms.with_absolute_contexts(root)
+    if not how["no_normalize"]:
+        root = long_forms.with_defaults(root, name)
+    if how["form"] == "json":
         tree = with_key(root, ["name"], name).to_builtins()
-        return json.dumps(tree, indent=2, ensure_ascii=False)
-    return f"name: {json.dumps(name)}\n{dump_stack(root).rstrip()}"
+        text = json.dumps(tree, indent=2, ensure_ascii=False).replace("$", "$$")
+    else:
+        title = name if isinstance(resolve_scalar(name), str) else json.dumps(name)
+        text = f"name: {title}\n{dump_stack(root, as_compose=True).rstrip()}"
+    # Without interpolation, each dollar sign still has the meaning that it was written with.
+    return text.replace("$$", "$") if how["no_interpolate"] else text
+
+
+def _show_variables(app: App, root: YamlNode, form: str | None) -> None:
+    found: dict[str, Json] = {}
+    for name, sign, word in sorted({use for text in _texts(root) for use in references(text)}):
+        entry = {"Name": name, "DefaultValue": "", "PresenceValue": "", "Required": False}
+        entry = found.setdefault(name, entry)
+        if sign == "?":
+            entry["Required"] = True
+        elif sign:
+            entry["DefaultValue" if sign == "-" else "PresenceValue"] = word
+    if form == "json":
+        app.out_document(json.dumps(found, indent=2))
+    elif form == "yaml":
+        tree = {name: {k.lower(): v for k, v in entry.items()} for name, entry in found.items()}
+        app.out_document(dump_stack(node_of(tree, root.mark), as_compose=True).rstrip())
+    else:
+        rows = [entry | {"Required": json.dumps(entry["Required"])} for entry in found.values()]
+        print_table(app, _VARIABLE_COLUMNS, rows)
+
+
+def _texts(node: YamlNode) -> Iterator[str]:
+    yield node.text
+    for child in (*node.items, *node.fields.values()):
+        yield from _texts(child)
 
 
 def _write(app: App, document: str, file: str) -> None:

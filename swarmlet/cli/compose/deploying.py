@@ -37,7 +37,7 @@ def load_services(
     """Load a project's files, and keep these services. Raises SwarmletError."""
     # The rewrite of a service depends on the others. So one that runs for a profile stays in view.
     profiles = sorted({*sources.profiles, *profiles_of(project.outline, project.deployed)})
-    sources = sources._replace(profiles=profiles, existing=project.existing)
+    sources = sources._replace(profiles=profiles, existing=project.existing, only=names)
     loaded = load_stack(app, sources, project.name, after="nothing was changed.", deploys=True)
     return only_services(loaded, set(map(project.full_name, names)))
 
@@ -93,7 +93,7 @@ def choose_images(
         if not project.outline[name].has_build or choice.builds_none:
             continue
         is_at_hand = spec["Name"] in known or pulled_images.tag_of(spec) in pushed
-        if choice.builds_all or project.outline[name].pull_policy == "build":
+        if choice.builds_all or "build" in {choice.pull, project.outline[name].pull_policy}:
             to_build.append(name)
         elif not is_at_hand and not _can_pull(app, project, loaded, spec, auth=options.auth):
             to_build.append(name)

@@ -4,11 +4,12 @@ import socket
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.compose.down import stop_in_order
+from swarmlet.cli.compose.exits import AbortRule, Exits
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
@@ -21,32 +22,50 @@ from swarmlet.errors import SwarmletError
 _PERIOD: Final = 1.5
 
 
-def attend(
-    app: App,
-    project: ComposeProject,
-    deploy: Callable[[], None],
-    attached: Sequence[str],
-    log: LogOptions,
-) -> None:
-    """Deploy, then follow the ``attached`` services. Raises DidNotConverge if one has failed."""
+class Attendance(NamedTuple):
+    """The services whose logs are shown, how they are, and which exit ends the command."""
+
+    attached: Sequence[str]
+    log: LogOptions
+    abort: AbortRule
+
+
+def attend(app: App, project: ComposeProject, deploy: Callable[[], None], how: Attendance) -> int:
+    """Deploy, follow the services, and return the status. Raises DidNotConverge for a failure."""
     # By the cluster's clock, which the lines have. A laptop's may be minutes ahead.
     began = to_unix_time("--since", app.client.get("/info").get("SystemTime") or "0s")
-    log = log._replace(since=began)
-    names = list(map(project.full_name, attached))
-    awaited = list(map(project.full_name, project.named or project.enabled))
+    log = how.log._replace(since=began)
+    names = list(map(project.full_name, how.attached))
+    chosen = [*(project.named or project.enabled)]
+    if how.abort.status_from not in {"", *chosen}:
+        chosen.append(how.abort.status_from)
+    awaited = list(map(project.full_name, chosen))
+    exits = Exits(app, project, {*chosen, *how.attached}, how.abort)
+
+    def is_over(client: Client) -> bool:
+        have_ended = _have_ended(client, awaited)  # first, or the last exit could be missed
+        exits.look(client)
+        return have_ended or exits.cause is not None
+
     # A supervisor ends this command by SIGTERM, and means the services.
     with interrupted_by_sigterm():
         try:
             _deploy(app, deploy, names, log)
-            _follow(app, names, awaited, log)
+            project.read_again()
+            _follow(app, names, is_over, log)
         except KeyboardInterrupt:
             app.note("stopping the services; press Ctrl-C again not to wait for that")
-            stop_in_order(app, ComposeProject(app), project.named or project.enabled)
+            stop_in_order(app, ComposeProject(app), chosen)
             raise KeyboardInterrupt from None  # supervisors expect status 130 for both signals
+    if exits.cause is not None:
+        stop_in_order(app, project, chosen)
+    if exits.cause is not None or how.abort.status_from:
+        return exits.status()
     for status in _statuses(app.client, awaited):
         if status.failed:
             advice = f"swarmlet service why {status.name}"
             raise DidNotConverge(f"{status.name} has failed", why=status.failed, advice=advice)
+    return 0
 
 
 def _deploy(app: App, deploy: Callable[[], None], names: Sequence[str], log: LogOptions) -> None:
@@ -59,8 +78,10 @@ def _deploy(app: App, deploy: Callable[[], None], names: Sequence[str], log: Log
         raise
 
 
-def _follow(app: App, names: Sequence[str], awaited: Sequence[str], log: LogOptions) -> None:
-    if _have_ended(app.client, awaited):
+def _follow(
+    app: App, names: Sequence[str], is_over: Callable[[Client], bool], log: LogOptions
+) -> None:
+    if is_over(app.client):
         if names:
             show_service_logs(app, names, log)
         return
@@ -71,7 +92,7 @@ def _follow(app: App, names: Sequence[str], awaited: Sequence[str], log: LogOpti
     def end_with_services(stream: socket.socket | None) -> None:
         while not ended.wait(_PERIOD):
             with suppress(SwarmletError):  # the next look may find a manager
-                if _have_ended(client, awaited):
+                if is_over(client):
                     ended.wait(_PERIOD)
                     ended.set()
         if stream is not None:

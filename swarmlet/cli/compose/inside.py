@@ -1,17 +1,18 @@
 """``compose exec`` and ``cp``: ``exec`` and ``cp`` with the short names of a project."""
 
 import shlex
+from collections.abc import Mapping
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup
 from swarmlet.cli.common.options import FILE, F
-from swarmlet.cli.compose.options import INDEX, SHORT_NAME, ignored, refused
+from swarmlet.cli.compose.options import INDEX, SHORT_NAME, ignored
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.task import cp, streams
-from swarmlet.cli.task.exec import run_inside
+from swarmlet.cli.task.exec import run_inside, start_inside
 from swarmlet.cli.task.streams import RemoteCommand
 from swarmlet.model.json_types import Json
 
@@ -19,13 +20,27 @@ from swarmlet.model.json_types import Json
 def command_options(function: F) -> F:
     """Add the options of a remote command, in all spellings that Compose has."""
     function = click.option("--no-TTY", is_flag=True, hidden=True, help="The same as -T.")(function)
-    return streams.command_options(ignored("-i", "--interactive")(function))
+    function = click.option(
+        "-i", "--interactive/--no-interactive", default=True, hidden=True,
+        help="Whether the command gets stdin.",
+    )(function)  # fmt: skip
+    return streams.command_options(function)
 
 
-def parse_command(words: tuple[str, ...], how: Json) -> RemoteCommand:
-    """A command that always gets stdin. Even with ``-t``, no terminal changes a pipe's bytes."""
+def parse_command(words: tuple[str, ...], how: Json, variables: Mapping[str, str]) -> RemoteCommand:
+    """Even with ``-t``, no terminal changes a pipe's bytes.
+
+    ``-e NAME`` takes its value from the project's ``variables``, and does nothing without one.
+    """
     tty = streams.has_terminals() and how["tty"] is not False and not how["no_tty"]
-    return RemoteCommand.parse(words, how | {"interactive": True, "tty": tty})
+    env = []
+    for text in how["env"]:
+        if "=" in text:
+            env.append(text)
+        elif text in variables:
+            env.append(f"{text}={variables[text]}")
+    command = RemoteCommand.parse(words, how | {"tty": tty, "env": env})
+    return command._replace(spares_input=not how["interactive"])
 
 
 @click.command(
@@ -38,7 +53,7 @@ def parse_command(words: tuple[str, ...], how: Json) -> RemoteCommand:
 @command_options
 @INDEX
 @click.option("--privileged", is_flag=True, help="Give the command all privileges on the host.")
-@refused("-d", "--detach", way="let a shell detach it: sh -c 'COMMAND >/dev/null 2>&1 &'")
+@click.option("-d", "--detach", is_flag=True, help="Start the command, and do not wait for it.")
 @click.argument("service", type=SHORT_NAME)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app
@@ -47,8 +62,14 @@ def execute(app: App, /, service: str, command: tuple[str, ...], **how: Json) ->
 
     The command gets stdin, and the exit status is its own.
     """
-    remote = parse_command(command, how)
-    return run_inside(app, _task(app, service, how["index"]), remote, privileged=how["privileged"])
+    takes_variables = any("=" not in text for text in how["env"])
+    project = ComposeProject(app, [service], needs_settings=takes_variables)
+    remote = parse_command(command, how, project.found.variables)
+    task = _task(project, service, how["index"])
+    if how["detach"]:
+        start_inside(app, task, remote, privileged=how["privileged"])
+        return 0
+    return run_inside(app, task, remote, privileged=how["privileged"])
 
 
 @click.command(epilog=example("swarmlet compose cp db:/backups ./backups"))
@@ -69,7 +90,7 @@ def copy(app: App, /, source: str, destination: str, **how: Json) -> None:
         service, path = cp.split_argument(argument)
         if not service:
             return argument
-        task = _task(app, service, how["index"])
+        task = _task(ComposeProject(app, [service], needs_settings=False), service, how["index"])
         _require_running(app, task, service, path)
         return f"{task}:{path}"
 
@@ -90,9 +111,8 @@ def _require_running(app: App, task: str, service: str, path: str) -> None:
     )
 
 
-def _task(app: App, service: str, index: int) -> str:
+def _task(project: ComposeProject, service: str, index: int) -> str:
     """The name by which ``exec`` and ``cp`` find a task of a service. Raises NoSuchObject."""
-    project = ComposeProject(app, [service], needs_settings=False)
     if project.named[0] not in project.deployed:
         raise NoSuchObject(
             f"the service {service} is not deployed",

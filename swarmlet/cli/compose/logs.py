@@ -5,7 +5,8 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.project import ComposeProject
-from swarmlet.cli.logs import LogOptions, show_service_logs, show_stack_logs
+from swarmlet.cli.errors import UsageError
+from swarmlet.cli.logs import LogOptions, show_service_logs, show_stack_logs, show_task_logs
 from swarmlet.model.json_types import Json
 
 
@@ -20,13 +21,30 @@ from swarmlet.model.json_types import Json
 @click.option("-t", "--timestamps", is_flag=True, help="Show timestamps.")
 @flags.NO_LOG_PREFIX
 @flags.NO_COLOR
-@flags.refused("--index", way="swarmlet task logs PROJECT_SERVICE.N", takes_value=True)
+@flags.INDEX
 @pass_app
-def logs(app: App, /, names: tuple[str, ...], *, no_log_prefix: bool, **how: Json) -> None:
+def logs(
+    app: App, /, names: tuple[str, ...], index: int, *, no_log_prefix: bool, **how: Json
+) -> None:
     """Show the logs of services, from all nodes, also of containers that were replaced."""
     project = ComposeProject(app, names, needs_settings=False)
-    options = LogOptions(**how, raw=no_log_prefix, merges_streams=True)
-    if project.named:
+    options = as_in_compose(project, LogOptions(**how, raw=no_log_prefix))
+    if index and len(names) != 1:
+        raise UsageError("--index is for one service", advice="name exactly one")
+    if index:
+        show_task_logs(app, [f"{project.full_name(names[0])}.{index}"], options, show_names=True)
+    elif project.named:
         show_service_logs(app, list(map(project.full_name, project.named)), options)
     else:
         show_stack_logs(app, [project.name], options)
+
+
+def as_in_compose(project: ComposeProject, options: LogOptions) -> LogOptions:
+    """Put all lines on stdout, behind names such as ``web-1``."""
+
+    def name_of(task: Json) -> str:
+        service, _, slot = project.short_name(task["Name"]).partition(".")
+        is_replica = slot.isdecimal() and slot != "0"
+        return f"{service}-{slot if is_replica else 1} "
+
+    return options._replace(merges_streams=True, name_of=name_of)

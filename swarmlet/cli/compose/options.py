@@ -22,6 +22,10 @@ def ignored(*flags: str, takes_value: bool = False) -> Callable[[F], F]:
     )
 
 
+class RefusedOption(click.Option):
+    """Its help is the way to do its job. The reference lists all options of this class."""
+
+
 def refused(*flags: str, way: str, takes_value: bool = False) -> Callable[[F], F]:
     """An option of Compose that cannot work here, and the ``way`` to do its job."""
 
@@ -31,11 +35,12 @@ def refused(*flags: str, way: str, takes_value: bool = False) -> Callable[[F], F
 
     return click.option(
         *flags,
+        cls=RefusedOption,
         is_flag=not takes_value,
         hidden=True,
         expose_value=False,
         callback=refuse,
-        help=f"Refused; {way}.",
+        help=way,
     )
 
 
@@ -69,7 +74,8 @@ WAIT_TIMEOUT: Final = click.option(
 )  # fmt: skip
 BUILD: Final = click.option("--build", is_flag=True, help="Build also the images that exist.")
 PULL: Final = click.option(
-    "--pull", type=click.Choice(["always", "missing", "never", "policy"]), default="policy",
+    "--pull", default="policy",
+    type=click.Choice(["always", "missing", "if_not_present", "never", "build", "policy"]),
     help="With always, take the newest image of each tag.",
 )  # fmt: skip
 REGISTRY_AUTH: Final = click.option(

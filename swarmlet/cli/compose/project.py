@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import EditableService
+from swarmlet.cli.common.api_objects import ApiService, EditableService
 from swarmlet.cli.errors import NoSuchObject, UsageError
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
@@ -119,6 +119,12 @@ class ComposeProject:
         if self._deployed is None:
             self._deployed = self._read_services()
         return self._deployed
+
+    @property
+    def members(self) -> list[ApiService]:
+        """Those of them that were named, or else all."""
+        names = self.named or self.deployed
+        return [self.deployed[name].details for name in names if name in self.deployed]
 
     def read_again(self) -> None:
         self._deployed = None

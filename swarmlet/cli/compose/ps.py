@@ -1,5 +1,6 @@
 """``compose ps``: the present task of each replica, with the words and fields that Compose has."""
 
+import json
 from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
@@ -7,31 +8,32 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, services, tasks
-from swarmlet.cli.common.api_objects import ApiService, ApiTask
+from swarmlet.cli.common.api_objects import ApiTask
 from swarmlet.cli.common.options import FilterValues, list_options
-from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.cli.common.task_lookup import RUNNING
+from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.compose import options as flags
+from swarmlet.cli.compose.containers import ComposeContainer, exit_status, list_containers
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.service.convergence import fetch_all_progress
-from swarmlet.client.api import encode_filters
-from swarmlet.display.cells import ENDED, short_image
+from swarmlet.display.cells import short_image
 from swarmlet.model.json_types import Json
 from swarmlet.model.service_health import SlotProblemCause
 
 COLUMNS: Final = (
     Column("NAME", "Name"),
     Column("IMAGE", "Image", 3),
+    Column("COMMAND", "Command", 5),
     Column("SERVICE", "Service"),
-    Column("NODE", "Node", 1),
+    Column("CREATED", "RunningFor", 4),
     Column("STATUS", "Status"),
     Column("PORTS", "Ports", 2),
+    Column("NODE", "Node", 1),
 )
 
 _STATES: Final = ("created", "running", "restarting", "exited", "paused", "removing", "dead")
 
-#: The states of a task whose container has run and ended.
-_EXITED: Final = ("complete", "failed", "shutdown", "orphaned")
+#: The characters of a command that are shown without ``--no-trunc``.
+_COMMAND_WIDTH: Final = 20
 
 
 @click.command(epilog=example("swarmlet compose ps", "swarmlet compose ps -a --format json"))
@@ -39,79 +41,85 @@ _EXITED: Final = ("complete", "failed", "shutdown", "orphaned")
 @click.option("-a", "--all", "with_exited", is_flag=True, help="Also containers that have ended.")
 @click.option("--services", "only_names", is_flag=True, help="Show only the names of services.")
 @click.option("--status", multiple=True, type=click.Choice(_STATES), help="Only in this state.")
-@flags.ignored("--orphans")
+@click.option("--orphans/--no-orphans", default=True, help="Also services that the files lack.")
 @list_options("status")
 @pass_app
 def ps(app: App, /, names: tuple[str, ...], wanted: FilterValues, **how: Json) -> None:
     """List the containers of services, on all nodes. With -q, exec and cp take what it prints."""
     project = ComposeProject(app, names, needs_settings=False)
-    members = {
-        service.details.id: service.details
-        for name, service in project.deployed.items()
-        if not names or name in project.named
-    }
-    rows = list(_rows(app, project, members))
+    containers = list_containers(app.client, project.members)
+    if not how["orphans"]:
+        containers = [each for each in containers if each.short_name not in project.orphans]
     if states := {*how["status"], *wanted.get("status", ())}:
-        rows = [row for row in rows if row["State"] in states]
+        containers = [each for each in containers if each.state in states]
     elif not how["with_exited"]:
-        rows = [row for row in rows if row["State"] != "exited"]
+        containers = [each for each in containers if not each.is_down]
     if how["only_names"]:
-        for name in dict.fromkeys(row["Service"] for row in rows):
+        for name in dict.fromkeys(each.short_name for each in containers):
             app.out(name)
-    else:
-        print_table(app, COLUMNS, [row for row in rows if row["ID"] or not app.quiet], key="ID")
-
-
-def _rows(app: App, project: ComposeProject, members: dict[str, ApiService]) -> Iterator[TableRow]:
-    if not members:
         return
+    rows = list(_rows(app, project, [each for each in containers if each.id or not app.quiet]))
+    if app.style == "json" and not (app.quiet or click.get_current_context().params["watch"]):
+        for row in rows:  # without spaces, since scripts search for "State":"running"
+            app.out(json.dumps(row, separators=(",", ":")))
+    else:
+        print_table(app, COLUMNS, rows, key="ID")
+
+
+def _rows(
+    app: App, project: ComposeProject, containers: Sequence[ComposeContainer]
+) -> Iterator[dict[str, Json]]:
     names = tasks.NameCache(app)
     unhealthy = {
         check.task_id
-        for _, progress in fetch_all_progress(app.client, [*members])
+        for _, progress in fetch_all_progress(app.client, [each.id for each in project.members])
         for check in progress.health.failing_checks
         if check.cause == SlotProblemCause.UNHEALTHY
     }
-    replicas: dict[str, list[ApiTask]] = {}
-    for task in tasks.sort_tasks(tasks.fetch_tasks(app, encode_filters(service=[*members])), names):
-        if task.service_id in members and task.desired_state != "remove":
-            spec = members[task.service_id].spec
-            place = names.node(task.node_id) if spec.is_global else task.slot
-            replicas.setdefault(f"{spec.name}.{place}", []).append(task)
-    for name, attempts in replicas.items():
-        # The runs of a job are sorted by their nodes.
-        attempts.sort(key=lambda task: (task.desired_state not in ENDED, task.created_at))
-        newest, *earlier = reversed(attempts)
-        # An old version serves on while its successor starts, or finds no node.
-        serving = [t for t in earlier if t.status.state in RUNNING and t.desired_state not in ENDED]
-        for task in (*serving, newest):
-            service = members[task.service_id]
-            state = _state(task, earlier)
-            health = _health(task, unhealthy) if state == "running" else ""
-            ports = (services.format_ports(service), services.format_routes(service))
-            image = task.spec.container.image
-            yield {
-                "ID": task.status.container_status.container_id,
-                "Name": name,
-                "Image": image if app.no_trunc else short_image(image),
-                "Project": project.name,
-                "Service": project.short_name(service.spec.name),
-                "Node": names.node(task.node_id),
-                "State": state,
-                "Health": health,
-                "ExitCode": str(task.status.container_status.exit_code or 0),
-                "Status": _status(task, state, health),
-                "Ports": "" if state == "exited" else ", ".join(filter(None, ports)),
-            }
+    for container in containers:
+        task = container.task
+        spec = task.spec.container
+        health = _health(task, unhealthy) if container.state == "running" else ""
+        command = " ".join([*spec.command, *spec.args])
+        if len(command) > _COMMAND_WIDTH and not app.no_trunc:
+            command = command[: _COMMAND_WIDTH - 1] + "…"
+        yield {
+            "ID": container.id,
+            "Name": container.name,
+            "Names": container.name,
+            "Image": spec.image if app.no_trunc else short_image(spec.image),
+            "Command": f'"{command}"',
+            "Project": project.name,
+            "Service": container.short_name,
+            "CreatedAt": task.created_at,
+            "RunningFor": ago.describe_age(task.created_at),
+            "Node": names.node(task.node_id),
+            "State": container.state,
+            "Health": health,
+            "ExitCode": exit_status(task) if container.state == "exited" else 0,
+            "Status": _status(task, container.state, health),
+            "Labels": ",".join(f"{key}={text}" for key, text in spec.labels.items()),
+            "Mounts": ",".join(mount.source for mount in spec.mounts if mount.source),
+            "Ports": ", ".join(_ports(container)),
+            "Publishers": list(_publishers(container)),
+        }
 
 
-def _state(task: ApiTask, earlier: Sequence[ApiTask]) -> str:
-    if task.status.state in RUNNING:
-        return "running"
-    if task.status.state in _EXITED or (task.desired_state in ENDED and not task.error):
-        return "exited"
-    has_crashed = bool(earlier) and earlier[0].status.state in {"failed", "complete"}
-    return "restarting" if has_crashed else "created"
+def _ports(container: ComposeContainer) -> Iterator[str]:
+    for address, port in container.ports:
+        yield f"{address}:{port.published_port}->{port.target_port}/{port.protocol or 'tcp'}"
+    if container.service.endpoint.routes and not container.is_down:
+        yield services.format_routes(container.service)
+
+
+def _publishers(container: ComposeContainer) -> Iterator[Json]:
+    for address, port in container.ports:
+        yield {
+            "URL": address.strip("[]"),
+            "TargetPort": port.target_port,
+            "PublishedPort": port.published_port,
+            "Protocol": port.protocol or "tcp",
+        }
 
 
 def _health(task: ApiTask, unhealthy: Container[str]) -> str:
@@ -130,5 +138,5 @@ def _status(task: ApiTask, state: str, health: str) -> str:
         remark = {"": "", "starting": " (health: starting)"}.get(health, f" ({health})")
         return ago.describe_age(stamp, "Up", after=remark)
     if state == "exited":
-        return ago.describe_age(stamp, f"Exited ({task.status.container_status.exit_code or 0})")
+        return ago.describe_age(stamp, f"Exited ({exit_status(task)})")
     return ": ".join(filter(None, (state.capitalize(), task.error)))

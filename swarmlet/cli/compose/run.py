@@ -1,5 +1,6 @@
 """``compose run``: a one-off of a service as its file is now, after its dependencies."""
 
+from collections.abc import Sequence
 from typing import Final
 
 import click
@@ -7,8 +8,8 @@ from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.api_objects import decode
-from swarmlet.cli.common.options import HUSH
-from swarmlet.cli.compose import deploying
+from swarmlet.cli.common.options import FILE, HUSH
+from swarmlet.cli.compose import deploying, run_mounts
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.inside import command_options, parse_command
 from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
@@ -16,7 +17,7 @@ from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks.changes import preserve_unmanaged_fields
-from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack
+from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack, report_stack_errors
 from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.treatments import Treatment
@@ -24,12 +25,13 @@ from swarmlet.cli.task.run import ENTRYPOINT, WRITE_VOLUMES, parse_entrypoint, r
 from swarmlet.model.json_types import Json
 from swarmlet.model.one_offs import OneOffRequest
 from swarmlet.model.sidecars import main_name_in
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ContainerSpec, ServiceSpec
 from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.compose.outline import with_dependencies
+from swarmlet.stack.problems import Diagnostics, StackError
+from swarmlet.stack.variables import load_environment
 
 _NO_CLIENTS: Final = "a one-off gets no clients; start the service: swarmlet compose up -d SERVICE"
-_IN_THE_FILE: Final = "write it into compose.swarmlet.yml, below the service"
 
 
 @click.command(
@@ -37,10 +39,20 @@ _IN_THE_FILE: Final = "write it into compose.swarmlet.yml, below the service"
     epilog=example(
         "swarmlet compose run --rm web ./manage.py migrate",
         "swarmlet compose run --rm -T --no-deps web tar -c /data > data.tar",
+        "swarmlet compose run --rm -v ./backup:/backup web tar -czf /backup/data.tgz /data",
     ),
 )
 @command_options
 @ENTRYPOINT
+@click.option(
+    "-v", "--volume", "--volumes", "mounts", multiple=True, metavar="SOURCE:PATH[:ro]",
+    help="Mount a volume of the project; or copy a local path in, and its changes back.",
+)  # fmt: skip
+@click.option(
+    "--env-from-file", multiple=True, metavar="FILE", type=FILE, help="File with variables."
+)
+@click.option("--cap-add", multiple=True, metavar="NAME", help="Add a Linux capability.")
+@click.option("--cap-drop", multiple=True, metavar="NAME", help="Drop a Linux capability.")
 @WRITE_VOLUMES
 @flags.NO_DEPS
 @flags.BUILD
@@ -55,15 +67,7 @@ _IN_THE_FILE: Final = "write it into compose.swarmlet.yml, below the service"
 @ignored("--name", "-l", "--label", takes_value=True)
 @refused("-P", "--use-aliases", "--service-ports", way=_NO_CLIENTS)
 @refused("-p", "--publish", way=_NO_CLIENTS, takes_value=True)
-@refused("--cap-add", way=_IN_THE_FILE, takes_value=True)
-@refused("--cap-drop", way=_IN_THE_FILE, takes_value=True)
-@refused("--env-from-file", way="give each variable with -e", takes_value=True)
-@refused("-d", "--detach", way="a one-off ends with this command, so leave the option out")
-@refused(
-    "-v", "--volume", takes_value=True,
-    way="the one-off runs on a node, so pass files through its stdin and stdout, or add the mount "
-    "to the service in compose.swarmlet.yml",
-)  # fmt: skip
+@refused("-d", "--detach", way="a one-off ends with its command: let the shell detach that, with &")
 @click.argument("service", type=SHORT_NAME)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app
@@ -75,7 +79,6 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int
 
     In a loop or a piped script, add </dev/null, or the container takes the rest of that input.
     """
-    remote = parse_command(command, how)
     settings = OneOffRequest(
         entrypoint=parse_entrypoint(how["entrypoint"]),
         write_volumes=how["write_volumes"],
@@ -83,6 +86,9 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int
     )
     project = ComposeProject(app, [service])
     [service] = project.named
+    env = [*_variables_in(app, how["env_from_file"]), *how["env"]]
+    remote = parse_command(command, how | {"env": env}, project.found.variables)
+    mounts = run_mounts.parse_mounts(app, how["mounts"])
     selected = [service] if how["no_deps"] else with_dependencies(project.outline, [service])
     selected = [name for name in selected if name in project.enabled]
     sources = project.sources()._replace(send=how["send"], no_send=how["no_send"])
@@ -101,11 +107,45 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int
     asked = deploying.deploy_services(app, project, loaded, treatments, options)
     name = project.full_name(service)
     change = asked[name]
-    if change.existing is not None:  # else it has just been created from the file
+    if change.existing is None or mounts:
+        project.read_again()
+    if change.existing is None:  # it has just been created from the file
+        spec = project.deployed[service].spec_json
+    else:
         registry.renew_login(app, change.existing.details, change.headers)
         spec = preserve_unmanaged_fields(change.spec_json, change.existing.spec_json, change.digest)
-        settings = replace(settings, task_template=decode(spec, ServiceSpec).task_template)
-    return run_one_off(app, name, remote, settings)
+    wanted = decode(spec, ServiceSpec)
+    container, loans = run_mounts.with_mounts(app, project, wanted, mounts)
+    container = _with_capabilities(container, how["cap_add"], how["cap_drop"])
+    template = replace(wanted.task_template, container_spec=container)
+    settings = replace(settings, task_template=template)
+    return run_one_off(app, name, remote, settings, loans)
+
+
+def _variables_in(app: App, files: Sequence[str]) -> list[str]:
+    if not files:
+        return []
+    findings = Diagnostics()
+    with report_stack_errors(app, after="nothing was run"):
+        variables = load_environment("", files, {}, findings)
+        if findings.problems:
+            raise StackError(findings.problems)
+    return [f"{name}={value}" for name, value in variables.items()]
+
+
+def _with_capabilities(
+    container: ContainerSpec, added: Sequence[str], dropped: Sequence[str]
+) -> ContainerSpec:
+    def bare(name: str) -> str:
+        return name.upper().removeprefix("CAP_")
+
+    # The engine would grant a capability that is in both lists.
+    kept = [name for name in container.capability_add if bare(name) not in map(bare, dropped)]
+    return replace(
+        container,
+        capability_add=(*kept, *added),
+        capability_drop=(*container.capability_drop, *dropped),
+    )
 
 
 def _require_idle_possible(project: ComposeProject, loaded: LoadedStack, service: str) -> None:

@@ -92,7 +92,8 @@ def _deployed_choice(project: ComposeProject) -> list[str]:
     """The services that are meant. Raises NoSuchObject if there is none, or a named one lacks."""
     chosen = [name for name in project.named or project.enabled if name in project.deployed]
     missing = [name for name in project.named if name not in chosen]
-    if missing or not chosen:
+    # Services of other profiles are left alone, and that is no failure.
+    if missing or not project.deployed:
         subject = f"the service {missing[0]}" if missing else f"the project {project.name}"
         advice = " ".join(["swarmlet compose up -d", *missing])
         raise NoSuchObject(f"{subject} is not deployed", advice=advice)
@@ -102,6 +103,9 @@ def _deployed_choice(project: ComposeProject) -> list[str]:
 def _deploy_as_they_are(
     app: App, project: ComposeProject, treatments: Mapping[str, Treatment], options: DeployOptions
 ) -> None:
+    if not treatments:
+        app.note(f"{project.name}: only services of other profiles or files are deployed")
+        return
     # The files get the meaning that they had in the last deployment.
     as_compose = is_remembered([service.details.spec for service in project.deployed.values()])
     sources = project.sources()._replace(as_compose=as_compose)

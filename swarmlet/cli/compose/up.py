@@ -1,6 +1,7 @@
 """``compose up``: ``stack deploy --as-compose`` for a project, or for some of its services."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import product
 from typing import Final
 
 import click
@@ -9,20 +10,23 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import parse_pairs
 from swarmlet.cli.compose import deploying, foreground
 from swarmlet.cli.compose import options as flags
+from swarmlet.cli.compose.exits import AbortRule
+from swarmlet.cli.compose.logs import as_in_compose
 from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.project import ComposeProject
-from swarmlet.cli.errors import BadValue, UsageError, parse_option
+from swarmlet.cli.errors import BadValue, UnsupportedCommand, UsageError, parse_option
 from swarmlet.cli.logs import LogOptions
+from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import NO_SEND, SEND
 from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS, REPLACE
 from swarmlet.cli.stacks.origins import announce
+from swarmlet.cli.stacks.reruns import gets_new_tasks
 from swarmlet.cli.stacks.selection import with_replicas
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import parse_count
+from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.compose.outline import with_dependencies
-
-_RUN_IT: Final = "swarmlet compose run SERVICE ends with that service, and has its exit status"
 
 
 @click.command(
@@ -63,16 +67,20 @@ _RUN_IT: Final = "swarmlet compose run SERVICE ends with that service, and has i
 @flags.NO_COLOR
 @flags.STOP_TIMEOUT
 @ignored("-y", "--yes", "--quiet-pull", "--quiet-build", "--menu")
-@refused("--abort-on-container-failure", "--abort-on-container-exit", way=_RUN_IT)
-@refused("--exit-code-from", way=_RUN_IT, takes_value=True)
-@refused("--no-start", way="start only what you need: swarmlet compose up -d SERVICE")
+@click.option("--abort-on-container-exit", is_flag=True, help="Stop all when a container exits.")
+@click.option("--abort-on-container-failure", is_flag=True, help="Stop all when a container fails.")
+@click.option(
+    "--exit-code-from", default="", metavar="SERVICE", type=SHORT_NAME,
+    help="Stop all when a container exits, and end with this service's status.",
+)  # fmt: skip
+@click.option("--no-start", is_flag=True, help="Only create the services that are missing.")
 @refused("-w", "--watch", way="after a change, repeat: swarmlet compose up -d --build")
 @refused(
     "-V", "--renew-anon-volumes",
     way="remove the service with compose down SERVICE, and its volume with swarmlet volume rm",
 )  # fmt: skip
 @pass_app
-def up(app: App, /, names: tuple[str, ...], **how: Json) -> None:
+def up(app: App, /, names: tuple[str, ...], **how: Json) -> int:
     """Create, update and start the project's services, or SERVICE with those that it depends on.
 
     A tag keeps its image until compose pull, and only missing images are built.
@@ -86,7 +94,11 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> None:
     chosen = project.named or project.enabled
     selected = chosen if how["no_deps"] else with_dependencies(project.outline, chosen)
     selected = [name for name in selected if name in project.enabled]
-    for flag, given in (("--scale", replicas), ("--attach", how["attach"])):
+    for flag, given in (
+        ("--scale", replicas),
+        ("--attach", how["attach"]),
+        ("--exit-code-from", how["exit_code_from"].split()),
+    ):
         if unknown := [name for name in given if project.fit_name(name) not in selected]:
             raise BadValue(f"{flag}: {unknown[0]} is not among the services of this command")
     sources = project.sources()._replace(send=how["send"], no_send=how["no_send"])
@@ -104,6 +116,13 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> None:
     )
     images = deploying.ImageChoice(how["pull"], how["build"], how["no_build"])
     loaded, options = deploying.choose_images(app, project, loaded, options, images)
+    if how["no_start"]:
+        idle = dict.fromkeys(selected, Treatment.IDLE)
+        options = options._replace(goal=Goal.WRITTEN, atomic=False)
+        asked = deploying.deploy_services(app, project, loaded, idle, options)
+        if not how["no_recreate"]:
+            _require_up_to_date(project, asked)
+        return 0
     treatments = {name: _treatment(how, is_chosen=name in chosen) for name in selected}
 
     def deploy() -> None:
@@ -111,8 +130,37 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> None:
 
     if how["detach"] or how["wait"] or how["dry_run"]:
         deploy()
-    else:
-        _attend(app, project, selected if how["attach_dependencies"] else chosen, deploy, how)
+        return 0
+    return _attend(app, project, selected if how["attach_dependencies"] else chosen, deploy, how)
+
+
+#: The parameters of ``up`` that ``create`` has too.
+_OF_CREATE: Final = {
+    *("names", "build", "no_build", "pull", "auth", "force_recreate", "no_recreate", "scale"),
+    *("remove_orphans", "accept_inputs", "send", "no_send", "dry_run", "yes"),
+}
+
+
+@click.command(
+    params=[param for param in up.params if param.name in _OF_CREATE],
+    epilog=example("swarmlet compose create && swarmlet compose start db"),
+)
+@click.pass_context
+def create(context: click.Context, /, **how: Json) -> None:
+    """Create the services that are missing, and leave them stopped, as up --no-start does."""
+    assert context.parent is not None  # the group, in which up looks for the project's options
+    context.parent.invoke(up, **how, no_start=True)
+
+
+def _require_up_to_date(project: ComposeProject, asked: Mapping[str, DesiredService]) -> None:
+    """Else the ``start`` of an upgrade script would run the old version, and report success."""
+    outdated = [project.short_name(name) for name, each in asked.items() if gets_new_tasks(each)]
+    if outdated:
+        names = " ".join(outdated)
+        raise UnsupportedCommand(
+            f"the files differ from {', '.join(outdated)}, which only a start can change",
+            advice=f"swarmlet compose up -d {names}; or first swarmlet compose rm -s {names}",
+        )
 
 
 def _require_compatible(how: Json) -> None:
@@ -120,6 +168,11 @@ def _require_compatible(how: Json) -> None:
         ("build", "no_build"),
         ("force_recreate", "no_recreate"),
         ("always_recreate_deps", "no_recreate"),
+        ("abort_on_container_exit", "abort_on_container_failure"),
+        *product(
+            ("detach", "wait", "no_start"),
+            ("abort_on_container_exit", "abort_on_container_failure", "exit_code_from"),
+        ),
     ):
         if how[first] and how[second]:
             pair = f"--{first} and --{second}".replace("_", "-")
@@ -135,9 +188,13 @@ def _treatment(how: Json, *, is_chosen: bool) -> Treatment:
 
 def _attend(
     app: App, project: ComposeProject, shown: Sequence[str], deploy: Callable[[], None], how: Json
-) -> None:
+) -> int:
     wanted = how["attach"] or [name for name in shown if project.outline[name].is_attached]
     unwanted = set(map(project.fit_name, how["no_attach"]))
     attached = [name for name in map(project.fit_name, wanted) if name not in unwanted]
-    log = LogOptions(timestamps=how["timestamps"], raw=how["no_log_prefix"], merges_streams=True)
-    foreground.attend(app, project, deploy, attached, log)
+    log = as_in_compose(project, LogOptions(timestamps=how["timestamps"], raw=how["no_log_prefix"]))
+    status_from = how["exit_code_from"] and project.fit_name(how["exit_code_from"])
+    on_exit = how["abort_on_container_exit"] or bool(status_from)
+    only_on_failure = how["abort_on_container_failure"]
+    abort = AbortRule(on_exit and not only_on_failure, on_exit or only_on_failure, status_from)
+    return foreground.attend(app, project, deploy, foreground.Attendance(attached, log, abort))

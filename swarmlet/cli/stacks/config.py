@@ -7,7 +7,7 @@ import hashlib
 import json
 import os
 import shlex
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -24,7 +24,7 @@ from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import BadValue, InvalidSpec, UsageError, parse_option
 from swarmlet.cli.https.stack_checks import certificate_problems
 from swarmlet.cli.secret import create_body, read_data
-from swarmlet.cli.stacks import packing
+from swarmlet.cli.stacks import packing, unneeded
 from swarmlet.cli.stacks.checkout import Checkout, read_checkout
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options, with_volumes_of_tags
@@ -107,6 +107,8 @@ class StackInputs(NamedTuple):
     #: Whether the files were found by their usual names; and the one that holds standard input.
     has_default_files: bool = False
     stdin_copy: str = ""
+    #: The short names of the services to deploy, if the inputs of the others may be missing.
+    only: Collection[str] | None = None
 
 
 class LoadedStack(NamedTuple):
@@ -147,6 +149,7 @@ def load_stack(
     only with ``deploys``. With ``has_name``, the files can use the stack's name as a variable.
     """
     data: list[bytes] = []
+    lacking: list[StackFileObject] = []
     decisions: list[str] = []
     rewrite_with = None
     as_compose = sources.as_compose
@@ -156,6 +159,7 @@ def load_stack(
     parse_option("the name of the stack", service_name, name)
     with report_stack_errors(app, after=after):
         project = read_project(sources._replace(as_compose=as_compose), name if has_name else "")
+        unneeded.forgive_env_files(project, name, sources.only)
         as_read = project
         project, builds = extract_builds(project, name) if sources.build else (project, {})
         project, unbuilt, unnamed = name_unbuilt(project, name)
@@ -183,6 +187,9 @@ def load_stack(
 
         def data_problems(converted: Stack) -> Sequence[Diagnostic]:
             payloads, problems = read_contents(converted, project)
+            lacking.extend(unneeded.unreadable_files(converted, problems, name, sources.only))
+            forgiven = {file.origin.path for file in lacking if file.origin}
+            problems = [problem for problem in problems if problem.path not in forgiven]
             problems += certificate_problems(converted, payloads)
             data.extend(payloads)
             if deploys:
@@ -191,6 +198,8 @@ def load_stack(
             return ()
 
         stack = validate_stack(project, name, data_problems)
+    data = [each for file, each in zip(stack.files, data, strict=True) if file not in lacking]
+    stack = stack._replace(files=[file for file in stack.files if file not in lacking])
     for warning in stack.warnings:
         app.warn(warning.line)
         app.explained.add(SpecNotice(warning.message, warning.cause, warning.about))
@@ -427,9 +436,10 @@ def _read_data(origin: DataSource, project: Project, *, is_placed: bool) -> byte
         return origin.text.encode()
     if origin.source == "file":
         return read_data(project.locate(origin.text))
-    if origin.text not in project.variables:
+    variables = project.file_variables.get(origin.mark.source.name, project.variables)
+    if origin.text not in variables:
         raise BadValue(f"the variable {origin.text} is not set")
-    return os.fsencode(project.variables[origin.text])  # the environment's own bytes
+    return os.fsencode(variables[origin.text])  # the environment's own bytes
 
 
 def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:

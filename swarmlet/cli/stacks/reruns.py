@@ -29,7 +29,7 @@ def with_reruns(
         for name, service in services.items()
         if service.existing is not None and service.is_as_compose and not service.is_idle
     }
-    replaced = {name for name in existing if _gets_new_tasks(services[name])}
+    replaced = {name for name in existing if gets_new_tasks(services[name])}
     jobs = {name for name in existing if is_unscheduled_job(services[name].spec)}
     forced_jobs = {name for name in jobs if services[name].is_forced}
     asked = [name for name in existing if name not in replaced or name in forced_jobs]
@@ -50,7 +50,7 @@ def with_reruns(
     return result
 
 
-def _gets_new_tasks(service: DesiredService) -> bool:
+def gets_new_tasks(service: DesiredService) -> bool:
     changed = service.changed
     if changed is None or service.existing is None:
         return False

@@ -9,7 +9,7 @@ import os
 import shutil
 import stat
 import tarfile
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Container, Generator, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final, cast
@@ -41,29 +41,46 @@ def file_errors(action: str, path: object) -> Generator[None]:
 
 def pack(source: Path, name: str, *, keeps_owners: bool, warn: Warn) -> Iterator[bytes]:
     """Yield an archive of a file or a folder, under ``name``; for "", only a folder's contents."""
-    for path, entry_name in _walk(source, name):
+    return blocks(entries(source, name, keeps_owners=keeps_owners, warn=warn))
+
+
+def entries(
+    source: Path, name: str, *, keeps_owners: bool, warn: Warn, without: Container[Path] = ()
+) -> Iterator[tuple[Path, tarfile.TarInfo]]:
+    """Yield each path that :func:`pack` takes, with its header."""
+    for path, entry_name in _walk(source, name, without):
         with file_errors("read", path):
-            entry = _entry_of(path, entry_name, keeps_owners=keeps_owners)
-            if entry is None:
-                warn(f"{path} is left out: it is no file, folder or link")
-            elif entry.isreg():
+            entry = entry_of(path, entry_name, keeps_owners=keeps_owners)
+        if entry is None:
+            warn(f"{path} is left out: it is no file, folder or link")
+        else:
+            yield path, entry
+
+
+def blocks(found: Iterable[tuple[Path, tarfile.TarInfo]]) -> Iterator[bytes]:
+    """Yield the archive of what :func:`entries` has found."""
+    for path, entry in found:
+        if entry.isreg():
+            with file_errors("read", path):
                 yield from _file_blocks(path, entry)
-            else:
-                yield entry.tobuf()
+        else:
+            yield entry.tobuf()
     yield bytes(2 * tarfile.BLOCKSIZE)
 
 
-def _walk(path: Path, name: str) -> Iterator[tuple[Path, str]]:
+def _walk(path: Path, name: str, without: Container[Path]) -> Iterator[tuple[Path, str]]:
+    if path in without:
+        return
     if name:
         yield path, name
     with file_errors("read", path):
         is_folder = stat.S_ISDIR(path.lstat().st_mode)
         children = sorted(path.iterdir()) if is_folder else []
     for child in children:
-        yield from _walk(child, f"{name}/{child.name}".removeprefix("/"))
+        yield from _walk(child, f"{name}/{child.name}".removeprefix("/"), without)
 
 
-def _entry_of(path: Path, name: str, *, keeps_owners: bool) -> tarfile.TarInfo | None:
+def entry_of(path: Path, name: str, *, keeps_owners: bool) -> tarfile.TarInfo | None:
     status = path.lstat()
     entry = tarfile.TarInfo(name)
     entry.mode = stat.S_IMODE(status.st_mode)
@@ -139,11 +156,15 @@ class Unpacker:
         self._warn = warn
         self._new_folders: list[tuple[Parts, tarfile.TarInfo]] = []
 
-    def unpack(self, archive: tarfile.TarFile) -> None:
+    def unpack(
+        self,
+        archive: tarfile.TarFile,
+        is_wanted: Callable[[tarfile.TarInfo], bool] = lambda _: True,
+    ) -> None:
         """Raises CliError, also for an entry that would leave the folder."""
         for entry in archive:
             parts = self._place_of(entry.name)
-            if parts:
+            if parts and is_wanted(entry):
                 with file_errors("write", self._folder.joinpath(*parts)):
                     self._write(archive, entry, parts)
         # Last, because a folder's mode may forbid writing, and each write changes its time.

@@ -321,7 +321,13 @@ def copy_in(app: App, source: str, task: str, destination: str, options: CopyOpt
     way_out = f"swarmlet exec {task} sh -c 'cat > PATH' < FILE writes a file"
     _require_on_disk(running, task, _absolute(f"{folder}/{name}"), way_out)
     # Without this, a file would replace a whole folder of the same name.
-    app.client.upload(remote.route, {"path": folder, "noOverwriteDirNonDir": "true"}, archive)
+    query = {"path": folder, "noOverwriteDirNonDir": "true"}
+    try:
+        app.client.upload(remote.route, query, archive)
+    except RemoteError as error:
+        if "resource busy" in error.message:  # the engine's only sign of a mounted file
+            error.advice = f"cp cannot replace a file that is mounted by itself; {way_out}"
+        raise
     if running and "." not in task and task != running["ID"]:
         _note_other_tasks(app, task, running["ServiceID"], running["ID"])
 

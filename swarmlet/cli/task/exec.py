@@ -80,18 +80,11 @@ def run_inside(app: App, task: str, command: RemoteCommand, *, privileged: bool 
         "AttachStdout": True,
         "AttachStderr": True,
         "Tty": tty,
-        "Env": list(command.env),
-        "User": command.user,
-        "WorkingDir": command.workdir,
         "Privileged": privileged,
-        "Cmd": list(command.words or SHELL),
     }
     if tty and sys.stdout.isatty():
         body["ConsoleSize"] = streams.terminal_size()  # engines before 23.0 need a resize too
-    running_task = task_lookup.find_running_task(app, task)
-    exec_path = f"/containers/{quote_segment(running_task['ID'] if running_task else task)}/exec"
-    with task_lookup.advising_full_name(task):
-        path = f"/exec/{quote_segment(str(app.client.post(exec_path, body)['Id']))}"
+    path = _create(app, task, command, body)
     try:
         _run(app, path, interactive=interactive, tty=tty)
     except KeyboardInterrupt:
@@ -104,6 +97,26 @@ def run_inside(app: App, task: str, command: RemoteCommand, *, privileged: bool 
         missing = "such program" if command.words else "shell"
         app.note(f"if the image has no {missing}, bring one: swarmlet exec --image busybox {task}")
     return status
+
+
+def start_inside(app: App, task: str, command: RemoteCommand, *, privileged: bool = False) -> None:
+    """Start a command in a task's container, and leave it running."""
+    path = _create(app, task, command, {"Privileged": privileged})
+    app.client.post(f"{path}/start", {"Detach": True})
+
+
+def _create(app: App, task: str, command: RemoteCommand, settings: Json) -> str:
+    """Create an exec, and return its path in the API."""
+    body = settings | {
+        "Env": list(command.env),
+        "User": command.user,
+        "WorkingDir": command.workdir,
+        "Cmd": list(command.words or SHELL),
+    }
+    running_task = task_lookup.find_running_task(app, task)
+    exec_path = f"/containers/{quote_segment(running_task['ID'] if running_task else task)}/exec"
+    with task_lookup.advising_full_name(task):
+        return f"/exec/{quote_segment(str(app.client.post(exec_path, body)['Id']))}"
 
 
 def run_beside(
@@ -131,6 +144,8 @@ def run_beside(
 def _streams(app: App, command: RemoteCommand) -> tuple[bool, bool]:
     """Decide whether to forward stdin, and whether the command gets a TTY."""
     tty = bool(command.tty)
+    if command.spares_input:
+        return False, tty
     if command.interactive:
         if tty:
             streams.require_terminal_input()

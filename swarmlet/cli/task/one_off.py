@@ -3,7 +3,7 @@
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final
@@ -13,6 +13,7 @@ import trio
 from swarmlet.cli.app import App
 from swarmlet.cli.common import terminal
 from swarmlet.cli.task import shared_connection, streams
+from swarmlet.cli.task.loans import Loan
 from swarmlet.client.api import RemoteError
 from swarmlet.client.duplex import CHUNK
 from swarmlet.errors import Unavailable
@@ -25,7 +26,7 @@ from swarmlet.model.one_offs import (
     StopOneOff,
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost
-from swarmlet.rpc.multiplex import Multiplexer
+from swarmlet.rpc.multiplex import Multiplexer, SharedStream
 
 #: The key, and what a terminal shows when it was pressed twice and nothing has answered.
 _CTRL_C: Final = b"\x03"
@@ -46,11 +47,13 @@ class OneOffLost(Unavailable):
         self.outcome = "its node stops and removes it; it is not started again"
 
 
-def attend(app: App, path: str, request: OneOffRequest, *, passes_input: bool) -> int:
+def attend(
+    app: App, path: str, request: OneOffRequest, *, passes_input: bool, loans: Sequence[Loan] = ()
+) -> int:
     """Start a one-off by the route at ``path``, and return its exit status."""
     with shared_connection.connect(app.client, path, request) as connection:
         session = _Session(app, connection, tty=request.tty, passes_input=passes_input)
-        ended = shared_connection.run_async(session.run)
+        ended = shared_connection.run_async(partial(session.run, loans))
     if ended.error:
         error = RemoteError(500, ended.error, code=ended.code, advice=ended.advice)
         error.remote_exit_status = ended.exit_status
@@ -74,14 +77,19 @@ class _Session:
         self._output_ended = trio.Event()
         self._last_output = b""
 
-    async def run(self) -> OneOffEnded:
+    async def run(self, loans: Sequence[Loan]) -> OneOffEnded:
         ended = None
         with self._raw_keys, trio.open_signal_receiver(*_signals()) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._connection.run)
                 nursery.start_soon(self._pass_output, nursery.cancel_scope)
                 nursery.start_soon(self._follow_signals, signals, nursery.cancel_scope)
-                ended = await self._follow_reports(nursery)
+                async with trio.open_nursery() as copies:
+                    for loan in loans:
+                        copies.start_soon(_lend, loan, self._connection.open())
+                    ended = await self._follow_reports(nursery)
+                    if ended is None or ended.error:
+                        copies.cancel_scope.cancel()
                 await self._output_ended.wait()
                 nursery.cancel_scope.cancel()
         if self._signal:
@@ -167,6 +175,23 @@ class _Session:
             with suppress(BrokenPipeError):  # stderr may be the same pipe
                 self._app.warn(f"{cause}: the one-off {fate}; it does not go on")
         return OneOffEnded(128 + self._signal)
+
+
+async def _lend(loan: Loan, node: SharedStream) -> None:
+    """Send a loan's files, and take them back. The node's last report tells of a broken stream."""
+
+    def send() -> None:
+        for chunk in loan.pack():
+            trio.from_thread.run(node.send_all, chunk)
+
+    def receive() -> bytes:
+        return trio.from_thread.run(node.receive_some)
+
+    with suppress(trio.BrokenResourceError):
+        await trio.to_thread.run_sync(send)
+        await node.send_eof()
+        if loan.path.is_returned:
+            await trio.to_thread.run_sync(loan.take_back, iter(receive, b""))
 
 
 def _signals() -> list[int]:

@@ -2,6 +2,7 @@
 
 import shlex
 import sys
+from collections.abc import Sequence
 from typing import Final
 
 import click
@@ -11,6 +12,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import SERVICE
 from swarmlet.cli.errors import FULL_NAME, UsageError, parse_option
 from swarmlet.cli.task import one_off, streams
+from swarmlet.cli.task.loans import Loan
 from swarmlet.cli.task.streams import RemoteCommand
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.model.json_types import Json
@@ -78,7 +80,13 @@ def parse_entrypoint(text: str | None) -> tuple[str, ...]:
     return tuple(parse_option("--entrypoint", shlex.split, text) or [""])
 
 
-def run_one_off(app: App, service: str, command: RemoteCommand, settings: OneOffRequest) -> int:
+def run_one_off(
+    app: App,
+    service: str,
+    command: RemoteCommand,
+    settings: OneOffRequest,
+    loans: Sequence[Loan] = (),
+) -> int:
     """Run a one-off of ``web``, ``web.SLOT`` or ``web.NODE``, and return its exit status.
 
     ``settings`` has the parts of the request that a command in a task lacks.
@@ -87,7 +95,7 @@ def run_one_off(app: App, service: str, command: RemoteCommand, settings: OneOff
     # A terminal would change the bytes of a file, and could not pass its end on.
     if tty and (command.interactive or streams.has_redirected_input()):
         streams.require_terminal_input()
-    passes_input = not tty or sys.stdin.isatty()
+    passes_input = not command.spares_input and (not tty or sys.stdin.isatty())
     name, _, slot = service.partition(".")
     request = replace(
         command.as_one_off(tty=tty),
@@ -96,10 +104,11 @@ def run_one_off(app: App, service: str, command: RemoteCommand, settings: OneOff
         write_volumes=settings.write_volumes,
         shares_volumes=settings.shares_volumes,
         task_template=settings.task_template,
+        lent_paths=tuple(loan.path for loan in loans),
     )
     path = f"/swarmlet/services/{quote_segment(name)}/run"
     try:
-        return one_off.attend(app, path, request, passes_input=passes_input)
+        return one_off.attend(app, path, request, passes_input=passes_input, loans=loans)
     except RemoteError as error:
         if error.missing_name("service", [name]):  # docker run takes an image here
             error.advice = f"{FULL_NAME}; swarmlet service create runs an image"

@@ -32,6 +32,8 @@ class RemoteCommand(NamedTuple):
     workdir: str = ""
     interactive: bool = False
     tty: bool | None = None
+    #: The user has said that it must not read stdin.
+    spares_input: bool = False
 
     @classmethod
     def parse(cls, words: tuple[str, ...], given: Json) -> "RemoteCommand":

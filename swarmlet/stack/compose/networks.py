@@ -131,7 +131,7 @@ def _without_bridge_options(network: YamlNode, options: FieldReader) -> YamlNode
 _CHOSEN: Final = ("ipv4_address", "ipv6_address", "interface_name")
 #: Every network of a cluster leads out in the same way.
 _ORDER: Final = ("priority", "gw_priority")
-_REFUSED: Final = {
+REFUSED_KEYS: Final = {
     "mac_address": "each task gets one of its own; remove it, or use network_mode: host",
     "link_local_ips": "each task gets addresses of its own; remove them, and use aliases:",
     "driver_opts": "a task's interface has no options; remove them, or use sysctls:",
@@ -141,10 +141,10 @@ _REFUSED: Final = {
 def translate_attachments(root: YamlNode, rewriting: Rewriting) -> YamlNode:
     def translated(name: str, service: YamlNode) -> YamlNode:
         reader = rewriting.reader(name, service)
-        reader.refuse("mac_address", _REFUSED["mac_address"])
+        reader.refuse("mac_address", REFUSED_KEYS["mac_address"])
         for network, attachment in node_at(service, "networks").fields.items():
             _check_attachment(root, name, reader.child("networks").child(network), rewriting)
-            plain = without_keys(attachment, *_CHOSEN, *_ORDER, *_REFUSED)
+            plain = without_keys(attachment, *_CHOSEN, *_ORDER, *REFUSED_KEYS)
             service = with_key(service, ["networks", network], plain)
         if ports := node_at(service, "ports").items:
             service = with_key(service, ["ports"], list(map(_plain_port, ports)))
@@ -156,7 +156,7 @@ def translate_attachments(root: YamlNode, rewriting: Rewriting) -> YamlNode:
 def _check_attachment(
     root: YamlNode, name: str, attachment: FieldReader, rewriting: Rewriting
 ) -> None:
-    for key, reason in _REFUSED.items():
+    for key, reason in REFUSED_KEYS.items():
         attachment.refuse(key, reason)
     for key in _CHOSEN:
         if not (text := attachment.text(key)):

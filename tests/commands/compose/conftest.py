@@ -1,6 +1,9 @@
 """The folder of the project ``shop``, and a registry with its images."""
 
+from unittest import mock
+
 import pytest
+from swarmlet.cli.task import one_off
 
 from tests.commands.polls import polls_each_second  # noqa: F401 - a fixture
 from tests.commands.stacks.builder import Builder
@@ -77,3 +80,14 @@ def running(compose, shop):
 @pytest.fixture
 def builder(cluster, monkeypatch):
     return Builder(cluster, monkeypatch)
+
+
+@pytest.fixture
+def one_offs(monkeypatch):
+    """The requests for one-offs, each of which ends with the status 7.
+
+    A real one needs sockets and an event loop of its own.
+    """
+    attend = mock.Mock(return_value=7)
+    monkeypatch.setattr(one_off, "attend", attend)
+    return lambda: [call.args[2] for call in attend.call_args_list]

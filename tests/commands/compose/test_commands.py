@@ -1,23 +1,10 @@
 """``compose`` run, stop, start, restart, down and rm, and what it shows."""
 
 import json
-from unittest import mock
 
 import pytest
-from swarmlet.cli.task import one_off
 
 # -- run -------------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def one_offs(monkeypatch):
-    """The requests for one-offs, each of which ends with the status 7.
-
-    A real one needs sockets and an event loop of its own.
-    """
-    attend = mock.Mock(return_value=7)
-    monkeypatch.setattr(one_off, "attend", attend)
-    return lambda: [call.args[2] for call in attend.call_args_list]
 
 
 def test_run_before_up_starts_the_dependencies_and_not_the_service(compose, shop, one_offs):
@@ -297,7 +284,7 @@ def test_config_lists_names_without_a_cluster(shop):
 
 def test_config_shows_the_files_as_compose_does_and_fails_for_a_mistake(cli, compose, shop):
     text = "name: Blog\nservices: {web: {image: '${COMPOSE_PROJECT_NAME}'}}"
-    result = cli("compose", "-f", "-", "config", "--format", "json", stdin=text)
+    result = cli("compose", "-f", "-", "config", "--no-normalize", "--format", "json", stdin=text)
     assert json.loads(result.out) == {"name": "blog", "services": {"web": {"image": "blog"}}}
     (shop.folder / "compose.override.yml").write_text("services: {web: {imge: x}}")
     assert "compose.override.yml:1" in compose("config -q", 8).err
@@ -315,10 +302,10 @@ def test_a_mistaken_or_unsupported_compose_command_gives_advice_and_changes_noth
         (f"-p {'x' * 39} up", 2, "set COMPOSE_PROJECT_NAME"),
         ("-f none.yml up", 8, "none.yml"),
         ("--project-directory / up", 2, "has a compose.yaml"),
-        ("run -v .:/x web", 16, "compose.swarmlet.yml"),
+        ("run -v .:x web", 2, "must be below /"),
         ("run --service-ports web", 16, "has no --service-ports"),
-        ("up --exit-code-from web", 16, "swarmlet compose run SERVICE"),
-        ("create", 16, "swarmlet compose up -d SERVICE"),
+        ("up -d --exit-code-from web", 2, "contradict"),
+        ("pause", 16, "swarmlet compose stop"),
         ("--dry-run down", 16, "only up has it"),
     ]:
         with shop.unchanged():

@@ -26,15 +26,7 @@ stack update shop: stack deploy -c
 down: compose down | stop STACK | stack rm
 compose attach web: compose logs -f
 compose events: events
-compose images: compose ps
-compose kill web: compose stop
-compose ls: stack ls
-compose port web 80: compose ps
-compose scale web=2: compose up -d --scale
-compose stats: stats
-compose top: top
 compose unpause: compose start
-compose volumes: volume ls
 ps -a: service ls | task ls
 ls: service ls | stack ls | node ls
 services: service ls

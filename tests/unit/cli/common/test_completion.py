@@ -49,6 +49,7 @@ FREE = {
     "notify add url", "backup enable place",
     "setup destinations", "node add destinations", "upgrade machine",
     "import host", "forward ports", "run command", "compose exec command", "compose run command",
+    "compose port number",
 }  # fmt: skip
 
 

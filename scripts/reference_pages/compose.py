@@ -1,0 +1,81 @@
+"""The one table of what ``swarmlet compose`` refuses, or does in another way than Compose."""
+
+import json
+from collections.abc import Iterator
+from importlib.resources import files
+from typing import Final
+
+import click
+from scripts.reference_pages.markdown import code, codes, prose, table
+from swarmlet.cli.compose.options import RefusedOption
+from swarmlet.cli.compose.refused import REFUSED_COMMANDS
+from swarmlet.cli.main import cli
+from swarmlet.cli.system.man import walk_commands
+from swarmlet.stack.compose.networks import REFUSED_KEYS
+
+#: What depends on a value or on the cluster's state, so that no option or key declares it.
+_DIFFERENCES: Final = {
+    "`config`": "It keeps the file's order of sections, and commands as they were written.",
+    "`cp`": "It needs a running container.",
+    "`create`, `up --no-start`": "They fail for a service that exists with other settings. "
+    "A created service has no container until it starts.",
+    "`down -v`": "It asks first; in scripts, add `--yes`.",
+    "`kill`": "`KILL` and `TERM` stop a service within its `stop_grace_period`. "
+    "Other signals need `sh` in the image.",
+    "`logs`": "It also shows earlier containers, even after `down -v`; `--since` leaves them out. "
+    "With `-f`, it goes on when a container ends.",
+    "`ps`": "It shows only the file's command, health check and published ports, not the image's. "
+    "It lists no one-off and no sleeping service, and ignores `psFormat`.",
+    "`restart`, `start`": "They make a new container, so files outside volumes are lost.",
+    "`run`": "It always removes its container. While a service runs, a second copy of its program "
+    "gets its data [read-only](../one-offs.md#volumes).",
+    "`run -v`": "A local path is [copied there and back](../compose.md#one-offs-with-local-files).",
+    "`top`": "Only an admin sees the processes. Others get one line for each container.",
+    "`up` without `-d`": "Both streams of the logs go to stdout. It fails if a service has failed.",
+    "`up` with a failed dependency": "The services that wait for it are not created.",
+    "`-t`, `--timeout`": "It has no effect: set `stop_grace_period`.",
+    "`--all-resources`, `--compatibility`": "They have no effect.",
+    "progress and errors": "They have other words, and swarmlet's "
+    "[exit statuses](commands.md#exit-status).",
+    "an edited file": "A program sees it only after `up` or `restart`.",
+    "an anonymous volume": "It outlasts `down`, and `run` gets the service's own.",
+    "sent files": "They belong to the container's user, unless that is root. "
+    "A config is always read-only.",
+    "values": "They stay as they were written: Compose turns `010` into `8`, "
+    "and an unset `$word` in an env file into nothing.",
+    "the project's name": "With mounted files, it can have 38 characters. Choose one with `-p`.",
+    "`network_mode: service:NAME`": "The service starts and stops only with that one.",
+    "`ipv4_address`, `interface_name`": "They are dropped, or refused if a key mentions the value.",
+    "`macvlan`, another service's `pid` or `ipc`, an image's `subpath`": "They are refused.",
+}
+
+
+def page() -> Iterator[str]:
+    yield "# Differences from Docker Compose"
+    yield (
+        "[From Docker Compose](../compose.md) explains what works. "
+        "A refusal changes nothing, and names its way out."
+    )
+    refusals = [(code(name), way) for name, way in REFUSED_COMMANDS.items()]
+    refusals += [*sorted(_refused_options()), *sorted(_refused_keys())]
+    rows = [(subject, f"Refused: {prose(way)}.") for subject, way in refusals]
+    yield table(("in Compose", "in `swarmlet compose`"), [*rows, *_DIFFERENCES.items()])
+
+
+def _refused_options() -> Iterator[tuple[str, str]]:
+    root = click.Context(cli, info_name="swarmlet")
+    for context, command in walk_commands(root, cli):
+        verb = context.command_path.removeprefix("swarmlet compose")
+        for option in command.params:
+            if isinstance(option, RefusedOption):
+                yield codes(f"{verb} {flag}".strip() for flag in option.opts), option.help or ""
+
+
+def _refused_keys() -> Iterator[tuple[str, str]]:
+    schema = json.loads(files("swarmlet.stack").joinpath("schema.json").read_text())
+    service = schema["$defs"]["service"]
+    for key, way in service["x-never"].items():
+        if key not in service["x-compose"]:
+            yield code(f"{key}:"), way
+    for key, way in REFUSED_KEYS.items():
+        yield f"`{key}:` in a service's network", way

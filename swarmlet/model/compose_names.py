@@ -1,0 +1,17 @@
+"""The name that Docker Compose would give the container of a stack's replica."""
+
+from typing import Final
+
+from swarmlet.model.specs import ServiceSpec, stack_of
+
+#: Label of a service: its ``container_name``. Older managers would warn of a new ``swarmlet.*``.
+CONTAINER_NAME_LABEL: Final = "io.swarmlet.container-name"
+
+
+def container_name(spec: ServiceSpec, number: int) -> str:
+    """``shop-web-1``, or the name that the file has chosen. Only one replica can have that."""
+    chosen = spec.labels.get(CONTAINER_NAME_LABEL)
+    if chosen and number == 1:
+        return chosen
+    project = stack_of(spec)
+    return f"{project}-{spec.name.removeprefix(f'{project}_')}-{number}"

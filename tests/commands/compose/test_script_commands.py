@@ -1,0 +1,131 @@
+"""The commands and options of ``compose`` that applications' own scripts use."""
+
+import json
+
+import pytest
+from swarmlet.model.one_offs import LentPath
+
+
+def test_compose_alone_succeeds_since_scripts_look_for_it_so(compose):
+    assert "Usage:" in compose("").out
+
+
+def test_the_lists_have_composes_forms_and_tell_whether_the_project_runs(compose, shop):
+    shop.write("services: {web: {image: 'db:17', ports: ['8080:80'], volumes: [./data:/data]}}")
+    compose("up --detach=true --menu=false --pull if_not_present")
+    row = json.loads(compose("ps --format json").out)
+    assert (row["Name"], row["Ports"], row["ExitCode"]) == ("shop-web-1", "0.0.0.0:8080->80/tcp", 0)
+    assert compose("port web 80").out == "0.0.0.0:8080\n"
+    compose("port --protocol udp web 80", 3)
+    assert compose("images").out.splitlines()[1].split()[:3] == ["shop-web-1", "db", "17"]
+    assert json.loads(compose("ls --filter name=^sh --format=json").out) == [
+        {"Name": "shop", "Status": "running(1)", "ConfigFiles": "compose.yml"}
+    ]
+    assert "web" in compose("top").out  # although this engine lists no processes
+    compose("kill")
+    assert compose("top").out + compose("ls -q").out == ""
+    assert "exited(1)" in compose("ls -a").out
+    compose("down")
+    assert compose("volumes -q").out.startswith("shop_data-")
+
+
+def test_create_starts_nothing_and_does_not_pass_over_a_change(compose, shop):
+    compose("create")
+    compose("up --no-start")
+    assert compose("ps --services --status created").out == "db\nweb\n"
+    assert "compose up -d web" in compose("create", 16, env={"COLOUR": "blue"}).err
+    assert shop.take_events() == []
+    compose("start")
+    compose("scale web=2")
+    assert shop.take_starts() == ["db", "web", "web"]
+
+
+TESTS = "services: {db: {image: 'db:17', restart: always}, tests: {image: '${KIND}:1'}}"
+
+
+def test_up_stops_all_at_an_exit_of_this_run_and_has_its_status(compose, shop):
+    shop.write(TESTS)
+    for option, kind, status in [
+        ("--abort-on-container-failure", "crashes", 1),
+        ("--exit-code-from tests", "completes", 0),
+        ("--exit-code-from db", "completes", 143),
+    ]:
+        compose(f"up {option}", status, env={"KIND": kind})
+        assert shop.running() == []
+
+
+def test_wait_has_the_status_of_the_service(compose, shop):
+    shop.write(TESTS)
+    shop.cluster.env["KIND"] = "crashes"
+    compose("wait tests", 3)
+    compose("up -d")
+    compose("wait --down-project tests", 1)
+    assert shop.services() == []
+
+
+@pytest.mark.usefixtures("running")
+def test_no_signal_goes_to_the_first_process_of_a_node(compose, shop):
+    shop.containers("web")[0]["HostConfig"]["PidMode"] = "host"
+    assert "shares its node's processes" in compose("kill -s SIGINT web", 16).err
+
+
+def test_restart_succeeds_while_only_another_profile_runs(compose, shop):
+    compose("up -d --no-deps tools")
+    with shop.unchanged():
+        compose("restart")
+
+
+def test_run_needs_only_its_own_inputs_and_finds_those_of_an_include(compose, shop, one_offs):
+    shop.write("""
+        include: [{path: part.yml, env_file: part.env}]
+        services: {web: {image: 'db:17', secrets: [key], env_file: generated.env}}
+        secrets: {key: {file: generated.key}}
+    """)
+    part = "{services: {setup: {image: 'db:17', secrets: [own]}}, secrets: {own: {environment: A}}}"
+    for name, text in {"part.yml": part, "part.env": "A=1", ".env": "B=2"}.items():
+        (shop.folder / name).write_text(text)
+    compose("run -e B -e UNSET --env-from-file part.env --rm=true setup go --rm=false", 7)
+    [request] = one_offs()
+    assert (request.env, request.cmd) == (("A=1", "B=2"), ("go", "--rm=false"))
+    error = compose("run web", 8).err
+    assert "generated.env" in error
+    assert "generated.key" in error
+
+
+@pytest.mark.usefixtures("with_data", "running")
+def test_run_mounts_the_real_data_or_refuses(compose, shop, one_offs):
+    assert "leaves out" in compose("run --no-deps -v .:/backup -v data:/from:ro web", 7).err
+    for mount, text in [
+        ("./library/2027:/from", "is in the cluster"),
+        ("dta:/from", "keeps no volume dta"),
+        ("./compose.yml:/data/settings", "inside the mount /data"),
+    ]:
+        assert text in compose(f"run -v {mount} db", 16).err
+    shop.claim_version("0.5.0")
+    assert "older release" in compose("run -v ./backup:/backup db", 16).err
+    [request] = one_offs()
+    assert request.lent_paths == (LentPath("/backup"),)
+    [mount] = request.task_template.container.mounts
+    assert (mount.source, mount.target, mount.read_only) == ("shop_data", "/from", True)
+
+
+def test_config_prints_long_forms_that_deploy_as_the_same_project(compose, shop):
+    shop.write("""
+        services:
+          web:
+            image: db:17
+            environment: [PRICE=$$5]
+            ports: ["${PORT:-8080}:80"]
+            volumes: [data:/data]
+        volumes: {data: }
+    """)
+    tree = json.loads(compose("config --format json").out)
+    assert tree["services"]["web"]["environment"] == {"PRICE": "$$5"}
+    assert tree["services"]["web"]["ports"][0]["published"] == "8080"
+    assert tree["volumes"] == {"data": {"name": "shop_data"}}
+    assert "- ${PORT:-8080}:80" in compose("config --no-interpolate").out
+    assert compose("config --variables").out.splitlines()[1].split() == ["PORT", "false", "8080"]
+    assert compose("config --hash web").out != compose("config --hash web", env={"PORT": "1"}).out
+    compose("up -d")
+    shop.write(compose("config").out)
+    assert "unchanged" in compose("up -d").err

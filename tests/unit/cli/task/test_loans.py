@@ -1,0 +1,64 @@
+"""What comes back from a one-off to a folder that it has borrowed."""
+
+import io
+import tarfile
+
+import pytest
+from swarmlet.cli.task import archives
+from swarmlet.cli.task.loans import Loan
+from swarmlet.model.one_offs import LentPath
+
+
+@pytest.fixture
+def lent(tmp_path):
+    """A loan that has been sent, its folder here, and its copy in the one-off."""
+    here = tmp_path / "here"
+    here.mkdir()
+    for name in ("old", "notes", "mounted"):
+        (here / name).write_text("first")
+    loan = Loan(here, LentPath("/backup"), pytest.fail, covered=[here / "mounted"])
+    there = tmp_path / "there"
+    there.mkdir()
+    with tarfile.open(fileobj=io.BytesIO(b"".join(loan.pack()))) as archive:
+        unpacker = archives.Unpacker(there, "", is_named=False, keeps_owners=False, warn=print)
+        unpacker.unpack(archive)
+    return loan, here, there
+
+
+def archive_of(folder):
+    return archives.pack(folder, "backup", keeps_owners=False, warn=pytest.fail)
+
+
+def contents(folder):
+    return {path.name: path.read_text() for path in folder.iterdir()}
+
+
+def test_new_and_removed_files_come_back_but_nothing_of_an_inner_mount(lent):
+    loan, here, there = lent
+    assert not (there / "mounted").exists()
+    (there / "mounted").write_text("a secret")
+    (there / "old").rename(there / "new")
+    loan.take_back(archive_of(there))
+    assert contents(here) == {"new": "first", "notes": "first", "mounted": "first"}
+
+
+def test_an_edit_during_the_run_is_neither_undone_nor_removed(lent):
+    loan, here, there = lent
+    (there / "old").unlink()
+    for name in ("old", "notes"):
+        (here / name).write_text("edited")
+    loan.take_back(archive_of(there))
+    assert contents(here) == {"old": "edited", "notes": "edited", "mounted": "first"}
+
+
+def test_a_stream_that_breaks_off_removes_nothing(lent):
+    loan, here, there = lent
+    (there / "old").unlink()
+
+    def broken():
+        yield from archive_of(there)
+        raise EOFError
+
+    with pytest.raises(EOFError):
+        loan.take_back(broken())
+    assert (here / "old").exists()
