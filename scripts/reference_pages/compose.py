@@ -35,8 +35,8 @@ _DIFFERENCES: Final = {
     "`up` with a failed dependency": "The services that wait for it are not created.",
     "`-t`, `--timeout`": "It has no effect: set `stop_grace_period`.",
     "`--all-resources`, `--compatibility`": "They have no effect.",
-    "progress and errors": "They have other words, and swarmlet's "
-    "[exit statuses](commands.md#exit-status).",
+    "progress and errors": "They have other words. Outside `as-docker`, a failure has one of "
+    "swarmlet's [exit statuses](commands.md#exit-status), and not always 1.",
     "an edited file": "A program sees it only after `up` or `restart`.",
     "an anonymous volume": "It outlasts `down`, and `run` gets the service's own.",
     "sent files": "They belong to the container's user, unless that is root. "

@@ -6,6 +6,7 @@ from typing import ClassVar, Final, TypeVar
 
 import click
 
+from swarmlet.cli.compose.stand_in import failure_status
 from swarmlet.cli.tree import FLAGS_WITHOUT_VALUE, NO_OPTIONS
 from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.errors import UNLOCK, SwarmletError
@@ -94,7 +95,8 @@ def parse_option(flag: str, parse: Callable[[str], T], text: str) -> T:
 
 
 def exit_status_of(error: SwarmletError) -> int:
-    return error.remote_exit_status if isinstance(error, RemoteError) else error.exit_status
+    own = error.remote_exit_status if isinstance(error, RemoteError) else error.exit_status
+    return failure_status(own)
 
 
 def missing_service_names(error: SwarmletError) -> tuple[str, ...]:

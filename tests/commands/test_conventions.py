@@ -38,9 +38,12 @@ def test_every_list_supports_tables_json_quiet_and_templates(cli, one_of_everyth
         assert table[0] == table[0].upper(), path
         in_json = cli(*line, "--format", "json").out
         rows = [json.loads(text) for text in in_json.splitlines()]
+        if path == "compose ls":  # one array, as in Compose
+            [rows] = rows
         assert len(rows) == len(table) - 1 > 0, path
         assert cli("--format", "json", *line).out == in_json, path
-        assert cli(*line, "--format", "{{json .}}").out == in_json, path
+        by_template = cli(*line, "--format", "{{json .}}").out.splitlines()
+        assert list(map(json.loads, by_template)) == rows, path
         idents = [row.get("ID") or row["Name"] for row in rows]
         assert cli(*line, "-q").out.splitlines() == idents, path
         assert cli("-q", *line).out.splitlines() == idents, path
@@ -68,6 +71,7 @@ MORE = {
     "client update": ["--role", "viewer"],
     "cp": ["nope:/file"],
     "compose cp": ["nope:/file"],
+    "compose port": ["nope"],
     "forward": ["nope"],
     "network why": ["nodes"],
     "stack rm": ["--yes"],
@@ -101,7 +105,8 @@ NAMED = [
 
 
 def _line(path: str) -> list[str]:
-    last = {"service scale": "nope=2", "forward": "0:80"}.get(path, "nope")
+    lasts = {"scale": "nope=2", "forward": "0:80", "port": "80"}
+    last = lasts.get(path.rsplit(maxsplit=1)[-1], "nope")
     return [*path.split(), *MORE.get(path, ()), last]
 
 

@@ -83,25 +83,30 @@ def execute(app: App, /, service: str, command: tuple[str, ...], **how: Json) ->
 def copy(app: App, /, source: str, destination: str, **how: Json) -> None:
     """Copy a file or a folder into a running container, or out of it.
 
-    Write the container's side as SERVICE:PATH. Of several replicas, one gets the copy.
+    Write the container's side as SERVICE:PATH. Without --index, all replicas get the copy.
     """
 
-    def in_full(argument: str) -> str:
+    def in_full(argument: str) -> list[str]:
         service, path = cp.split_argument(argument)
         if not service:
-            return argument
+            return [argument]
         task = _task(ComposeProject(app, [service], needs_settings=False), service, how["index"])
-        _require_running(app, task, service, path)
-        return f"{task}:{path}"
+        places = _running_places(app, task, service, path)
+        if how["index"] or len(places) == 1 or source == cp.STREAM:  # stdin is read only once
+            return [f"{task}:{path}"]
+        return [f"{task}.{place}:{path}" for place in places]
 
     options = cp.CopyOptions(keeps_owners=how["archive"], follows_link=how["follow_link"])
-    cp.copy_between(app, in_full(source), in_full(destination), options)
+    first = in_full(source)[0]
+    for each in in_full(destination):
+        cp.copy_between(app, first, each, options)
 
 
-def _require_running(app: App, task: str, service: str, path: str) -> None:
-    """Guides have people edit a file that a one-off has generated, before the first start."""
-    if task_lookup.running_tasks(app, task.partition(".")[0]):
-        return
+def _running_places(app: App, task: str, service: str, path: str) -> list[str]:
+    """The slots, or the nodes, in which a service runs. Raises NoSuchObject if there is none."""
+    if running := task_lookup.running_tasks(app, task.partition(".")[0]):
+        return sorted({str(each.get("Slot") or each["NodeID"]) for each in running})
+    # Guides have people edit a file that a one-off has generated, before the first start.
     run = "swarmlet compose run -T --no-deps --entrypoint"
     file = shlex.quote(path)
     raise NoSuchObject(

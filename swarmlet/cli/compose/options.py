@@ -1,5 +1,6 @@
 """The options before a ``compose`` command, and those of Compose that do nothing or are refused."""
 
+import json
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -10,6 +11,7 @@ from click.shell_completion import CompletionItem
 from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import ENV_FILE, FILE, FOLDER, PROFILE, STACK, F, ObjectNameType
+from swarmlet.cli.compose.stand_in import COMPOSE_VERSION, is_standing_in
 from swarmlet.cli.errors import UnsupportedCommand
 
 _WITHOUT_EFFECT: Final = "Accepted as in Compose, without effect."
@@ -146,7 +148,18 @@ def project_options() -> None:
 
 @click.command(epilog=example("swarmlet compose version"))
 @click.option("--short", is_flag=True, help="Show only the number.")
+@click.option(
+    "-f", "--format", "form", type=click.Choice(["pretty", "json"]), help="Output format."
+)
 @pass_app
-def version(app: App, *, short: bool) -> None:
-    """Show the version of swarmlet. It is not that of Docker Compose."""
-    app.out(__version__ if short else f"swarmlet compose {__version__}")
+def version(app: App, form: str | None, *, short: bool) -> None:
+    """Show the version of swarmlet; under as-docker, that of the Compose which it stands in for."""
+    number = COMPOSE_VERSION if is_standing_in() else __version__
+    if short:
+        app.out(number)
+    elif form == "json":
+        app.out(json.dumps({"version": f"v{number}"}))
+    elif is_standing_in():
+        app.out(f"Docker Compose version v{number} (swarmlet stands in for it)")
+    else:
+        app.out(f"swarmlet compose {number}")

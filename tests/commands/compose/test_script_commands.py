@@ -3,11 +3,20 @@
 import json
 
 import pytest
+from swarmlet import __version__
+from swarmlet.cli.compose.stand_in import AS_DOCKER
 from swarmlet.model.one_offs import LentPath
 
 
 def test_compose_alone_succeeds_since_scripts_look_for_it_so(compose):
     assert "Usage:" in compose("").out
+
+
+def test_only_a_script_of_compose_gets_its_version_and_its_exit_status(compose, shop):
+    assert compose("version --short").out == f"{__version__}\n"
+    shop.cluster.env[AS_DOCKER] = "1"
+    assert compose("version --short").out.startswith("2.")
+    compose("ps nope", 1)
 
 
 def test_the_lists_have_composes_forms_and_tell_whether_the_project_runs(compose, shop):
@@ -87,9 +96,9 @@ def test_run_needs_only_its_own_inputs_and_finds_those_of_an_include(compose, sh
     compose("run -e B -e UNSET --env-from-file part.env --rm=true setup go --rm=false", 7)
     [request] = one_offs()
     assert (request.env, request.cmd) == (("A=1", "B=2"), ("go", "--rm=false"))
-    error = compose("run web", 8).err
-    assert "generated.env" in error
-    assert "generated.key" in error
+    assert "generated.env" in compose("run web", 8).err
+    (shop.folder / "generated.env").touch()
+    assert "generated.key" in compose("run web", 8).err
 
 
 @pytest.mark.usefixtures("with_data", "running")
