@@ -8,9 +8,9 @@ from typing import Final
 import click
 from scripts.reference_pages.markdown import code, codes, prose, table
 from swarmlet.cli.compose.options import RefusedOption
-from swarmlet.cli.compose.refused import REFUSED_COMMANDS
 from swarmlet.cli.main import cli
 from swarmlet.cli.system.man import walk_commands
+from swarmlet.cli.tree import COMPOSE_REFUSALS
 from swarmlet.stack.compose.networks import REFUSED_KEYS
 
 #: What depends on a value or on the cluster's state, so that no option or key declares it.
@@ -38,6 +38,7 @@ _DIFFERENCES: Final = {
     "progress and errors": "They have other words. Outside `as-docker`, a failure has one of "
     "swarmlet's [exit statuses](commands.md#exit-status), and not always 1.",
     "an edited file": "A program sees it only after `up` or `restart`.",
+    "a changed network or volume": "It keeps its settings until it is removed.",
     "an anonymous volume": "It outlasts `down`, and `run` gets the service's own.",
     "sent files": "They belong to the container's user, unless that is root. "
     "A config is always read-only.",
@@ -56,7 +57,7 @@ def page() -> Iterator[str]:
         "[From Docker Compose](../compose.md) explains what works. "
         "A refusal changes nothing, and names its way out."
     )
-    refusals = [(code(name), way) for name, way in REFUSED_COMMANDS.items()]
+    refusals = [(code(name), way) for name, way in COMPOSE_REFUSALS.items()]
     refusals += [*sorted(_refused_options()), *sorted(_refused_keys())]
     rows = [(subject, f"Refused: {prose(way)}.") for subject, way in refusals]
     yield table(("in Compose", "in `swarmlet compose`"), [*rows, *_DIFFERENCES.items()])

@@ -176,6 +176,7 @@ MEANINGS: Final = {
     "pulled-images-not-saved": "The record of the images that this node has pulled is not on disk.",
     "raft-member-not-removed": "This manager has left, but the others still count it as a voter.",
     "ready": "The daemon accepts requests.",
+    "reboot-waits-for-job": "The machine's shutdown waits for the end of a stack's job.",
     "relay-ended": "The IPv6 relay has died, and is started again.",
     "relay-ends": "The IPv6 relay stops, because it is replaced or no longer needed.",
     "relay-not-ready": "A new IPv6 relay did not begin to listen.",

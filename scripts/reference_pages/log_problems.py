@@ -133,6 +133,7 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "pulled-images-not-read": Unlisted.ONE_LOSS,
     "pulled-images-not-saved": Fault.STATE_FILES,
     "raft-member-not-removed": Kind.QUORUM_AT_RISK,
+    "reboot-waits-for-job": Unlisted.INTENDED,
     "relay-ended": Fault.IPV6_RELAY,
     "relay-not-ready": Fault.IPV6_RELAY,
     "relay-not-started": Fault.IPV6_RELAY,

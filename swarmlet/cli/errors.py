@@ -6,7 +6,7 @@ from typing import ClassVar, Final, TypeVar
 
 import click
 
-from swarmlet.cli.compose.stand_in import failure_status
+from swarmlet.cli.stand_in import failure_status
 from swarmlet.cli.tree import FLAGS_WITHOUT_VALUE, NO_OPTIONS
 from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.errors import UNLOCK, SwarmletError

@@ -21,7 +21,6 @@ from swarmlet import __version__
 from swarmlet.cli import hints, shells
 from swarmlet.cli.app import App, example, wants_color
 from swarmlet.cli.common.options import CONTEXT, FOLDER, OpenChoiceType
-from swarmlet.cli.compose.spelling import respell
 from swarmlet.cli.contexts import ConnectionFlags
 from swarmlet.cli.errors import (
     CliError,
@@ -33,6 +32,7 @@ from swarmlet.cli.errors import (
 )
 from swarmlet.cli.headings import command_sections, option_sections, write_sections
 from swarmlet.cli.interruption import Terminated
+from swarmlet.cli.spelling import respell
 from swarmlet.cli.tree import (
     ALIASES,
     COMPLETING,

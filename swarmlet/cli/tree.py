@@ -5,8 +5,6 @@ Each entry is a module and an attribute, and the line that the help shows.
 
 from typing import Final, NamedTuple
 
-from swarmlet.cli.compose.refused import REFUSED_COMMANDS
-
 #: The environment variable by which a shell requests completions (:mod:`swarmlet.cli.shells`).
 COMPLETING: Final = "_SWARMLET_COMPLETE"
 
@@ -429,10 +427,26 @@ _ENGINE_COMMANDS: Final = (
     "container", "plugin", "manifest", "trust", "buildx",
 )  # fmt: skip
 
+_NO_CLUSTER: Final = "it needs no cluster, so use Docker Compose itself"
+
+#: The commands of Docker Compose that swarmlet lacks, each with the way to do its job.
+COMPOSE_REFUSALS: Final = {
+    "attach": "swarmlet compose logs -f shows the output, and swarmlet compose exec opens a shell",
+    "bridge": _NO_CLUSTER,
+    "commit": "write a Dockerfile, and run swarmlet compose build",
+    "events": "swarmlet events shows those of all services",
+    "export": "swarmlet compose cp SERVICE:/ - writes an archive of the container's files",
+    "pause": "a paused container would still get clients; use swarmlet compose stop",
+    "publish": _NO_CLUSTER,
+    "push": "swarmlet compose build pushes to the cluster; for a registry, use docker push",
+    "unpause": "nothing is ever paused; swarmlet compose start follows a stop",
+    "watch": "after a change, repeat swarmlet compose up -d --build",
+}
+
 #: The unsupported commands by path, mostly Docker's, each with the reason or the alternative.
 NOT_SUPPORTED: Final = {
     **{name: _ENGINE.format(name) for name in _ENGINE_COMMANDS},
-    **{f"compose {verb}": way for verb, way in REFUSED_COMMANDS.items()},
+    **{f"compose {verb}": way for verb, way in COMPOSE_REFUSALS.items()},
     "checkpoint": "checkpoints are an experimental feature for single containers",
     **{f"network {verb}": _ENGINE.format(f"network {verb}") for verb in ("connect", "disconnect")},
     **{f"volume {verb}": _ENGINE.format(f"volume {verb}") for verb in ("create", "prune")},

@@ -11,8 +11,8 @@ from click.shell_completion import CompletionItem
 from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import ENV_FILE, FILE, FOLDER, PROFILE, STACK, F, ObjectNameType
-from swarmlet.cli.compose.stand_in import COMPOSE_VERSION, is_standing_in
 from swarmlet.cli.errors import UnsupportedCommand
+from swarmlet.cli.stand_in import COMPOSE_VERSION, is_standing_in
 
 _WITHOUT_EFFECT: Final = "Accepted as in Compose, without effect."
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from swarmlet import __version__
-from swarmlet.cli.compose.stand_in import AS_DOCKER
+from swarmlet.cli.stand_in import AS_DOCKER
 from swarmlet.model.one_offs import LentPath
 
 
