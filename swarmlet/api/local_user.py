@@ -6,6 +6,7 @@ import re
 import socket
 import struct
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -41,6 +42,30 @@ async def identify_local_user(stream: trio.abc.Stream) -> tuple[str, str, int]:
     login_uid = _login_uid(pid)
     login = "" if login_uid in {uid, _NO_LOGIN} else await _name(login_uid)
     return await _name(uid), login, pid
+
+
+def local_client(stream: trio.abc.Stream) -> int:
+    """The process of a client on this machine; 0 for one that comes by TLS or through ssh."""
+    if not isinstance(stream, trio.SocketStream) or stream.socket.family != socket.AF_UNIX:
+        return 0
+    credentials = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid: int = _CREDENTIALS.unpack(credentials)[0]
+    with suppress(OSError):
+        words = _read_proc(pid, "cmdline").split(b"\0")
+        if b"dial-stdio" not in words and not words[0].startswith(b"sshd"):
+            return pid
+    return 0
+
+
+def sees_same_folder(pid: int, path: str) -> bool:
+    """Whether a path means the same to a process as to the daemon, also if it is yet to be made."""
+    with suppress(OSError, ValueError, RuntimeError):
+        resolved = Path(path).resolve()
+        for own in (resolved, *resolved.parents):
+            others = Path(f"/proc/{pid}/root{own}")
+            if own.exists() or others.exists():
+                return own.samefile(others)
+    return False
 
 
 def ssh_client_of(pid: int) -> str:

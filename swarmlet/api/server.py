@@ -38,7 +38,7 @@ from swarmlet.api.handler import (
 from swarmlet.api.http import proxy
 from swarmlet.api.http.exchange import ClientGone, Exchange, ResponseTruncated
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
-from swarmlet.api.routes import container_gate, containers
+from swarmlet.api.routes import container_gate, containers, scripts
 from swarmlet.api.routes.remote_containers import (
     COMMAND_SECONDS,
     ContainerRouter,
@@ -125,6 +125,15 @@ class Api:
                 await self._forward_to_node(exchange, node_target, version, query)
                 return
             segments = split_path(path)
+        if exchange.is_of_script:
+            call = self._call(exchange, caller, version, {}, query)
+            outcome = await scripts.intercept(call, segments)
+            if isinstance(outcome, ApiResponse):
+                await self._respond(exchange, outcome)
+                return
+            if outcome is not None:
+                path = outcome.encode()
+                segments = split_path(path)
         matched = self._router.find(exchange.request.method, segments)
         if matched is None and not is_swarm_path(segments):
             call = self._call(exchange, caller, version, {}, b"")
@@ -235,6 +244,8 @@ class Api:
         )
         if requested_task is not None:
             details = shapes.task_to_json(requested_task, call.backend.view()) | details
+        if call.exchange.is_of_script:
+            details = scripts.with_compose_names(call.backend.view(), details)
         return ApiResponse(details)
 
     async def _forward_to_node(

@@ -291,6 +291,20 @@ class Client:
         finally:
             close_connection(connection)
 
+    @contextmanager
+    def connection_after(self, path: str) -> Generator[DuplexStream]:
+        """GET a path on a new connection, and yield that for the requests of another program."""
+        connection, duplex = self._connect_any(dial_duplex)
+        try:
+            with self.connection_errors():
+                duplex.settimeout(self.timeout)
+                connection.request("GET", path)
+                self._check_response(connection.getresponse()).read()
+                duplex.settimeout(None)
+            yield duplex
+        finally:
+            close_connection(connection)
+
     def _check_response(self, response: HTTPResponse) -> HTTPResponse:
         if response.status >= 400:
             raise _refusal(response.status, response.read())

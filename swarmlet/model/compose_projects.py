@@ -22,7 +22,7 @@ CREATED_LABEL: Final = "com.docker.compose.config-hash"
 #: On the record of an import: the name of a project whose data has not been copied in full.
 COPYING_LABEL: Final = "swarmlet.import.copying"
 
-_ONE_OFF_LABEL: Final = "com.docker.compose.oneoff"
+ONE_OFF_LABEL: Final = "com.docker.compose.oneoff"
 
 #: Ends the name of a container that an import has stopped: its data is the cluster's now.
 IMPORTED_SUFFIX: Final = ".imported"
@@ -36,7 +36,7 @@ def project_of(container: Json) -> str:
 
 def is_one_off(container: Json) -> bool:
     """Whether ``docker compose run`` has created a container."""
-    return bool(container["Labels"].get(_ONE_OFF_LABEL) == "True")
+    return bool(container["Labels"].get(ONE_OFF_LABEL) == "True")
 
 
 def is_imported(container: Json) -> bool:

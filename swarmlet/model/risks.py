@@ -14,6 +14,7 @@ MAX_SHOWN: Final = 3
 class RiskKind(enum.StrEnum):
     """The kinds of risks, in the order in which lists show them."""
 
+    ANONYMOUS_DATA = "anonymous-data"
     NO_BACKUP = "no-backup"
     LONG_PAUSE = "long-pause"
     NO_RECEIVER = "no-receiver"

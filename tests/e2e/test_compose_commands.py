@@ -68,6 +68,12 @@ def test_an_application_is_installed_upgraded_and_removed_by_its_guide(cluster, 
         compose(*with_backup, "cp", "/backup/key", "/uploads")
         assert "httpd" in output("top", "db")
 
+        # A script's stop lasts, and its input reaches a container that it calls by Compose's name.
+        script = "docker stop $0 && docker ps -qf name=$0 && docker start $0"
+        script += " && docker exec -i $0 cat - /data/rows"
+        ran = cluster.swarmlet("m1", "as-docker", "sh", "-c", script, "myshop-db-1", stdin="in\n")
+        assert ran.stdout.split() == ["myshop-db-1", "myshop-db-1", "in", "row"]
+
         # A migration gets the new image and the new variables, while the old version runs.
         reg.push(cluster, "app:latest", "two")
         containers = output("ps", "-q")

@@ -75,7 +75,7 @@ def _matches_labels(criteria: Filters, key: str, labels: Mapping[str, str]) -> b
     return all(name in labels and value in {"", labels[name]} for name, _, value in terms)
 
 
-def _matches_engine_labels(criteria: Filters, labels: Mapping[str, str]) -> bool:
+def matches_engine_labels(criteria: Filters, labels: Mapping[str, str]) -> bool:
     """Whether labels pass a label filter by the engine's rule: ``k=`` asks for an empty value."""
     return all(_has_label(labels, term) for term in criteria.get("label", ()))
 
@@ -227,7 +227,7 @@ def matches_event(event: ClusterEvent, criteria: Filters) -> bool:
         and all(
             _matches_prefix(criteria, key, event.id, event.attributes["name"]) for key in _SUBJECTS
         )
-        and _matches_engine_labels(criteria, event.attributes)
+        and matches_engine_labels(criteria, event.attributes)
     )
 
 
@@ -243,7 +243,7 @@ def matches_network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool
         matches_scope_and_type(shape, criteria)
         and _matches_substring(criteria, "id", str(shape["Id"]))
         and _matches_substring(criteria, "name", str(shape["Name"]))
-        and _matches_engine_labels(criteria, shape["Labels"] or {})
+        and matches_engine_labels(criteria, shape["Labels"] or {})
         and shape["Driver"] in (criteria.get("driver") or {shape["Driver"]})
         and parse_flag(criteria, "dangling") in {None, not in_use}
     )
@@ -287,7 +287,7 @@ def parse_flag(criteria: Filters, name: str) -> bool | None:
 
 def excluded_by_labels(labels: Mapping[str, str], criteria: Filters) -> bool:
     """Whether the ``label`` and ``label!`` filters exclude an object from a prune."""
-    return not _matches_engine_labels(criteria, labels) or any(
+    return not matches_engine_labels(criteria, labels) or any(
         _has_label(labels, term) for term in criteria.get("label!", ())
     )
 

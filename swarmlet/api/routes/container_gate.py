@@ -147,9 +147,9 @@ class ContainerGate:
 
 
 def _inspects_engine_object(segments: tuple[str, ...]) -> bool:
-    """Whether a path names one image, plugin or volume of an engine."""
+    """Whether a path names one image or plugin of an engine."""
     match segments:
-        case ("images" | "plugins", _, *_, "json") | ("volumes", _):
+        case ("images" | "plugins", _, *_, "json"):
             return True
         case _:
             return False

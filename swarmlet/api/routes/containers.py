@@ -4,7 +4,7 @@ A plain container that joins an overlay network gets its address from the manage
 request goes to the engine (:mod:`swarmlet.agent.networks.attachments`).
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import quote, urlencode
 
@@ -23,6 +23,7 @@ from swarmlet.engine.core.networks import BESIDE_SWARM
 from swarmlet.errors import (
     EngineError,
     EngineUnavailable,
+    FailedPrecondition,
     InvalidInput,
     NotAllowed,
     NotFound,
@@ -30,6 +31,7 @@ from swarmlet.errors import (
     SwarmletError,
 )
 from swarmlet.model import label_places
+from swarmlet.model.compose_projects import CREATED_LABEL
 from swarmlet.model.forwarding import Attachment, NetworkRecord
 from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Place
@@ -40,6 +42,11 @@ from swarmlet.model.objects import AttachedContainer, Network, Task
 # From this API version on, a create takes several networks, each with a MAC address.
 _HAS_ENDPOINT_LIST: Final = (1, 44)
 
+NOT_THE_CLUSTERS: Final = (
+    "the containers of Docker Compose are not the cluster's: they run on this node alone, without "
+    "copies or backups; use swarmlet compose, or the docker in the PATH of swarmlet as-docker"
+)
+
 
 async def list_containers(call: ApiCall) -> ApiResponse | None:
     """``GET /containers/json``: the engine's list, with cluster network IDs and ``is-task``.
@@ -49,9 +56,17 @@ async def list_containers(call: ApiCall) -> ApiResponse | None:
     """
     criteria = filters.parse_filters(call.query.get("filters", ""))
     is_task = filters.parse_flag(criteria, "is-task")
-    cluster_ids = await _cluster_ids(call)
+    cluster_ids = await cluster_network_ids(call)
     if is_task is None and not cluster_ids and call.caller.is_admin:
         return None
+    return ApiResponse(await local_containers(call, criteria, cluster_ids))
+
+
+async def local_containers(
+    call: ApiCall, criteria: filters.Filters, cluster_ids: Mapping[str, str]
+) -> list[Json]:
+    """The containers of this node that the caller sees, and that match."""
+    is_task = filters.parse_flag(criteria, "is-task")
     query = dict(call.query)
     if not call.caller.is_admin:
         query = _without_references(query, criteria)
@@ -68,7 +83,7 @@ async def list_containers(call: ApiCall) -> ApiResponse | None:
     matching = [c for c in containers if is_task in {None, bool(task_id_of(c))}]
     if not call.caller.is_admin:
         matching = [container for container in matching if shows_container(call, container)]
-    return ApiResponse(matching[: last or None])
+    return matching[: last or None]
 
 
 def _without_references(query: dict[str, str], criteria: filters.Filters) -> dict[str, str]:
@@ -91,7 +106,7 @@ async def with_listed_networks(call: ApiCall, container: Json, task: Task | None
             if network.spec.name in endpoints:
                 endpoints[network.spec.name]["NetworkID"] = network.id
     elif endpoints.keys() - NODE_LOCAL:
-        cluster_ids = await _cluster_ids(call)
+        cluster_ids = await cluster_network_ids(call)
         for endpoint in endpoints.values():
             endpoint["NetworkID"] = cluster_ids.get(endpoint["NetworkID"], endpoint["NetworkID"])
     return container
@@ -110,7 +125,7 @@ def _engine_filters(criteria: filters.Filters, cluster_ids: Mapping[str, str]) -
     return msgspec.json.encode(rest).decode()
 
 
-async def _cluster_ids(call: ApiCall) -> dict[str, str]:
+async def cluster_network_ids(call: ApiCall) -> dict[str, str]:
     """The cluster's ID of each overlay network, by the ID of the engine's local copy."""
     if call.backend.local_state().state == "inactive":
         return {}
@@ -118,19 +133,28 @@ async def _cluster_ids(call: ApiCall) -> dict[str, str]:
     return {overlay["Id"]: network_shapes.cluster_network_id(overlay) for overlay in overlays}
 
 
-async def create_container(call: ApiCall) -> ApiResponse | None:
-    """``POST /containers/create``: allocate addresses for overlay networks, or pass it on."""
-    body = await _body(call)
+async def create_container(
+    call: ApiCall, changed: Json = None, remarks: Sequence[str] = ()
+) -> ApiResponse | None:
+    """``POST /containers/create``: allocate addresses for overlay networks, or pass it on.
+
+    A route that comes before this one may have ``changed`` the body, and have further warnings.
+    """
+    body = changed or await lenient_body(call)
     engine_version = (await call.engine.versions()).newest
     if reason := attachments.required_features(body, engine_version, call.version):
         raise InvalidInput(reason)
-    warnings = attachments.ignored_features(body, engine_version, call.version)
+    warnings = [*remarks, *attachments.ignored_features(body, engine_version, call.version)]
     if isinstance(labels := attachments.get_field(body, "Labels"), dict):
         if has_policy(labels):
             raise InvalidInput(
                 "a network policy holds only for a service; remove swarmlet.policy.*"
             )
         warnings += label_places.describe(labels, Place.PLAIN_CONTAINER)
+        if CREATED_LABEL in labels and call.backend.local_state().state != "inactive":
+            if call.exchange.is_of_script:
+                raise FailedPrecondition(NOT_THE_CLUSTERS)
+            warnings.append(NOT_THE_CLUSTERS)
     network_names = attachments.requested_networks(body)
     overlays = {
         name: record
@@ -142,7 +166,7 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
     if not overlays:
         create_body, extra_endpoints = attachments.before_1_44(body)
         if is_exclusive or create_body == body or engine_version >= _HAS_ENDPOINT_LIST:
-            return await _create(call, body, {}, warnings) if warnings else None
+            return await _create(call, body, {}, warnings) if warnings or changed else None
         return await _create(call, create_body, extra_endpoints, warnings)
     if is_exclusive:
         raise InvalidInput(
@@ -198,7 +222,7 @@ async def _create(
 
 async def update_container(call: ApiCall) -> None:
     """``POST /containers/{id}/update``: refuse fields that the engine lacks, else pass it on."""
-    features = attachments.update_features(await _body(call))
+    features = attachments.update_features(await lenient_body(call))
     await require_supported(call.engine, call.version, features)
 
 
@@ -233,7 +257,7 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
 
 async def connect_container(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/{id}/connect``: attach a container to an overlay network, or pass it on."""
-    body = await _body(call)
+    body = await lenient_body(call)
     config = attachments.get_field(body, "EndpointConfig")
     await require_supported(call.engine, call.version, attachments.connect_features(config))
     record = await _overlay(call, call.params["id"])
@@ -272,7 +296,7 @@ async def disconnect_container(call: ApiCall) -> ApiResponse | None:
     record = await _overlay(call, call.params["id"])
     if record is None:
         return None
-    body = await _body(call)
+    body = await lenient_body(call)
     try:
         details = await _inspect(call, body)
     except EngineError as exc:
@@ -350,7 +374,7 @@ async def _inspect(call: ApiCall, body: Mapping[str, Json]) -> Json:
     return msgspec.json.decode(response.body)
 
 
-async def _body(call: ApiCall) -> dict[str, Json]:
+async def lenient_body(call: ApiCall) -> dict[str, Json]:
     """The request's JSON object; empty if it is malformed, which the engine then reports."""
     try:
         body = msgspec.json.decode(await call.raw_body())

@@ -12,6 +12,7 @@ from swarmlet.api.routes import (
     one_offs,
     port_conflicts,
     pruning,
+    scripts,
     secrets,
     service_history,
     services,
@@ -21,9 +22,10 @@ from swarmlet.api.routes import (
     tasks,
 )
 from swarmlet.api.routes import images as service_images
-from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes
+from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes, typed_route
+from swarmlet.model.scripts import BEGIN_SCRIPT
 
-ROUTES: Final = routes(
+_ROWS: Final = routes(
     ("GET", "/_ping", VIEW, system.ping),
     ("HEAD", "/_ping", VIEW, system.ping),
     ("GET", "/version", VIEW, system.get_version),
@@ -97,3 +99,5 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/whoami", VIEW, clients.identify_client),
     ("DELETE", "/swarmlet/clients/{id}", ADMIN, clients.remove_client),
 )
+
+ROUTES: Final = (*_ROWS, typed_route(BEGIN_SCRIPT, scripts.begin_script))

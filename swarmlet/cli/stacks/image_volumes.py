@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.service import registry
-from swarmlet.cli.stacks import meaning
+from swarmlet.cli.stacks import anonymous_files, meaning
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
@@ -18,7 +18,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes.labels import POLICY
+from swarmlet.model.volumes.labels import POLICY, is_opted_out
 from swarmlet.stack.compose.mount_items import clean_path
 
 
@@ -50,6 +50,8 @@ def with_image_volumes(
         }
     )
     by_name = {spec["Name"]: spec for spec in rewritten.services}
+    renewed = [name for name in known if _gets_new_volumes(known[name], by_name[name], options)]
+    anonymous_files.require_none(app, renewed)
     for name, service in changing.items():
         _require_no_covered_data(app, service, decode(by_name[name], ServiceSpec))
     for line in decisions:
@@ -61,6 +63,20 @@ def with_image_volumes(
 def _follows_file(service: DesiredService, options: DeployOptions) -> bool:
     treatment = options.treatments.get(service.spec.name, Treatment.UPDATE)
     return service.existing is None or not treatment.keeps_settings
+
+
+def _gets_new_volumes(service: DesiredService, new: Json, options: DeployOptions) -> bool:
+    """Whether the anonymous volumes of a service would be replaced, if it has any."""
+    treatment = options.treatments.get(service.spec.name, Treatment.UPDATE)
+    if service.existing is None or treatment is Treatment.IDLE:
+        return False
+    old = service.existing.details.spec
+    if AS_COMPOSE_LABEL not in old.labels or old.is_job or is_opted_out(old.labels):
+        return False  # nobody expects that its files last
+    if service.needs_start or treatment in {Treatment.REPLACE, Treatment.RESTART}:
+        return True
+    added = _targets(decode(new, ServiceSpec)) - _targets(old)
+    return bool(added) and not treatment.keeps_settings
 
 
 def _find_out(

@@ -14,6 +14,7 @@ from swarmlet.control.volumes import default_policy, notes, settings
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model import budgets
 from swarmlet.model.access.roles import Caller
+from swarmlet.model.anonymous_files import AnonymousFiles
 from swarmlet.model.notifications.receiver_urls import parse_receiver_url
 from swarmlet.model.notifications.records import NotificationReceiver
 from swarmlet.model.objects import Node, Service
@@ -58,7 +59,9 @@ class _Data(NamedTuple):
         return sorted(owners or self.services, key=lambda service: service.spec.name)
 
 
-def find_risks(view: StoreView, caller: Caller, now: Instant) -> Iterator[Risk | None]:
+def find_risks(
+    view: StoreView, caller: Caller, now: Instant, anonymous: Sequence[AnonymousFiles] = ()
+) -> Iterator[Risk | None]:
     """The risks that a caller may know of, also the accepted ones, and None after each step.
 
     ``view`` must be unfiltered. A caller's own hides receivers and settings, which would then seem
@@ -87,6 +90,7 @@ def find_risks(view: StoreView, caller: Caller, now: Instant) -> Iterator[Risk |
         yield None
 
     found = (
+        _anonymous_data(view, anonymous),
         _no_backup(view, data, is_admin=caller.is_admin),
         _long_pause(view, data),
         _nobody_told(view, now) if caller.is_admin else None,
@@ -303,6 +307,18 @@ def _unmanaged(view: StoreView, found: Sequence[tuple[Service, Mount]]) -> Risk 
     names = [f"{mount.source} of {service.spec.name}" for service, mount in found]
     title = f"swarmlet neither copies nor backs up {name_first(names, _NAMED)}"
     return Risk(kind=RiskKind.UNMANAGED_DATA, title=title, advice=_managing_advice(view, found))
+
+
+def _anonymous_data(view: StoreView, found: Sequence[AnonymousFiles]) -> Risk | None:
+    found = [f for f in found if (owner := view.service_by_name(f.service)) and _may_matter(owner)]
+    if not found:
+        return None
+    names = list(dict.fromkeys(f"{each.path} of {each.service}" for each in found))
+    return Risk(
+        kind=RiskKind.ANONYMOUS_DATA,
+        title=f"the files in {name_first(names, _NAMED)} are lost at the next restart or update",
+        advice=f"save them, and mount a named volume there: {found[0].saving_command}",
+    )
 
 
 def _may_matter(service: Service) -> bool:

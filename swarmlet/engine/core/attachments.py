@@ -304,6 +304,32 @@ def replace_fields(document: Mapping[str, Json], **fields: Json) -> dict[str, Js
     return {k: v for k, v in document.items() if k.casefold() not in folded_names} | fields
 
 
+def requested_storage(body: Mapping[str, Json]) -> tuple[list[str], list[str], list[str]]:
+    """A new container's local volumes, its paths of the host, and its ``VolumesFrom``."""
+    host = _host_config(body)
+
+    def texts(field: str) -> list[str]:
+        items = get_field(host, field)
+        return [str(item) for item in items] if isinstance(items, list) else []
+
+    sources = [bind.partition(":")[0] for bind in texts("Binds") if ":" in bind]
+    if get_field(host, "VolumeDriver") not in (None, "", "local"):
+        sources = [source for source in sources if source.startswith("/")]
+    for mount in _mounts(body):
+        driver = _object(get_field(_object(get_field(mount, "VolumeOptions")), "DriverConfig"))
+        is_plain = get_field(driver, "Name") in (None, "", "local")
+        if is_plain and not get_field(driver, "Options") and get_field(mount, "Type") != "image":
+            sources.append(str(get_field(mount, "Source") or ""))
+    paths = [source for source in sources if source.startswith("/")]
+    volumes = [source for source in sources if source and not source.startswith("/")]
+    return volumes, paths, texts("VolumesFrom")
+
+
+def with_volumes_from(body: Mapping[str, Json], containers: list[str]) -> dict[str, Json]:
+    host = replace_fields(_host_config(body), VolumesFrom=containers)
+    return replace_fields(body, HostConfig=host)
+
+
 def _host_config(body: Mapping[str, Json]) -> dict[str, Json]:
     return _object(get_field(body, "HostConfig"))
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.volumes.requests import NodeVolume
@@ -56,6 +57,15 @@ def confined_volume_problem(stack: str, volume: Json) -> str:
         return ""
     command = f"swarmlet grant add {stack} {VOLUME.option(parsed.name)}"
     return f"the existing volume {parsed.name} {reason} (an admin can allow it: {command})"
+
+
+def anonymous_volumes(container: Json) -> dict[str, str]:
+    """The names of the anonymous volumes that a container can write to, by their paths."""
+    return {
+        mount["Destination"]: mount["Name"]
+        for mount in container.get("Mounts") or ()
+        if mount.get("RW") and ENGINE_ID.fullmatch(mount.get("Name") or "")
+    }
 
 
 def hidden_data_warnings(container: Json, managed: Collection[str]) -> Iterator[str]:

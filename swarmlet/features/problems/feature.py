@@ -6,13 +6,16 @@ import msgspec
 
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routing import VIEW, routes
+from swarmlet.api.routing import VIEW, routes, typed_route
 from swarmlet.control.problems.risks import find_risks
 from swarmlet.errors import Unavailable
 from swarmlet.features.base import Feature
+from swarmlet.features.problems.anonymous_files import AnonymousFileFinder, list_anonymous_files
 from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model import causes
+from swarmlet.model.anonymous_files import LIST_ANONYMOUS
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause
 from swarmlet.model.problem_groups import group_problems
@@ -65,7 +68,9 @@ def _node_cause(view: StoreView, problem: ClusterProblem) -> NodeCause | None:
 async def list_risks(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/risks``: the protection that the cluster lacks, also if that is accepted."""
     await fresh_view(call)
-    risks = await run_steps(find_risks(call.unfiltered.view(), call.caller, call.backend.now()))
+    anonymous = (await list_anonymous_files(call, Nothing())).found
+    view = call.unfiltered.view()
+    risks = await run_steps(find_risks(view, call.caller, call.backend.now(), anonymous))
     return ApiResponse(msgspec.to_builtins(risks))
 
 
@@ -74,4 +79,7 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/risks", VIEW, list_risks),
 )
 
-PROBLEMS: Final = Feature(routes=ROUTES, parts=(ProblemFinder, ProblemMetrics))
+PROBLEMS: Final = Feature(
+    routes=(*ROUTES, typed_route(LIST_ANONYMOUS, list_anonymous_files)),
+    parts=(ProblemFinder, ProblemMetrics, AnonymousFileFinder),
+)

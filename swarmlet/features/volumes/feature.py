@@ -4,8 +4,16 @@ from typing import Final
 
 from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, routes
 from swarmlet.features.base import Feature
+from swarmlet.features.volumes.locator import VolumeLocator
 from swarmlet.features.volumes.node.server import VolumeServer
-from swarmlet.features.volumes.routes import archives, cluster_volumes, engine_volumes, operations
+from swarmlet.features.volumes.routes import (
+    archives,
+    cluster_volumes,
+    distant_volumes,
+    engine_volumes,
+    operations,
+    plain_containers,
+)
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/volumes", VIEW, cluster_volumes.list_volumes),
@@ -15,6 +23,11 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/nodes/{id}/volume-losses", ADMIN, cluster_volumes.list_losses),
     ("GET", "/swarmlet/volume-protection", VIEW, cluster_volumes.list_protection),
     ("GET", "/swarmlet/services-at-risk", VIEW, cluster_volumes.list_services_at_risk),
+    ("POST", "/containers/create", ADMIN, plain_containers.create_container),
+    ("POST", "/containers/{id}/start", ADMIN, plain_containers.start_container),
+    ("POST", "/containers/{id}/restart", ADMIN, plain_containers.start_container),
+    ("GET", "/volumes", ADMIN, distant_volumes.list_volumes),
+    ("GET", "/volumes/{name}", VIEW, distant_volumes.inspect_volume),
     ("POST", "/volumes/create", ADMIN, engine_volumes.create_volume),
     ("POST", "/volumes/prune", ADMIN, engine_volumes.prune_volumes),
     ("PUT", "/volumes/{name}", ADMIN, engine_volumes.refuse_csi),
@@ -33,4 +46,4 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/volumes/{name}/requests/{id}", VIEW, operations.inspect_request),
 )
 
-VOLUMES: Final = Feature(routes=ROUTES, parts=(VolumeServer,))
+VOLUMES: Final = Feature(routes=ROUTES, parts=(VolumeServer, VolumeLocator))

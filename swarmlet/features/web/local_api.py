@@ -47,7 +47,8 @@ class _LocalExchange(Exchange):
     def __init__(self, method: str, target: str, body: bytes, receive: ChunkReceiver) -> None:
         headers = [("Host", "web"), ("User-Agent", "swarmlet-web")]
         super().__init__(
-            cast("Any", SimpleNamespace(stream=self)),  # the auditor tells connections apart
+            # The auditor tells connections apart by their streams.
+            cast("Any", SimpleNamespace(stream=self, is_of_script=False)),
             HttpRequest(h11.Request(method=method, target=target, headers=headers)),
             send_seconds=TIMEOUT,
             silence_seconds=TIMEOUT,

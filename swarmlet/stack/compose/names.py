@@ -7,9 +7,17 @@ from swarmlet.model.basic_labels import LINKS
 from swarmlet.model.dependencies import DependencyCondition
 from swarmlet.model.naming import SLOT_TEMPLATE
 from swarmlet.model.networks import NODE_LOCAL
+from swarmlet.model.scripts import CONTAINER_NAME_LABEL
 from swarmlet.model.template_expansion import is_template
 from swarmlet.stack.compose.facts import Rewriting
-from swarmlet.stack.compose.nodes import NodeValue, map_entries, node_at, with_key, without_keys
+from swarmlet.stack.compose.nodes import (
+    NodeValue,
+    map_entries,
+    node_at,
+    with_key,
+    with_label,
+    without_keys,
+)
 from swarmlet.stack.compose.settings import with_default
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import names_to_mapping
@@ -30,6 +38,8 @@ def add_aliases(root: YamlNode, rewriting: Rewriting) -> YamlNode:
             if aliases:
                 networks = with_key(networks, [network, "aliases"], [*aliases])
                 service = with_key(service, ["networks"], networks)
+        if not (chosen := node_at(service, "container_name")).blank:
+            service = with_label(service, ["deploy", "labels"], CONTAINER_NAME_LABEL, chosen.text)
         return without_keys(service, "container_name")
 
     return map_entries(root, "services", with_aliases)

@@ -28,7 +28,7 @@ from swarmlet.errors import (
 )
 from swarmlet.features.volumes import removal
 from swarmlet.features.volumes.node.server import VolumeServer
-from swarmlet.features.volumes.routes import cluster_volumes
+from swarmlet.features.volumes.routes import cluster_volumes, distant_volumes
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.volumes.requests import ASIDE_LABEL
 
@@ -39,13 +39,21 @@ _FILTERS: Final = frozenset({"label", "label!", "all"})
 
 
 class _CreateVolumeBody(msgspec.Struct, rename="pascal"):
+    name: str = ""
+    driver: str = ""
+    driver_opts: Any = None
     cluster_volume_spec: Any = None
 
 
 async def create_volume(call: ApiCall) -> ApiResponse | None:
     """``POST /volumes/create``."""
-    if (await call.body(_CreateVolumeBody)).cluster_volume_spec is not None:
+    body = await call.body(_CreateVolumeBody)
+    if body.cluster_volume_spec is not None:
         await refuse_csi(call)
+    is_plain = body.driver in {"", "local"} and not body.driver_opts
+    if is_plain and await distant_volumes.other_node_of(call, body.name):
+        # As for any volume that exists. An empty one here would pass for the data.
+        return ApiResponse(distant_volumes.describe(body.name), 201)
     return None
 
 
@@ -85,6 +93,12 @@ async def remove_volume(call: ApiCall) -> ApiResponse | None:
     if await _is_protected(call, name, _protected_volumes(call)):
         raise FailedPrecondition(
             f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
+        )
+    if node := await distant_volumes.other_node_of(call, name):
+        # A script would go on as if the data were gone.
+        raise FailedPrecondition(
+            f"the data of volume {name} is on node {node}; to remove it: swarmlet volume rm "
+            f"{name}; to remove only what another node has left, add --node NODE"
         )
     return None
 

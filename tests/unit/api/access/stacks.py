@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 from swarmlet.api.server import Api
 from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL
+from swarmlet.features.problems.anonymous_files import FIND
 from swarmlet.features.volumes.client import VOLUME
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.images.store import ImageReference
@@ -102,6 +103,7 @@ def script_nodes(backend: FakeBackend, engine: FakeEngine) -> None:
 
     backend.node_calls.directory = NodeNetwork(None, *(n.id for n in backend.store.nodes()))
     backend.node_calls.replies[VOLUME] = list_volumes
+    backend.node_calls.replies[FIND] = lambda _: [(ident, "/db") for ident in CONTAINERS.values()]
     summaries, events = [], []
     for stack, ident in CONTAINERS.items():
         labels = {STACK_LABEL: stack}

@@ -29,6 +29,7 @@ VERDICTS = {
         GET /secrets, GET /secrets/{id}, GET /configs, GET /configs/{id},
         GET /networks, GET /networks/{id},
         GET /swarmlet/routes/logs, GET /swarmlet/work,
+        GET /swarmlet/as-docker, GET /swarmlet/anonymous-files, GET /volumes/{name},
         GET /swarmlet/routes, GET /swarmlet/proxy, GET /swarmlet/certificates,
         GET /swarmlet/certificates/root, GET /swarmlet/problems, GET /swarmlet/risks,
         GET /swarmlet/web-sessions, DELETE /swarmlet/web-sessions,

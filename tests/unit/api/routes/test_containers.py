@@ -479,7 +479,7 @@ async def test_a_container_does_not_start_on_a_services_port(api, backend, engin
     assert refused.status == 500
     for word in ("0.0.0.0:8080 failed: port is already allocated", "service web"):
         assert word in refused.message
-    assert [v.method for v in engine.visits if "/containers/" in v.target] == ["GET"]
+    assert {v.method for v in engine.visits if "/containers/" in v.target} == {"GET"}
 
 
 async def test_an_auto_remove_container_is_removed_when_its_port_is_refused(api, backend, engine):

@@ -1,0 +1,200 @@
+"""The requests about containers of a script that runs under ``swarmlet as-docker``.
+
+Only its connections see all nodes, and Compose's names. A proxy or a log shipper at the same socket
+must go on seeing the containers of its own node.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from swarmlet.api.access.permissions import require_permission
+from swarmlet.api.core import compose_containers, filters
+from swarmlet.api.core.compose_containers import Replica, has_process
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routes import containers, services
+from swarmlet.api.routes.remote_containers import COMMAND_SECONDS, find_container_task
+from swarmlet.engine.core.convert import task_id_of
+from swarmlet.engine.core.volumes import anonymous_volumes
+from swarmlet.engine.remote_proxy import MAY_ASK
+from swarmlet.errors import FailedPrecondition, NotFound, Unavailable
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import Nothing
+from swarmlet.model.ids import ENGINE_ID
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import TaskState
+from swarmlet.model.volumes.labels import is_opted_out
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state.stopping import is_stopped
+from swarmlet.state.store import StoreView
+
+#: Seconds for a service to stop or to start. A database may take minutes to write its files.
+_CHANGE_TIMEOUT: Final = 600.0
+
+_OWN_ENDS: Final = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
+
+#: The command of Compose for a refused request. Any other change needs ``up``.
+_INSTEAD: Final = {"rm": "rm -sf", "kill": "kill", "pause": "stop", "unpause": "start"}
+
+
+async def begin_script(call: ApiCall, _request: Nothing) -> Nothing:
+    call.backend.view()  # only a manager knows the containers of all nodes
+    call.exchange.mark_as_script()
+    return Nothing()
+
+
+def find_replica(view: StoreView, reference: str) -> Replica | None:
+    if task := find_container_task(view, reference):
+        return compose_containers.find_by_task(view, task)
+    return compose_containers.find_by_name(view, reference.removeprefix("/"))
+
+
+def container_of(replica: Replica) -> str:
+    """The ID of a replica's container, which is safe in a path. Raises FailedPrecondition."""
+    if replica.task is None or not ENGINE_ID.fullmatch(replica.task.container_id):
+        raise FailedPrecondition(
+            f"{replica.name} has no container now; "
+            f"see swarmlet service why {replica.service.spec.name}"
+        )
+    return replica.task.container_id
+
+
+async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | str | None:
+    """Answer a request, or return the path that it stands for. None leaves it as it is."""
+    request = call.exchange.request
+    if request.header(b"user-agent").startswith(("compose/", "docker-compose/")):
+        # Its ``stop`` would find nothing, and report success.
+        raise FailedPrecondition(containers.NOT_THE_CLUSTERS)
+    if (request.method, segments) == ("GET", ("containers", "json")):
+        return await _list_containers(call)
+    is_removal = request.method == "DELETE" and len(segments) == 2
+    if segments[:1] != ("containers",) or not (is_removal or len(segments) == 3):
+        return None
+    replica = find_replica(await fresh_view(call), segments[1])
+    if replica is None:
+        return None
+    action = "rm" if is_removal else segments[2]
+    if action in MAY_ASK["containers"]:
+        return f"/containers/{container_of(replica)}/{action}"
+    if request.method == "POST" and action in {"stop", "start", "restart"}:
+        await _change(call, replica, action)
+        return ApiResponse(status=204)
+    verb = _INSTEAD.get(action, "up -d")
+    raise FailedPrecondition(
+        f"the cluster manages the container {replica.name}; "
+        f"use docker compose -p {replica.project} {verb} {replica.service_name}"
+    )
+
+
+def with_compose_names(view: StoreView, details: Json) -> Json:
+    """An inspected container with the name and the labels that it has in a script's lists."""
+    if replica := find_replica(view, details["Id"]):
+        details["Name"] = f"/{replica.name}"
+        details["Config"]["Labels"] |= replica.labels
+    return details
+
+
+async def _list_containers(call: ApiCall) -> ApiResponse:
+    """The replicas of all stacks, and the other containers of this node."""
+    criteria = filters.parse_filters(call.query.get("filters", ""))
+    limit = call.query.get("limit", "")
+    last = int(limit[:9]) if limit.isdecimal() else 0
+    view = await fresh_view(call)
+    listed = await run_steps(compose_containers.list_entries(view, criteria, call.backend.now()))
+    if not (call.flag("all") or last or "status" in criteria):
+        listed = [entry for entry in listed if entry["State"] == "running"]
+    network_ids = await containers.cluster_network_ids(call)
+    for local in await containers.local_containers(call, criteria, network_ids):
+        if not (task_id_of(local) and STACK_LABEL in local["Labels"]):
+            listed.append(local)
+    listed.sort(key=lambda entry: entry.get("Created", 0), reverse=True)
+    return ApiResponse(listed[: last or None])
+
+
+async def _change(call: ApiCall, replica: Replica, action: str) -> None:
+    """Stop or start the service. A container alone would be replaced in the middle of a backup."""
+    require_permission(call.caller, Permission.DEPLOY)
+    service = replica.service
+    view = call.backend.view()
+    active = view.active_tasks(service.id)
+    if action == "start" and any(map(has_process, active)) and not is_stopped(view, service):
+        return
+    if len({task.slot_key for task in active}) > 1:
+        raise FailedPrecondition(
+            f"{replica.name} is one of several replicas, which {action} together; "
+            f"use docker compose -p {replica.project} {action} {replica.service_name}"
+        )
+    newest = max(view.tasks_of_service(service.id), key=lambda task: task.created_at, default=None)
+    if action != "stop" and not active and newest and newest.status.state in _OWN_ENDS:
+        # The service would get no new task, and the script would wait in vain.
+        raise FailedPrecondition(
+            f"{replica.name} has ended by itself; to run it again, "
+            f"use docker compose -p {replica.project} up -d {replica.service_name}"
+        )
+    await _require_lasting_volumes(call, replica)
+    call = replace(call, params={"id": service.id}, query={})
+
+    def has_ended(view: StoreView) -> bool:
+        members = (service, *view.sidecars_naming(service.spec.name))
+        return not any(t.is_placed for each in members for t in view.tasks_of_service(each.id))
+
+    if action != "start":
+        await services.stop_service(call)
+        await _wait(call, replica, has_ended, "stopped")
+    if action != "stop":
+        await _start(call, replica)
+
+
+async def _require_lasting_volumes(call: ApiCall, replica: Replica) -> None:
+    """Docker would start the same container again, with its anonymous volumes. We would not."""
+    task = replica.task
+    if task is None or is_opted_out(replica.service.spec.labels):
+        return
+    with suppress(NotFound):
+        is_local = task.node_id == call.backend.local_state().node_id
+        engine = call.engine if is_local else await call.backend.engine_of(task.node_id)
+        path = f"/containers/{container_of(replica)}/json"
+        answer = await engine.request("GET", path, seconds=COMMAND_SECONDS)
+        if paths := anonymous_volumes(msgspec.json.decode(answer.body)):
+            raise FailedPrecondition(
+                f"{replica.name} has an anonymous volume at {', '.join(paths)}, which would be "
+                "empty after a start; save its files with docker cp, and mount a named volume there"
+            )
+
+
+async def _start(call: ApiCall, replica: Replica) -> None:
+    service = replica.service
+    earlier = {t.id for t in call.backend.view().tasks_of_service(service.id) if not t.is_active}
+
+    def has_started(view: StoreView) -> bool:
+        for task in view.tasks_of_service(service.id):
+            if task.id in earlier:
+                continue
+            if task.status.state in {TaskState.REJECTED, TaskState.FAILED}:
+                raise FailedPrecondition(f"{replica.name} has failed: {task.status.reason}")
+            # A task is starting before it has a process, in which an exec would fail.
+            has_pid = bool(task.status.container and task.status.container.pid)
+            if has_pid or task.status.state in {TaskState.RUNNING, TaskState.COMPLETE}:
+                return True
+        return False
+
+    await services.start_service(call)
+    await _wait(call, replica, has_started, "started")
+
+
+async def _wait(
+    call: ApiCall, replica: Replica, is_done: Callable[[StoreView], bool], outcome: str
+) -> None:
+    with trio.move_on_after(_CHANGE_TIMEOUT), call.backend.changes() as next_change:
+        while not is_done(call.backend.view()):
+            await next_change()
+        return
+    raise Unavailable(
+        f"{replica.name} has not {outcome} yet; "
+        f"see swarmlet service why {replica.service.spec.name}"
+    )

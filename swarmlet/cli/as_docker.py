@@ -1,0 +1,93 @@
+"""``as-docker``: a shell or a script in which Docker's commands mean the cluster."""
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import threading
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import click
+
+from swarmlet.cli import contexts, docker_stand_ins
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.errors import CliError, UnsupportedCommand
+from swarmlet.client import script_relay
+from swarmlet.client.api import if_route_is_unknown
+from swarmlet.model.scripts import BEGIN_SCRIPT
+
+
+@click.command(
+    context_settings={"allow_interspersed_args": False},
+    epilog=example("swarmlet as-docker ./install.sh", "swarmlet as-docker"),
+)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@pass_app
+def as_docker(app: App, /, command: tuple[str, ...]) -> None:
+    """Run a script, or a shell, in which docker and docker-compose mean the cluster.
+
+    There, docker compose is swarmlet compose. docker ps, exec, logs, cp, inspect, stop and start
+    find services by Compose's container names, on any node. Nothing else on this machine changes.
+    """
+    too_old = UnsupportedCommand(
+        "this manager runs an older release of swarmlet, which lacks Compose's container names",
+        advice="upgrade the cluster: swarmlet upgrade",
+    )
+    with if_route_is_unknown(too_old), app.client.connection_after(BEGIN_SCRIPT.path):
+        pass  # a script must not begin, and then find no cluster
+    if not command:
+        app.note(f"In this shell, docker means the cluster at {app.path}. Leave it with exit.")
+        command = (os.environ.get("SHELL") or "sh",)
+    with tempfile.TemporaryDirectory(prefix="swarmlet-") as name:
+        address = Path(name, "docker.sock")
+        environment = docker_stand_ins.install(Path(name), address, _with_this_cluster(app))
+        with _listen(address) as listener:
+            relay = (listener, app.client)
+            threading.Thread(target=script_relay.serve, args=relay, daemon=True).start()
+            status = _run(command, environment)
+    click.get_current_context().exit(status)
+
+
+def _with_this_cluster(app: App) -> dict[str, str]:
+    """The variables, by which a ``context use`` elsewhere cannot divert half of a script."""
+    environment = dict(os.environ)
+    choice = app.context_selection()
+    if choice.source != contexts.CREDENTIAL:
+        environment["SWARMLET_HOST"] = choice.host
+        environment["SWARMLET_CONTEXT"] = choice.context
+    if certs := app.connection_flags.certs:
+        environment["SWARMLET_CERT_PATH"] = str(Path(certs).expanduser().absolute())
+    return environment
+
+
+def _listen(address: Path) -> socket.socket:
+    try:
+        return socket.create_server(str(address), family=socket.AF_UNIX)
+    except OSError as exc:
+        raise CliError(f"cannot listen at {address}", advice="set TMPDIR to a short path") from exc
+
+
+def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Outlast the command, whose handler of a signal may still start what it has stopped."""
+    if not shutil.which(command[0], path=environment["PATH"]):
+        raise CliError(
+            f"{command[0]} is no program, or is not executable",
+            advice=f"for a script, try swarmlet as-docker bash {command[0]}",
+        )
+    # By a shell, which also runs a script that does not begin with #!.
+    words = ["/bin/sh", "-c", 'exec "$@"', "sh", *command]
+    with subprocess.Popen(words, env=environment, close_fds=False) as process:  # noqa: S603
+
+        def on_signal(number: int, _frame: object) -> None:
+            if number in {signal.SIGTERM, signal.SIGHUP}:  # the terminal sends the others to both
+                process.send_signal(number)
+
+        numbers = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP)
+        handlers = {number: signal.signal(number, on_signal) for number in numbers}
+        status = process.wait()
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+    return status if status >= 0 else 128 - status

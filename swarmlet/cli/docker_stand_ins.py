@@ -1,0 +1,96 @@
+"""The small programs that come first in the PATH of ``swarmlet as-docker``."""
+
+import os
+import shutil
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from shlex import quote
+from typing import Final
+
+from swarmlet.cli.errors import CliError
+
+#: The variables by which Docker's client chooses its engine.
+_ENGINE_VARIABLES: Final = (
+    *("DOCKER_HOST", "DOCKER_CONTEXT"),
+    *("DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"),
+)
+
+_DOCKER: Final = """\
+if [ "$1" = compose ]; then exec {folder}/swarmlet "$@"; fi
+unset {variables}
+export DOCKER_HOST={host}
+{run_client}
+"""
+
+_NO_CLIENT: Final = """\
+echo "error: docker $1 needs Docker's client, which is not installed on this machine" >&2
+exit 127"""
+
+# sudo drops the variables, so its docker would reach this machine's own engine.
+_SUDO: Final = """\
+run_if_docker() {{
+  while :; do
+    case "$1" in
+      -E|-H|-n|--preserve-env*|--) shift ;;
+      [A-Z_]*=*) export "$1"; shift ;;
+      *) break ;;
+    esac
+  done
+  program=${{1##*/}}
+  case "$program" in docker|docker-compose) shift; exec {folder}/"$program" "$@" ;; esac
+}}
+run_if_docker "$@"
+way_out="to stay with the cluster, run sudo -E swarmlet as-docker COMMAND"
+if [ "$(id -u)" = 0 ]; then
+  case "$1" in -*) ;; *) exec env "$@" ;; esac
+fi
+case " $* " in
+  *" as-docker "*) ;;
+  *docker\\ run\\ *|*docker\\ compose\\ *|*docker\\ volume\\ *|*\\ docker-compose\\ [a-z-]*)
+    echo "error: under sudo, docker means this machine's own engine; $way_out" >&2
+    exit 1 ;;
+esac
+case "$program" in
+  sh|bash|su|*.sh|-i|-s|-u)
+    echo "warning: under sudo, docker means this machine's own engine; $way_out" >&2 ;;
+esac
+exec {sudo} "$@"
+"""
+
+
+def install(folder: Path, address: Path, outer: Mapping[str, str]) -> dict[str, str]:
+    """Write the programs, and return the variables that lead to them and to the socket."""
+    path = outer.get("PATH", os.defpath)
+    host = f"unix://{address}"
+    own = quote(str(folder))
+    client = shutil.which("docker", path=path)
+    programs = {
+        "swarmlet": _swarmlet(outer),
+        "docker-compose": f'exec {own}/swarmlet compose "$@"\n',
+        "docker": _DOCKER.format(
+            folder=own,
+            variables=" ".join(_ENGINE_VARIABLES),
+            host=quote(host),
+            run_client=f'exec {quote(client)} "$@"' if client else _NO_CLIENT,
+        ),
+    }
+    if sudo := shutil.which("sudo", path=path):
+        programs["sudo"] = _SUDO.format(folder=own, sudo=quote(sudo))
+    for name, text in programs.items():
+        (folder / name).write_bytes(os.fsencode(f"#!/bin/sh\n{text}"))
+        (folder / name).chmod(0o700)
+    if not os.access(folder / "docker", os.X_OK):
+        raise CliError(f"no program can run in {folder}", advice="set TMPDIR to another folder")
+    inner = {name: value for name, value in outer.items() if name not in _ENGINE_VARIABLES}
+    # The variable also catches /usr/bin/docker, and a script that sets a PATH of its own.
+    return inner | {"PATH": f"{folder}{os.pathsep}{path}", "DOCKER_HOST": host}
+
+
+def _swarmlet(outer: Mapping[str, str]) -> str:
+    """Give swarmlet the outer variables back, because it builds with this machine's engine."""
+    lines = [
+        f"export {name}={quote(outer[name])}" if name in outer else f"unset {name}"
+        for name in ("PATH", "PYTHONPATH", *_ENGINE_VARIABLES)
+    ]
+    return "\n".join([*lines, f'exec {quote(sys.executable)} -P -m swarmlet "$@"\n'])

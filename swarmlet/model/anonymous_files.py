@@ -1,0 +1,30 @@
+"""Files that containers really have in anonymous volumes, which go with their task."""
+
+from typing import Final
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+
+
+class AnonymousFiles(ApiBody, frozen=True):
+    service: str
+    container: str
+    path: str
+    is_running: bool
+
+    @property
+    def saving_command(self) -> str:
+        if self.is_running:
+            return f"swarmlet cp {self.service}:{self.path} FOLDER"
+        return f"swarmlet as-docker docker cp {self.container[:12]}:{self.path} FOLDER"
+
+
+class AnonymousReport(ApiBody, frozen=True):
+    """What the nodes that answer have found."""
+
+    found: tuple[AnonymousFiles, ...] = ()
+
+
+LIST_ANONYMOUS: Final = TypedRoute(
+    "GET", "/swarmlet/anonymous-files", Permission.VIEW, Nothing, AnonymousReport
+)

@@ -1,0 +1,168 @@
+"""What Docker's client gets from the daemon: in a script under ``as-docker``, and outside."""
+
+import json
+from urllib.parse import quote
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.api.http.exchange import Exchange
+from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.compose_projects import CREATED_LABEL
+
+from tests.sim.cluster.laptop.blocking import wait
+
+FILE = """
+services:
+  db:
+    image: db:17
+    restart: always
+    volumes: ["data:/data"]
+    deploy: {placement: {constraints: [node.role==worker]}}
+  web:
+    image: app:latest
+    container_name: front
+    volumes: ["site:/site"]
+    deploy: {placement: {constraints: [node.role==manager]}}
+  queue: {image: "app:latest", restart: always, scale: 2}
+volumes: {data: {}, site: {}}
+"""
+DEPLOYER = Caller(name="ci", role=ClientRole.DEPLOYER, stacks=("shop",))
+
+
+@pytest.fixture
+def cluster(make_cluster):
+    return make_cluster(workers=1)
+
+
+@pytest.fixture
+def api(cluster, shop, compose):
+    shop.write(FILE)
+    compose("up -d")
+
+    def call(line, body=None, *, on="n1", caller=None):
+        return wait(cluster.machines[on].call, *line.split(), body, caller)
+
+    return call
+
+
+@pytest.fixture
+def script(api, monkeypatch):
+    monkeypatch.setattr(Exchange, "is_of_script", True)
+    return api
+
+
+def create(api, on="n1", labels=None, **host):
+    body = {"Image": "app:1", "HostConfig": host, "Labels": labels or {}}
+    return api("POST /containers/create?name=backup", body, on=on)
+
+
+def names(api, caller=None, **filters):
+    listed = api(f"GET /containers/json?filters={quote(json.dumps(filters))}", caller=caller)
+    return sorted(entry["Names"][0][1:] for entry in listed.body)
+
+
+def test_a_plain_container_gets_a_volume_only_on_the_node_of_its_data(api, shop, compose):
+    [database] = shop.containers("db")
+    for host in (
+        {"Binds": ["shop_data:/data:ro"]},
+        {"Mounts": [{"Type": "volume", "Source": "shop_data", "Target": "/data"}]},
+        {"VolumesFrom": [f"{database['Id']}:ro"]},
+    ):
+        assert "volume shop_data is on node n2" in create(api, **host).body
+    assert "is on node n1" in create(api, "n2", Binds=["shop_site:/site"]).body
+    assert create(api, "n2", Binds=["shop_data:/data", "unrelated:/more"]).ok
+
+    assert api("POST /volumes/create", {"Name": "shop_data"}).ok
+    assert "shop_data" not in shop.engine.volumes
+    assert api("GET /volumes/shop_data").body["Status"] == {"Node": "n2"}
+    assert "swarmlet volume rm shop_data" in api("DELETE /volumes/shop_data?force=1").body
+
+    compose("down")
+    shop.engine.create_volume("shop_data", {})  # a leftover
+    assert "is on node n2" in create(api, Binds=["shop_data:/data"]).body
+
+
+def test_an_archive_is_not_left_on_a_node_unnoticed(api, tmp_path, monkeypatch):
+    missing = create(api, Binds=["shop_site:/site", f"{tmp_path}/laptop:/backup"])
+    assert "means a folder of the node" in missing.body
+    binds = ["shop_site:/site", f"{tmp_path}:/backup"]
+    assert "means a folder of the node" in create(api, Binds=binds).body["Warnings"][0]
+    monkeypatch.setattr(Exchange, "is_of_script", True)
+    assert "means a folder of the node" in create(api, Binds=binds).body
+
+
+def test_outside_a_script_the_socket_shows_its_node_and_warns_the_real_compose(api):
+    assert "shop-db-1" not in names(api)
+    assert api("GET /containers/shop-db-1/json").status == 404
+    [warning] = create(api, labels={CREATED_LABEL: "1"}).body["Warnings"]
+    assert "not the cluster's" in warning
+
+
+def test_a_script_finds_containers_by_composes_names_on_any_node(script, shop):
+    assert names(script) == ["front", "shop-db-1", "shop-queue-1", "shop-queue-2"]
+    assert names(script, name=["^/shop.*db"]) == ["shop-db-1"]
+    assert names(script, label=["com.docker.compose.service=web"]) == ["front"]
+    assert names(script, volume=["shop_data"], status=["running"]) == ["shop-db-1"]
+    slow = quote(json.dumps({"name": ["(.*)*x"]}))
+    assert script(f"GET /containers/json?filters={slow}").status == 400
+    for name, service in (("shop_db.1", "db"), ("shop_db_1", "db"), ("front", "web")):
+        assert (
+            script(f"GET /containers/{name}/json").body["Id"] == shop.containers(service)[0]["Id"]
+        )
+    assert {v["Name"] for v in script("GET /volumes").body["Volumes"]} == {"shop_data", "shop_site"}
+    assert not create(script, labels={CREATED_LABEL: "1"}).ok
+
+
+def test_a_script_has_only_its_callers_rights(script, shop):
+    stranger = replace(DEPLOYER, stacks=("blog",))
+    viewer = replace(DEPLOYER, role=ClientRole.VIEWER)
+    assert names(script, stranger) == []
+    assert script("GET /containers/shop-db-1/json", caller=stranger).status == 404
+    assert script("GET /containers/shop-db-1/json", caller=viewer).ok
+    assert script("POST /containers/shop-db-1/exec", {}, caller=viewer).status == 403
+    with shop.unchanged():
+        for caller in (stranger, viewer):
+            assert script("POST /containers/shop-db-1/stop", caller=caller).status == 403
+    assert script("POST /containers/shop-db-1/restart", caller=DEPLOYER).ok
+
+
+def test_what_a_script_stops_stays_stopped_until_it_starts_it(script, shop, cluster):
+    [before] = shop.containers("db")
+    assert script("POST /containers/shop-db-1/stop").ok
+    assert shop.containers("db") == []
+    cluster.sleep(15)
+    assert shop.containers("db") == []
+    assert script(f"POST /containers/{before['Id']}/start").ok
+    [after] = shop.containers("db")
+    assert script(f"GET /containers/{before['Id']}/json").body["Id"] == after["Id"]
+    with shop.unchanged():
+        assert "compose -p shop stop queue" in script("POST /containers/shop-queue-1/stop").body
+        assert "compose -p shop rm" in script("DELETE /containers/front?force=1").body
+
+    shop.engine.end(shop.containers("web")[0]["Id"], 0)
+    cluster.sleep(10)
+    assert "front" not in names(script)
+    assert "compose -p shop up -d web" in script("POST /containers/front/start").body
+    shop.run("compose -p shop up -d web")
+    assert "front" in names(script)
+
+
+def test_files_in_an_anonymous_volume_are_named_and_never_replaced(script, shop, compose):
+    volume = "a" * 64
+    shop.engine.create_volume(volume, {})
+    shop.containers("web")[0]["Mounts"].append({"Name": volume, "Destination": "/db", "RW": True})
+    assert "/db of shop_web" not in shop.run("status").err
+    (shop.engine.folder(volume) / "rows").write_text("1")
+    assert "/db of shop_web" in shop.run("status").err
+    stranger = replace(DEPLOYER, stacks=("blog",))
+    assert script("GET /swarmlet/anonymous-files", caller=stranger).body == {"Found": []}
+
+    with shop.unchanged():
+        assert "anonymous volume" in script("POST /containers/front/restart").body
+        assert "swarmlet cp shop_web:/db" in compose("restart web", 1).err
+        shop.write(FILE.replace('"site:/site"', '"site:/site", /db'))
+        assert "swarmlet cp shop_web:/db" in compose("up -d", 1).err
+    compose("stop web")
+    assert "as-docker docker cp" in compose("up -d", 1).err
+    shop.run("service rm shop_web")
+    compose("up -d")

@@ -1,0 +1,38 @@
+"""Where each way to call Docker leads under ``swarmlet as-docker``."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from swarmlet.cli import docker_stand_ins
+
+BY_SWARMLET = "python [desktop] -P -m swarmlet compose build"
+AT_CLUSTER = "docker [unix:///relay] run -v data:/d"
+
+
+@pytest.mark.parametrize(
+    ("line", "called"),
+    [
+        ("docker compose build", BY_SWARMLET),
+        ("docker-compose build", BY_SWARMLET),
+        ("sudo -E A=1 docker compose build", BY_SWARMLET),
+        ("docker run -v data:/d", AT_CLUSTER),
+        ("./docker run -v data:/d", AT_CLUSTER),
+        ("unset DOCKER_HOST; DOCKER_CONTEXT=desktop docker run -v data:/d", AT_CLUSTER),
+        ("sudo /usr/bin/docker run -v data:/d", AT_CLUSTER),
+        ("sudo -u app docker run -v data:/d || echo refused", "refused"),
+        ("sudo -u app mkdir data", "sudo [unix:///relay] -u app mkdir data"),
+    ],
+)
+def test_only_swarmlet_gets_the_machines_own_engine(tmp_path, monkeypatch, line, called):
+    for name in ("docker", "python", "sudo", "id"):
+        (tmp_path / name).write_text(f'#!/bin/sh\necho "{name} [$DOCKER_HOST$DOCKER_CONTEXT] $*"')
+        (tmp_path / name).chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    folder = tmp_path / "stand ins"
+    folder.mkdir()
+    outer = {"PATH": str(tmp_path), "DOCKER_CONTEXT": "desktop"}
+    inner = docker_stand_ins.install(folder, Path("/relay"), outer)
+    output = subprocess.check_output(["/bin/sh", "-c", line], env=inner, cwd=tmp_path, text=True)
+    assert output.strip() == called
