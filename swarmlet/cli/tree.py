@@ -247,6 +247,8 @@ ROOT: Final[CommandTree] = {
             "exec": _entry("compose.inside:execute", "Run a command in a running service"),
             "run": _entry("compose.run:run", "Run a one-off command, also before the first up"),
             "cp": _entry("compose.inside:copy", "Copy files into a service, or out of it"),
+            "fetch": _entry("compose.folders:fetch", "Bring the data of folders like ./data here"),
+            "restore": _entry("compose.folders:restore", "Replace the data of such a folder"),
             "restart": _entry("compose.start:restart", "Restart services with their changed files"),
             "stop": _entry("compose.down:stop", "Stop services until you start them"),
             "start": _entry("compose.start:start", "Start stopped services"),

@@ -15,6 +15,9 @@ AS_COMPOSE_LABEL: Final = "swarmlet.as-compose"
 #: The key of the config in which such a stack remembers which of its paths are data.
 PATH_MEMORY: Final = "swarmlet-paths"
 
+#: The folder in which a user's machine notes that the data of mounted paths is in a cluster.
+DATA_MARKS: Final = ".swarmlet-data"
+
 #: Label of a version of a stack's secret or config: the name that all its versions have in common.
 VERSION_LABEL: Final = "swarmlet.version-of"
 

@@ -101,7 +101,11 @@ def test_files_travel_and_data_stays_whichever_checkout_deploys(cluster, tmp_pat
     (laptop / "data").mkdir()
     (laptop / "data/local").write_text("local\n")
     (laptop / "db.conf").write_text("second\n")
-    assert "add --send ./data" in deploy(cluster, laptop)
+    assert "restore ./data" in deploy(cluster, laptop, status=7)
+    fetched = run_in(cluster, laptop, "compose", "-p", "app", "fetch", "./data", "--to", "copy")
+    assert fetched.returncode == 0, fetched.stderr
+    assert (laptop / "copy/a").read_text() == "row\n"
+    deploy(cluster, laptop, "--no-send", "./data")
     assert inside(cluster, "db", f"{rows}; ls /data") == ["row", "row", "second", "a"]
 
     (node,) = cluster.places("app_db")

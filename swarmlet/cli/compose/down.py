@@ -39,6 +39,7 @@ def stop(app: App, names: tuple[str, ...]) -> None:
     """Stop services, each before those that it depends on. They stay stopped until start or up."""
     project = ComposeProject(app, names)
     stop_in_order(app, project, project.named or project.enabled)
+    _name_absent_data(app, project, project.named or project.enabled)
 
 
 def stop_in_order(app: App, project: ComposeProject, names: Iterable[str]) -> None:
@@ -95,6 +96,8 @@ def down(app: App, /, names: tuple[str, ...], **how: Json) -> None:
         app.warn(f"volume {volume} stays, since {project.name} did not create it")
     if how["volumes"]:
         _name_kept_folders(app, [project.deployed[name].spec_json for name in choice.leaving])
+    else:
+        _name_absent_data(app, project, choice.leaving)
     staying = [name for name in project.deployed if name not in choice.leaving]
     if staying and not names:
         app.note(f"still deployed: {', '.join(staying)}; add --profile, or --remove-orphans")
@@ -233,6 +236,16 @@ def _name_kept_folders(app: App, specs: Iterable[Json]) -> None:
     if kept := sorted({mount.source for mount in _mounts(specs) if is_path_volume(mount.source)}):
         command = " ".join(["swarmlet volume rm", *kept])
         app.note(f"the data of mounted folders stays in the cluster; to remove it: {command}")
+
+
+def _name_absent_data(app: App, project: ComposeProject, names: Iterable[str]) -> None:
+    """A guide's next step is often to archive the folders."""
+    specs = [project.deployed[name].spec_json for name in names if name in project.deployed]
+    if any(is_path_volume(mount.source) for mount in _mounts(specs)):
+        app.note(
+            "the data of mounted folders is in the cluster; "
+            "before you copy or archive them, run: swarmlet compose fetch"
+        )
 
 
 def _listed_volumes(app: App) -> set[str]:

@@ -14,6 +14,7 @@ from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import packing, secrets
+from swarmlet.cli.stacks.absolute_paths import local_names
 from swarmlet.client.api import encode_filters
 from swarmlet.model.access import grants, stack_patterns
 from swarmlet.model.naming import AS_COMPOSE_LABEL
@@ -33,7 +34,12 @@ from swarmlet.stack.project import Project, absolute_path
 
 
 def gather_facts(
-    app: App, project: Project, stack: str, existing: Mapping[str, EditableService] | None
+    app: App,
+    project: Project,
+    stack: str,
+    existing: Mapping[str, EditableService] | None,
+    *,
+    is_imported: bool = False,
 ) -> ComposeFacts:
     """The facts for a well-formed project. ``existing`` is None if no cluster may be asked."""
     facts = local_facts(project, stack)
@@ -42,12 +48,23 @@ def gather_facts(
         return facts
     services = {name.removeprefix(f"{stack}_"): service for name, service in existing.items()}
     facts = replace(facts, deployed={name: each.details.spec for name, each in services.items()})
-    if facts.paths.mounted:
-        paths = with_memory(facts.paths, project, _remembered_paths(app, stack))
-        facts = replace(facts, paths=paths, never_started=_never_started(app, services))
     if paths_in(project.root):
         facts = _with_volumes(app, facts)
+        facts = _with_paths(app, project, facts, is_imported=is_imported)
+    if facts.paths.mounted:
+        facts = replace(facts, never_started=_never_started(app, services))
     return replace(facts, granted_volumes=_granted_volumes(app, project, stack))
+
+
+def _with_paths(
+    app: App, project: Project, facts: ComposeFacts, *, is_imported: bool
+) -> ComposeFacts:
+    remembered = remembered_paths(app, facts.stack)
+    paths = facts.paths
+    may_add_paths = not is_imported and len(facts.stack) <= MAX_STACK_NAME
+    if may_add_paths and (absolute := local_names(app, project, facts, remembered)):
+        paths = local_facts(project, facts.stack, absolute).paths
+    return replace(facts, paths=with_memory(paths, project, remembered))
 
 
 def _granted_volumes(app: App, project: Project, stack: str) -> set[str]:
@@ -63,11 +80,11 @@ def _granted_volumes(app: App, project: Project, stack: str) -> set[str]:
     }
 
 
-def local_facts(project: Project, stack: str) -> ComposeFacts:
+def local_facts(project: Project, stack: str, absolute: Mapping[str, str] = {}) -> ComposeFacts:
     """The facts of a new stack, for which only this machine is asked."""
     mounted = {
         path: _looked_at(local, project.locate(path))
-        for path, local in mounted_paths(project).items()
+        for path, local in mounted_paths(project, absolute).items()
     }
     return ComposeFacts(
         stack,
@@ -98,7 +115,7 @@ def with_memory(
     """Add what a stack remembers, and which of the files that it got are not here."""
     mounted = dict(paths.mounted)
     for name, record in remembered.items():
-        if (path := absolute_path(name, paths.folder)) in mounted:
+        if (path := paths.path_named(name)) in mounted:
             folder = Path(project.locate(path))
             absent = tuple(file for file in record.files if not os.path.lexists(folder / file))
             mounted[path] = mounted[path]._replace(absent=absent)
@@ -134,6 +151,8 @@ def _mounted_path(option: str, typed: str, paths: PathFacts) -> str:
     for start in (os.getcwd(), paths.folder):  # noqa: PTH109
         if (path := absolute_path(typed, start)) in paths.mounted:
             return path
+    if (path := paths.path_named(typed)) in paths.mounted:
+        return path
     names = ", ".join(sorted(local.name for local in paths.mounted.values()))
     raise BadValue(
         f"{option} {typed}: no service mounts this path",
@@ -141,7 +160,7 @@ def _mounted_path(option: str, typed: str, paths: PathFacts) -> str:
     )
 
 
-def _remembered_paths(app: App, stack: str) -> dict[str, PathRecord]:
+def remembered_paths(app: App, stack: str) -> dict[str, PathRecord]:
     try:
         memory = secrets.read_memory(app, stack)
         return {} if memory is None else msgspec.json.decode(memory, type=dict[str, PathRecord])

@@ -28,6 +28,7 @@ from swarmlet.cli.stacks import packing, unneeded
 from swarmlet.cli.stacks.checkout import Checkout, read_checkout
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options, with_volumes_of_tags
+from swarmlet.cli.stacks.data_check import DataCheck
 from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
@@ -109,6 +110,10 @@ class StackInputs(NamedTuple):
     stdin_copy: str = ""
     #: The short names of the services to deploy, if the inputs of the others may be missing.
     only: Collection[str] | None = None
+    #: The files and their paths are on the machine from which an import takes them.
+    is_imported: bool = False
+    #: Another name asks for a stack with data of its own, which under Compose it does not.
+    is_separate_stack: bool = False
 
 
 class LoadedStack(NamedTuple):
@@ -132,6 +137,7 @@ class LoadedStack(NamedTuple):
     rewrite_with: Callable[[ImageVolumes], tuple[Stack, list[str]]] | None = None
     #: Only if it was loaded to be deployed.
     checkout: Checkout | None = None
+    data_check: DataCheck | None = None
 
 
 def load_stack(
@@ -152,6 +158,7 @@ def load_stack(
     lacking: list[StackFileObject] = []
     decisions: list[str] = []
     rewrite_with = None
+    data_check = None
     as_compose = sources.as_compose
     if as_compose is None:
         existing = (sources.existing or {}).values()
@@ -171,12 +178,17 @@ def load_stack(
             _say_how_it_is_read(app, project, sources, is_remembered=as_compose)
         if as_compose and not is_printed:
             require_well_formed(project)
-            facts = gather_facts(app, project, name, sources.existing)
+            facts = gather_facts(
+                app, project, name, sources.existing, is_imported=sources.is_imported
+            )
             facts = with_path_options(facts, sources.send, sources.no_send)
             if sources.existing is not None and not deploys:
                 facts = with_volumes_of_tags(app, facts, project)
                 facts = replace(facts, silent_nodes=())  # what is only shown harms no volume
             facts = replace(facts, image_volumes={**facts.image_volumes, **sources.image_volumes})
+            if deploys and sources.existing is not None and not sources.is_imported:
+                data_check = DataCheck(app, project, facts, sources.existing)
+                data_check.require_meant_data(is_separate_stack=sources.is_separate_stack)
             original = project
             project, decisions = rewrite_project(project, facts)
             rewrite_with = partial(_rewrite_again, app, original, facts, decisions)
@@ -226,6 +238,7 @@ def load_stack(
         local_paths,
         rewrite_with,
         checkout,
+        data_check,
     )
 
 

@@ -6,7 +6,8 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import InvalidSpec
-from swarmlet.client.api import RemoteError, encode_filters
+from swarmlet.cli.stacks.absolute_paths import missing_on_nodes
+from swarmlet.client.api import encode_filters
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.specs import Mount, ServiceSpec
@@ -69,16 +70,9 @@ def require_mounted_paths(
 ) -> None:
     """Raise InvalidSpec for new mounts of ``relative`` paths, made absolute, that no node has."""
     needed = set(_needed_sources(desired, current)).intersection(relative)
-    if not needed:
-        return
-    try:
-        answer = app.client.post("/swarmlet/services/check-paths", {"Paths": sorted(needed)})
-    except RemoteError:
-        return  # an older manager cannot tell, and a deployer may not ask
+    lacking = missing_on_nodes(app, needed)
     binds = [mount for spec in desired.values() for mount in _binds(spec)]
-    missing = [
-        path for path in answer["Missing"] if not _may_be_made(path, binds, answer["Missing"])
-    ]
+    missing = [path for path in lacking if not _may_be_made(path, binds, lacking)]
     if missing:
         more = f" and {len(missing) - 1} more of the mounted paths" if missing[1:] else ""
         raise InvalidSpec(

@@ -18,12 +18,13 @@ from swarmlet.model.file_archives import (
     require_placeable,
     unpacked_size,
 )
+from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.validate.secrets import SECRET_BYTES
 from swarmlet.stack.compose.paths import Found
 
 #: Files that only keep an empty folder in a repository, or that a file manager leaves there.
-_PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store"})
+PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store"})
 
 #: The names of so many files of a folder are remembered. All must fit into one config.
 _MAX_LISTED: Final = 500
@@ -46,7 +47,8 @@ def look_at(path: str) -> Found:
     found = Found.EMPTY
     errors: list[OSError] = []
     for folder, folders, files in os.walk(path, onerror=errors.append):
-        if set(files) - _PLACEHOLDERS or any(Path(folder, name).is_symlink() for name in folders):
+        folders[:] = set(folders) - {DATA_MARKS}
+        if set(files) - PLACEHOLDERS or any(Path(folder, name).is_symlink() for name in folders):
             return Found.FOLDER
         if folders or files:
             found = Found.PLACEHOLDERS
@@ -59,15 +61,19 @@ def list_files(path: str) -> tuple[str, ...]:
     folders = [Path(path)]
     for folder in folders:
         with suppress(OSError):  # it is no folder, or packing says what is wrong
-            for child in sorted(folder.iterdir()):
+            for child in _children(folder):
                 if child.is_dir() and not child.is_symlink():
                     folders.append(child)
-                elif child.name not in _PLACEHOLDERS:
+                elif child.name not in PLACEHOLDERS:
                     # JSON cannot hold a name that is no text.
                     files += filter(str.isprintable, [str(child.relative_to(path))])
                 if len(files) == _MAX_LISTED:
                     return tuple(files)
     return tuple(files)
+
+
+def _children(folder: Path) -> list[Path]:
+    return sorted(child for child in folder.iterdir() if child.name != DATA_MARKS)
 
 
 def pack_path(path: str, without: Collection[str], *, is_placed: bool) -> bytes:
@@ -126,7 +132,7 @@ def _entries(
         yield entry._replace(kind=EntryKind.LINK, mode=0o777, data=target)
     elif stat.S_ISDIR(status.st_mode):
         yield entry._replace(kind=EntryKind.FOLDER)
-        for child in path.iterdir():
+        for child in _children(path):
             yield from _entries(child, (*parts, child.name), left_out)
     elif str(path) == os.devnull:  # Compose files name it for a secret that is not needed
         yield entry

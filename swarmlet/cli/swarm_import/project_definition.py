@@ -114,6 +114,7 @@ class DefinitionReader:
             no_send=self._find_data(mounted),
             locate=self._paths.locate,
             image_volumes=self._image_volumes(),
+            is_imported=True,
         )
         loaded = load_stack(sides.app, sources, sides.name, after=_NOT_IMPORTED, deploys=True)
         specs = {

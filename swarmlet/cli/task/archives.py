@@ -16,6 +16,7 @@ from typing import IO, Final, cast
 
 from swarmlet.cli.errors import CliError
 from swarmlet.client.duplex import CHUNK
+from swarmlet.model.naming import DATA_MARKS
 
 _OPEN_FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
@@ -77,7 +78,8 @@ def _walk(path: Path, name: str, without: Container[Path]) -> Iterator[tuple[Pat
         is_folder = stat.S_ISDIR(path.lstat().st_mode)
         children = sorted(path.iterdir()) if is_folder else []
     for child in children:
-        yield from _walk(child, f"{name}/{child.name}".removeprefix("/"), without)
+        if child.name != DATA_MARKS:
+            yield from _walk(child, f"{name}/{child.name}".removeprefix("/"), without)
 
 
 def entry_of(path: Path, name: str, *, keeps_owners: bool) -> tarfile.TarInfo | None:

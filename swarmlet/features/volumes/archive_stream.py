@@ -35,6 +35,16 @@ class ReadFiles(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     takes_damage_report: bool = False
 
 
+class ExportVolume(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Send the present files of a volume, or one ``entry`` of its top folder."""
+
+    name: VolumeName
+    #: No longer path: a container could swap a folder on the way for a link to the node's files.
+    entry: Annotated[str, msgspec.Meta(pattern=r"\A(?!\.\.\Z)[^/\x00]*\Z")]
+    #: The version stamp that the volume must have.
+    stamp: int
+
+
 class TakeUpload(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Unpack an archive into the new volume ``temporary``, from which ``name`` will be restored.
 
@@ -63,6 +73,7 @@ class DamageReport(msgspec.Struct, frozen=True, tag=True):
 
 
 READ_FILES: Final = NodeMethod[ReadFiles, None]("volume-archive", ReadFiles)
+EXPORT_VOLUME: Final = NodeMethod[ExportVolume, None]("volume-export", ExportVolume)
 TAKE_UPLOAD: Final = NodeMethod[TakeUpload, None]("volume-archive", TakeUpload)
 
 _Message = bytes | UploadReport | DamageReport | ErrorResponse

@@ -40,6 +40,7 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/volumes/{name}/restore", DEPLOY, operations.restore_volume),
     ("GET", "/swarmlet/volumes/{name}/backups", DEPLOY, operations.list_backups),
     ("GET", "/swarmlet/volumes/{name}/archive", OPERATE, archives.read_files),
+    ("GET", "/swarmlet/volumes/{name}/export", OPERATE, archives.export),
     ("PUT", "/swarmlet/volumes/{name}/upload", ADMIN, archives.upload),
     ("POST", "/swarmlet/volumes/{name}/verify", DEPLOY, operations.verify_backup),
     ("POST", "/swarmlet/volumes/{name}/cancel", DEPLOY, operations.cancel_request),

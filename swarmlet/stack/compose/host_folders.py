@@ -37,9 +37,18 @@ def anchor_host_folders(root: YamlNode, rewriting: Rewriting) -> YamlNode:
     new = [folder for folder in folders if not _has_anchor(folder, facts)]
     if new:
         rewriting.decisions.append(
-            f"services stay with these folders, which are never moved: {', '.join(new)}"
+            "services stay with these folders of a node, which get no files from here, "
+            f"no backups, and are never moved: {', '.join(new)}"
         )
     return rewritten
+
+
+def is_node_folder(path: str, facts: ComposeFacts) -> bool:
+    """Whether an absolute path belongs to the nodes' systems, or the stack has used it there."""
+    mounts = (m for spec in facts.deployed.values() for m in spec.task_template.container.mounts)
+    is_bound = any(mount.type == "bind" and mount.source == path for mount in mounts)
+    above = (path, *map(str, PurePosixPath(path).parents))
+    return is_bound or not _holds_data(path) or any(_has_anchor(each, facts) for each in above)
 
 
 def _anchored_folders(root: YamlNode, facts: ComposeFacts) -> list[str]:

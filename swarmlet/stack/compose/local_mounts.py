@@ -41,7 +41,7 @@ def rewrite_local_mounts(root: YamlNode, rewriting: Rewriting) -> YamlNode:
     facts = rewriting.facts
     if not facts.paths.mounted:
         return root
-    plan = PathPlan(facts.stack, facts.paths, facts.volumes, _folders_on_nodes(root, facts))
+    plan = plan_paths(root, facts)
     rewriter = _MountRewriter(root, rewriting, plan)
     root = map_entries(root, "services", rewriter.service)
     if rewriter.replaced:
@@ -54,6 +54,10 @@ def rewrite_local_mounts(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         return root
     memory = msgspec.json.encode(plan.records).decode()
     return with_key(root, ["configs", PATH_MEMORY], {"content": memory})
+
+
+def plan_paths(root: YamlNode, facts: ComposeFacts) -> PathPlan:
+    return PathPlan(facts.stack, facts.paths, facts.volumes, _folders_on_nodes(root, facts))
 
 
 def deployed_version(facts: ComposeFacts, key: str) -> NodeValue:
@@ -114,7 +118,6 @@ class _MountRewriter:
         #: The names of the paths that :meth:`remarks` speaks of.
         self.missing: set[str] = set()
         self.kept: set[str] = set()
-        self.unsent: set[str] = set()
         self._compared: set[str] = set()
 
     def service(self, name: str, service: YamlNode) -> YamlNode:
@@ -246,8 +249,6 @@ class _MountRewriter:
         """An empty data folder is sent once, since its owner and mode decide who may write."""
         local = self._paths.mounted[path]
         name, found = local.name, local.found
-        if found.has_files:
-            self.unsent.add(holder.name)
         # Another archive would restart the services, for a change that is not sent.
         if deployed is not None or found.has_files or self._plan.has_volume(holder.name):
             return deployed
@@ -270,11 +271,6 @@ class _MountRewriter:
             yield f"missing, so services get an empty folder: {', '.join(sorted(self.missing))}"
         if self.kept:
             yield f"not here, so services keep the files they have: {', '.join(sorted(self.kept))}"
-        for name in sorted(self.unsent):
-            yield (
-                f"{name} is data, so the files that it has here are not sent; "
-                f"to send them from now on, add --send {name}"
-            )
 
 
 def _starts_from_image(mount: MountItem, holder: Decided) -> bool:

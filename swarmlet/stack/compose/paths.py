@@ -68,13 +68,15 @@ class Keeping(enum.Enum):
 
 
 class PathRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What was decided for a path. ``source`` is the folder of the node."""
+    """What was decided for a path. ``source`` is the node's folder, or an absolute spelling."""
 
     keeping: Keeping
     is_file: bool = False
     source: str = ""
     #: The files of a folder that were last sent. Nobody can read them from its secret.
     files: tuple[str, ...] = ()
+    #: Who last had its volume, each as ``SERVICE:TARGET``.
+    uses: tuple[str, ...] = ()
 
 
 class LocalPath(NamedTuple):
@@ -87,6 +89,18 @@ class LocalPath(NamedTuple):
     files: tuple[str, ...] = ()
     #: Those of its remembered files that this machine does not have.
     absent: tuple[str, ...] = ()
+    #: Its mounts, each as ``SERVICE:TARGET``.
+    uses: tuple[str, ...] = ()
+    #: Whether the file spells it as an absolute path.
+    is_absolute: bool = False
+
+
+class AbsoluteMount(NamedTuple):
+    """How services mount an absolute path. ``is_computed``: a variable gives it."""
+
+    is_written: bool = False
+    is_computed: bool = False
+    uses: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -100,6 +114,14 @@ class PathFacts:
     remembered: Mapping[str, PathRecord] = field(default_factory=dict[str, PathRecord])
     send: Collection[str] = ()
     no_send: Collection[str] = ()
+
+    def path_named(self, name: str) -> str:
+        spelled = (path for path, local in self.mounted.items() if local.name == name)
+        return next(spelled, absolute_path(name, self.folder))
+
+
+def volume_name(stack: str, name: str) -> str:
+    return f"{stack}_{volume_key(stack, name)}"
 
 
 def volume_key(stack: str, name: str) -> str:
@@ -119,19 +141,21 @@ def is_path_volume(volume: str) -> bool:
 # --- the paths of a file ------------------------------------------------------------------------
 
 
-def mounted_paths(project: Project) -> dict[str, LocalPath]:
+def mounted_paths(project: Project, absolute: Mapping[str, str] = {}) -> dict[str, LocalPath]:
     """The paths of this machine that a project's services mount.
 
     A service whose profile is off counts where it shares a path with the others: what it writes
-    later, as certbot does, must reach them.
+    later, as certbot does, must reach them. ``absolute`` names the absolute paths that count too.
     """
     paths: dict[str, LocalPath] = {}
-    for source, subpath, node, is_read_only in _mounted_sources(project.as_written or project.root):
+    for source, subpath, node, is_read_only, use in _mounted_sources(project):
         place = posixpath.join(source, subpath)
-        if name := _name_of(place, node, project):
+        if name := _name_of(place, node, project) or absolute.get(clean_path(place)):
             path = clean_path(absolute_path(place, node.mark.source.folder))
-            known = paths.get(path, LocalPath(name, is_written=False))
-            paths[path] = known._replace(is_written=known.is_written or not is_read_only)
+            known = paths.get(path, LocalPath(name, is_written=False, is_absolute=path in absolute))
+            paths[path] = known._replace(
+                is_written=known.is_written or not is_read_only, uses=(*known.uses, use)
+            )
     active = paths_in(project.root)
     return {
         path: local
@@ -140,16 +164,33 @@ def mounted_paths(project: Project) -> dict[str, LocalPath]:
     }
 
 
-def _mounted_sources(root: YamlNode) -> Iterator[tuple[str, str, YamlNode, bool]]:
-    """Each mounted path as written, a subpath in it, its node, and whether it is only read."""
-    for service in node_at(root, "services").fields.values():
+def absolute_mounts(project: Project) -> dict[str, AbsoluteMount]:
+    """The mounted paths whose spelling does not say that they are this machine's."""
+    mounts: dict[str, AbsoluteMount] = {}
+    for source, subpath, node, is_read_only, use in _mounted_sources(project):
+        path = clean_path(posixpath.join(source, subpath))
+        if path.startswith("/") and not _name_of(path, node, project):
+            known = mounts.get(path, AbsoluteMount())
+            mounts[path] = AbsoluteMount(
+                is_written=known.is_written or not is_read_only,
+                is_computed=known.is_computed or node.template.startswith("$"),
+                uses=(*known.uses, use),
+            )
+    return mounts
+
+
+def _mounted_sources(project: Project) -> Iterator[tuple[str, str, YamlNode, bool, str]]:
+    """Each mounted path as written, its subpath, its node, whether it is only read, its use."""
+    root = project.as_written or project.root
+    for name, service in node_at(root, "services").fields.items():
         for mount in mounts_of(service):
+            use = f"{name}:{mount.target}"
             source = mount.node.fields.get("source", mount.node)
             if mount.type == "bind" or mount.source.startswith((".", "~")):
-                yield mount.source, "", source, mount.is_read_only
+                yield mount.source, "", source, mount.is_read_only, use
             elif device := bound_device(node_at(root, "volumes", mount.source)):
                 subpath = node_at(mount.node, "volume", "subpath").text
-                yield device.text, subpath, device, mount.is_read_only
+                yield device.text, subpath, device, mount.is_read_only, use
 
 
 def _name_of(written: str, node: YamlNode, project: Project) -> str:
@@ -159,17 +200,17 @@ def _name_of(written: str, node: YamlNode, project: Project) -> str:
     if written.startswith("~"):
         return clean_path(written)
     if not written.startswith("/"):
-        return _relative(absolute_path(written, node.mark.source.folder), project.folder)
+        return relative_name(absolute_path(written, node.mark.source.folder), project.folder)
     variable = _MACHINE_VARIABLE.match(node.template)
     start = project.variables.get(variable[1], "") if variable else ""
     if variable is None or not start or not is_within(written, start):
         return ""
     if variable[1] == "HOME":
         return clean_path(f"~/{written.removeprefix(start)}")
-    return _relative(written, project.folder)
+    return relative_name(written, project.folder)
 
 
-def _relative(path: str, folder: str) -> str:
+def relative_name(path: str, folder: str) -> str:
     name = posixpath.relpath(path, folder)
     return name if name.split("/")[0] in (".", "..") else f"./{name}"
 
@@ -199,7 +240,7 @@ class PathPlan:
         self._on_nodes = on_nodes
         self._decided: dict[str, Decided] = {}
         for name, record in facts.remembered.items():
-            path = absolute_path(name, facts.folder)
+            path = facts.path_named(name)
             self._decided[path] = Decided(path, name, record)
         # Outer paths come first, since those inside them may become their parts.
         for path, local in sorted(facts.mounted.items()):
@@ -212,7 +253,23 @@ class PathPlan:
     @property
     def records(self) -> dict[str, PathRecord]:
         """What the stack must remember, by name."""
-        return {each.name: self._with_files(each) for _, each in sorted(self._decided.items())}
+        return {each.name: self._record_of(each) for _, each in sorted(self._decided.items())}
+
+    def uses_of(self, holder: Decided) -> tuple[str, ...]:
+        """The mounts of a volume and of its parts, each as ``SERVICE:TARGET``."""
+        mounted = self._facts.mounted
+        parts = (local for path, local in mounted.items() if self.holder(path) == holder)
+        return tuple(sorted({use for local in parts for use in local.uses}))
+
+    def _record_of(self, decided: Decided) -> PathRecord:
+        record = self._with_files(decided)
+        local = self._facts.mounted.get(decided.path)
+        if local and local.is_absolute and record.keeping is not Keeping.NODE:
+            record = replace(record, source=decided.path)
+        # A path that the file has ceased to name keeps each use until another path takes it.
+        taken = {use for each in self._facts.mounted.values() for use in each.uses}
+        former = tuple(use for use in record.uses if use not in taken)
+        return replace(record, uses=self.uses_of(decided) or former)
 
     def holder(self, path: str) -> Decided | None:
         """The nearest volume or folder of a node that is at a path, or above it."""
@@ -224,12 +281,12 @@ class PathPlan:
         return [e for e in self._holders() if e.path != path and is_within(e.path, path)]
 
     def has_volume(self, name: str) -> bool:
-        return f"{self._stack}_{volume_key(self._stack, name)}" in self._volumes
+        return volume_name(self._stack, name) in self._volumes
 
     def assumes_no_volume(self, path: str) -> bool:
         """Whether a mounted path would be kept in another way if some node had a volume for it."""
         name = self._facts.mounted[path].name
-        volumes = {*self._volumes, f"{self._stack}_{volume_key(self._stack, name)}"}
+        volumes = {*self._volumes, volume_name(self._stack, name)}
         return PathPlan(self._stack, self._facts, volumes, self._on_nodes).records != self.records
 
     def lacks_files(self, path: str, found: Found) -> bool:

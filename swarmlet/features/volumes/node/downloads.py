@@ -1,4 +1,4 @@
-"""Sends a manager one file or folder of a backup, as a tar archive."""
+"""Sends a manager files of a backup or of a volume, as a tar archive."""
 
 from pathlib import Path
 from typing import Final
@@ -6,7 +6,12 @@ from typing import Final
 import trio
 
 from swarmlet.errors import NotFound
-from swarmlet.features.volumes.archive_stream import ArchiveStream, DamageReport, ReadFiles
+from swarmlet.features.volumes.archive_stream import (
+    ArchiveStream,
+    DamageReport,
+    ExportVolume,
+    ReadFiles,
+)
 from swarmlet.features.volumes.messages import RepositoryDamaged
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
@@ -40,11 +45,26 @@ async def send_files(storage: VolumeStorage, request: ReadFiles, stream: Archive
                 return
             path = await _restored_path(request, work)
             folder, name = (path, ".") if request.contents else (path.parent, path.name)
-            argv = ("tar", "--create", "--numeric-owner", "--no-unquote", "--file=-", "--", name)
-            async with files.piped(*argv, end="stdout", cwd=folder) as pipe:
-                while piece := await pipe.receive_some(_PIECE):
-                    await stream.send(bytes(piece))
-            await stream.send(b"")
+            await _send_archive(folder, name, stream)
+
+
+async def send_volume(storage: VolumeStorage, request: ExportVolume, stream: ArchiveStream) -> None:
+    """Send a volume's present files. Raises SwarmletError or OSError."""
+    # An empty volume of this name would pass for a backup.
+    await storage.require_stamp([request.name], request.stamp)
+    folder = await storage.folder(request.name)
+    entry = trio.Path(folder, request.entry)
+    if not (await entry.is_symlink() or await entry.exists()):
+        raise NotFound(f"volume {request.name} has no {request.entry}")
+    await _send_archive(folder, request.entry or ".", stream)
+
+
+async def _send_archive(folder: Path, name: str, stream: ArchiveStream) -> None:
+    argv = ("tar", "--create", "--numeric-owner", "--no-unquote", "--file=-", "--", name)
+    async with files.piped(*argv, end="stdout", cwd=folder) as pipe:
+        while piece := await pipe.receive_some(_PIECE):
+            await stream.send(bytes(piece))
+    await stream.send(b"")
 
 
 async def _restore(storage: VolumeStorage, request: ReadFiles, work: Path) -> None:

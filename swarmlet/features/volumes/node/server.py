@@ -16,9 +16,11 @@ from swarmlet.engine.core.volumes import container_name
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.volumes.archive_stream import (
+    EXPORT_VOLUME,
     READ_FILES,
     TAKE_UPLOAD,
     ArchiveStream,
+    ExportVolume,
     ReadFiles,
     TakeUpload,
 )
@@ -32,7 +34,7 @@ from swarmlet.features.volumes.messages import (
     error_reply,
 )
 from swarmlet.features.volumes.node.backups import VolumeBackups
-from swarmlet.features.volumes.node.downloads import send_files
+from swarmlet.features.volumes.node.downloads import send_files, send_volume
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restores import VolumeRestores
 from swarmlet.features.volumes.node.storage import VolumeStorage
@@ -89,6 +91,7 @@ class VolumeServer(NodePart):
         context.nodes.handle(VOLUME, self._answer_manager)
         context.nodes.handle_stream(TRANSFER, self._serve_sender)
         context.nodes.handle_stream(READ_FILES, self._serve_archive)
+        context.nodes.handle_stream(EXPORT_VOLUME, self._serve_archive)
         context.nodes.handle_stream(TAKE_UPLOAD, self._serve_archive)
 
     async def run(self) -> None:
@@ -129,11 +132,17 @@ class VolumeServer(NodePart):
             await channel.send(error_reply(exc))
 
     async def _serve_archive(
-        self, request: ReadFiles | TakeUpload, caller: RemoteNode, connection: TlsStream
+        self,
+        request: ReadFiles | ExportVolume | TakeUpload,
+        caller: RemoteNode,
+        connection: TlsStream,
     ) -> None:
-        """Send files of a backup to a manager, or take an upload from it."""
+        """Send files of a backup or a volume to a manager, or take an upload from it."""
         stream = ArchiveStream(connection, caller.host)
         try:
+            if isinstance(request, ExportVolume):
+                await send_volume(self._storage, request, stream)
+                return
             # By this mark, the next daemon looks for the work folder that a crash leaves behind.
             self._ledger.protected.add(rpc.SNAPSHOTS)
             await self._ledger.save()

@@ -16,6 +16,7 @@ from swarmlet.features.volumes.archive_stream import ArchiveStream, TakeUpload, 
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
 from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.volumes.requests import RESTORE_ID_LABEL, RESTORED_LABEL
 
 #: The first bytes of each kind of compression. tar does not look for them in a pipe.
@@ -138,10 +139,26 @@ def _find_volumes(
     else:
         folders = {request.name: top}
         warnings = _check_depth(top, _entries(present) if present else ())
+    if _has_only_note(folders[request.name]):
+        raise InvalidInput(
+            "the upload has no data: it is a copy of a folder whose data was in the cluster",
+            advice="take another backup; swarmlet volume backups lists those of the cluster",
+        )
     # The empty folder of a disk that is not mounted would start a database anew.
     if not _entries(folders[request.name]):
         raise InvalidInput("the upload is empty", advice="volume rm empties a volume")
     return folders, warnings
+
+
+def _has_only_note(top: Path) -> bool:
+    has_note = False
+    for _, folders, names in os.walk(top):
+        if any(not name.startswith(".") for name in names):
+            return False
+        if DATA_MARKS in folders:
+            folders.remove(DATA_MARKS)
+            has_note = True
+    return has_note
 
 
 def _volumes_of_backup(

@@ -1,4 +1,4 @@
-"""``/swarmlet/volumes/{name}/…``: tar archives out of a backup, and on their way into a volume."""
+"""``/swarmlet/volumes/{name}/…``: tar archives out of a backup or a volume, and into a volume."""
 
 from contextlib import suppress
 from typing import Final, TypeVar
@@ -9,9 +9,11 @@ import trio
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.archive_stream import (
+    EXPORT_VOLUME,
     READ_FILES,
     TAKE_UPLOAD,
     ArchiveStream,
+    ExportVolume,
     InnerPath,
     ReadFiles,
     TakeUpload,
@@ -23,6 +25,7 @@ from swarmlet.features.volumes.routes.operations import (
     plan_upload,
     report_damage,
     secret_for_node,
+    volume_to_read,
 )
 from swarmlet.model.quantities import quote_input
 from swarmlet.rpc.channel import ConnectionLost, OlderPeer
@@ -60,7 +63,27 @@ async def read_files(call: ApiCall) -> ApiResponse:
         except RepositoryDamaged as exc:
             await report_damage(call, name, backup.repository, exc.damage)
             raise
+    return _relayed(call, connection, stream, first)
 
+
+async def export(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/volumes/{name}/export``: the present files, or one ``entry`` of the top."""
+    group = await volume_to_read(call)
+    entry = _inner_path(call.query.get("entry", ""))
+    if "/" in entry:
+        raise InvalidInput(f"{quote_input(entry)} is no entry of a volume's top folder")
+    request = ExportVolume(name=call.params["name"], entry=entry, stamp=group.stamp)
+    way = "take a backup's files with swarmlet cp --backup"
+    connection = await _open(call, group.primary, EXPORT_VOLUME, request, other_way=way)
+    stream = ArchiveStream(connection, _title(call, group.primary))
+    async with closed_on_error(connection), in_background(call.exchange.watch_client):
+        first = await stream.receive_piece()
+    return _relayed(call, connection, stream, first)
+
+
+def _relayed(
+    call: ApiCall, connection: TlsStream, stream: ArchiveStream, first: bytes
+) -> ApiResponse:
     async def relay() -> None:
         async with connection:
             piece = first
@@ -116,18 +139,23 @@ def _title(call: ApiCall, node_id: str) -> str:
 
 
 async def _open(
-    call: ApiCall, node_id: str, method: NodeMethod[_Request, None], request: _Request
+    call: ApiCall,
+    node_id: str,
+    method: NodeMethod[_Request, None],
+    request: _Request,
+    *,
+    other_way: str = "name another with --node",
 ) -> TlsStream:
     try:
         stream: TlsStream = await call.backend.nodes().open(node_id, method, request)
     except OlderPeer as exc:
         raise FailedPrecondition(
             f"{_title(call, node_id)} runs an older release, which cannot do this",
-            advice="upgrade it, or name another with --node",
+            advice=f"upgrade it, or {other_way}",
         ) from exc
     except ConnectionLost as exc:
         raise ConnectionLost(
             f"{_title(call, node_id)} does not answer ({exc.message})",
-            advice="try again, or name another with --node",
+            advice=f"try again, or {other_way}",
         ) from exc
     return stream

@@ -330,6 +330,22 @@ async def backup_to_read(call: ApiCall, *, unpacks: bool) -> tuple[str, BackupSp
     return name, spec, reader
 
 
+async def volume_to_read(call: ApiCall) -> VolumeGroup:
+    """The group of a GET request's volume, whose primary has the present data."""
+    name = await volume_name(call)
+    view = await fresh_view(call)
+    _require_allowed(call, name)
+    group = view.volumes.get(name) or await _locate(call, name)
+    if group.primary:
+        return group
+    if group.candidates or group.shared:
+        raise FailedPrecondition(
+            f"the data of volume {name} is not on one node",
+            advice=f"swarmlet volume inspect {name} shows where it is",
+        )
+    raise no_such_volume(name)
+
+
 async def list_backups(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}/backups``: the complete backups, the oldest first."""
     name, backup, reader = await backup_to_read(call, unpacks=False)

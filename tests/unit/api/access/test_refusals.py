@@ -99,7 +99,7 @@ async def test_each_request_for_another_stacks_object_is_audited_as_refused(
 
 async def test_reads_of_own_or_missing_objects_are_not_audited(api, ids, ended):
     for route in (route for route in finite_routes(DEPLOYER) if route.method == "GET"):
-        if title(route).endswith("/volumes/{name}/archive"):
+        if title(route).endswith(("/volumes/{name}/archive", "/volumes/{name}/export")):
             continue  # whoever copies data out is audited
         if title(route) == "GET /volumes/{name}":
             continue  # no volume of an engine is a deployer's own
@@ -163,6 +163,7 @@ async def test_a_refused_stack_check_is_audited_with_the_denied_fields(api, ende
         ("POST", "/swarmlet/volumes/shop_data/restore", {"Repository": "shop_other"}),
         ("POST", "/swarmlet/volumes/shop_data/restore", {"Name": "shop_other", "Replace": True}),
         ("GET", "/swarmlet/volumes/shop_data/archive", None),
+        ("GET", "/swarmlet/volumes/shop_data/export", None),
         ("POST", "/swarmlet/volumes/shop_data/move", {"Node": "a", "Source": "b"}),
         ("POST", "/swarmlet/volumes/shop_data/backup", {"Command": "sh"}),
         ("POST", "/swarmlet/volumes/shop_data/verify", {"Command": "sh"}),

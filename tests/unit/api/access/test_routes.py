@@ -75,7 +75,7 @@ VERDICTS = {
         DELETE /swarmlet/stacks/{name}/volumes, DELETE /swarmlet/volumes/{name},
         POST /swarmlet/services/{id}/run, POST /swarmlet/services/{id}/forward,
         POST /swarmlet/tasks/{id}/exec, DELETE /swarmlet/stacks/{name}/volumes/{volume},
-        GET /swarmlet/volumes/{name}/archive,
+        GET /swarmlet/volumes/{name}/archive, GET /swarmlet/volumes/{name}/export,
         GET /swarmlet/stacks/{name}/volumes,
     """,
 }

@@ -132,7 +132,6 @@ def test_files_that_appear_in_a_data_folder_are_sent_only_on_request(tmp_path, i
     write(tmp_path, "data/rows")
     second = rewritten(tmp_path, text, **after(first, is_down=is_down))
     assert sent(second, "db") == ({} if is_down else {"/data": "kept"})
-    assert "add --send ./data" in second.decisions[0]
 
     third = rewritten(tmp_path, text, **after(second, send=[f"{tmp_path}/data"]))
     fourth = rewritten(tmp_path, text, **after(third))

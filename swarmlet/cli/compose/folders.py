@@ -1,0 +1,279 @@
+"""``compose fetch`` and ``restore``: the data of a mounted folder, to this machine and back."""
+
+import os
+import shlex
+import shutil
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import FILE, TIMEOUT, YES
+from swarmlet.cli.common.times import parse_timeout
+from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.errors import BadValue, CliError, NoSuchObject, UsageError
+from swarmlet.cli.stacks import data_marks, packing
+from swarmlet.cli.stacks.compose_facts import remembered_paths
+from swarmlet.cli.stacks.config import read_project, report_stack_errors
+from swarmlet.cli.stacks.data_check import volumes_in_use
+from swarmlet.cli.stacks.data_marks import DataMarks
+from swarmlet.cli.task import archives
+from swarmlet.cli.volume_export import export, has_same_files, files_if_all_here
+from swarmlet.cli.volumes import restore_upload
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import DATA_MARKS
+from swarmlet.model.system_paths import is_within
+from swarmlet.stack.compose.data_paths import IN_VOLUME
+from swarmlet.stack.compose.paths import Keeping, PathRecord, mounted_paths, volume_name
+from swarmlet.stack.project import absolute_path
+
+
+class _Folder(NamedTuple):
+    """A mounted path with a volume. ``path`` has no links."""
+
+    path: str
+    name: str
+    volume: str
+    record: PathRecord
+
+    @property
+    def is_data(self) -> bool:
+        """Else the files here are the user's own, and the next deployment sends them."""
+        return self.record.keeping is Keeping.DATA and not self.record.is_file
+
+
+@click.command(
+    epilog=example("swarmlet compose fetch ./data", "swarmlet compose fetch ./data --to data.tar")
+)
+@click.argument("path", type=FILE, required=False)
+@click.option(
+    "--to", metavar="PLACE", type=FILE,
+    help="Write to a new folder, or to a new .tar file, which keeps the files' owners.",
+)  # fmt: skip
+@pass_app
+def fetch(app: App, path: str | None, to: str | None) -> None:
+    """Fill the mounted folder PATH with the data that it has in the cluster. Default: all of them.
+
+    Run it before a guide's tar or cp. No service needs to run; stop those that write first.
+    """
+    project = ComposeProject(app, needs_settings=False)
+    known = _remembered(app, project)
+    chosen = _choose(project, known, path, only_one=to is not None)
+    for folder in chosen:
+        if folder.volume in volumes_in_use(project.existing):
+            app.warn(f"{folder.name} is in use, so a database's copy may be torn; stop it first")
+    if to is not None:
+        _fetch_to(app, chosen[0], Path(to))
+        return
+    marks = DataMarks(app, project.found.folder)
+    data = [folder for folder in chosen if folder.is_data]
+    data = [folder for folder in data if _needs_fetch(app, marks, folder)]
+    for folder in data:
+        _fetch_in_place(app, folder)
+        # The fingerprint of an outer folder covers this one.
+        for outer in (each for each in data if is_within(folder.path, each.path)):
+            _mark(marks, project, outer)
+    for above in {above for folder in data for above in Path(folder.path).parents}:
+        if all(each in chosen for each in known if is_within(each.path, str(above))):
+            data_marks.remove_note(above)
+    _require_all_here(app, [folder for folder in chosen if not folder.is_data])
+
+
+@click.command(
+    epilog=example(
+        "swarmlet compose restore ./data", "swarmlet compose restore ./data --from data.tar"
+    )
+)
+@click.argument("path", type=FILE)
+@click.option(
+    "--from", "source", metavar="PLACE", type=FILE,
+    help="Take this folder or tar archive, in place of the files in PATH.",
+)  # fmt: skip
+@click.option("--subpath", metavar="FOLDER", help="Take only this folder of the files.")
+@YES
+@TIMEOUT
+@pass_app
+def restore(app: App, /, path: str, source: str | None, timeout: str, **how: Json) -> None:
+    """Replace the cluster's data of the mounted folder PATH with the files that it has here.
+
+    The present data is set aside, and services that run on it are restarted.
+    """
+    parse_timeout(timeout)
+    if "" in (path, source):  # a script's empty variable would mean the working folder
+        raise UsageError("a path is empty", advice="give it a value")
+    project = ComposeProject(app, needs_settings=False)
+    known = _remembered(app, project)
+    known += _without_volume(app, project, known, path)
+    chosen = _choose(project, known, path, only_one=bool(source or how["subpath"]))
+    for folder in chosen:
+        _require_restorable(project, folder, source)
+    marks = DataMarks(app, project.found.folder)
+    for folder in chosen:
+        options = {"upload": source or folder.path, "no_unpack": not source, "node": ""}
+        options["subpath"] = how["subpath"]
+        restore_upload(app, folder.volume, options, timeout, yes=how["yes"])
+        if not source:
+            _mark(marks, project, folder)
+
+
+# --- which folders ------------------------------------------------------------------------------
+
+
+def _remembered(app: App, project: ComposeProject) -> list[_Folder]:
+    """Outer folders come first. The files are not read: a script may have set their variables."""
+    records = remembered_paths(app, project.name)
+    folders = []
+    for name, record in records.items():
+        path = absolute_path(name, project.found.folder)
+        if not os.path.lexists(path) and os.path.lexists(record.source):
+            path = record.source
+        if record.keeping in IN_VOLUME:
+            volume = volume_name(project.name, name)
+            folders.append(_Folder(os.path.realpath(path), name, volume, record))
+    return sorted(folders, key=lambda folder: folder.path)
+
+
+def _without_volume(
+    app: App, project: ComposeProject, known: Sequence[_Folder], typed: str
+) -> list[_Folder]:
+    """The typed path, if only the files know it, as before the first deployment."""
+    real = os.path.realpath(typed)
+    if not project.found.files or any(is_within(real, folder.path) for folder in known):
+        return []
+    with report_stack_errors(app, after="nothing was restored."):
+        mounted = mounted_paths(read_project(project.sources(), project.name))
+    return [
+        _Folder(real, local.name, volume_name(project.name, local.name), PathRecord(Keeping.DATA))
+        for path, local in mounted.items()
+        if os.path.realpath(path) == real
+    ]
+
+
+def _choose(
+    project: ComposeProject, known: Sequence[_Folder], typed: str | None, *, only_one: bool
+) -> list[_Folder]:
+    """The folders at or below a path, which may also be a name as in messages."""
+    top = os.path.realpath(typed or "/")
+    top = next((folder.path for folder in known if folder.name == typed), top)
+    chosen = [folder for folder in known if is_within(folder.path, top)]
+    names = ", ".join(folder.name for folder in known)
+    if not chosen:
+        raise NoSuchObject(
+            f"the project {project.name} has no data for {typed or 'mounted folders'}",
+            advice=f"give one of {names}" if known else "check the project's name",
+        )
+    if not only_one:
+        return chosen
+    exact = [folder for folder in chosen if folder.path == top]
+    if not exact:
+        raise BadValue("the options are for one mounted folder", advice=f"give one of {names}")
+    return exact[:1]
+
+
+def _mark(marks: DataMarks, project: ComposeProject, folder: _Folder) -> None:
+    marks.write(marks.new(folder.path, stack=project.name, name=folder.name, volume=folder.volume))
+
+
+# --- guards -------------------------------------------------------------------------------------
+
+
+def _needs_fetch(app: App, marks: DataMarks, folder: _Folder) -> bool:
+    """Raises CliError for files that may exist nowhere else: only an untouched copy may go."""
+    mark = marks.find(folder.path, folder.volume)
+    is_copy = mark and not mark.is_apart and mark.files == data_marks.fingerprint(folder.path)
+    if is_copy or not packing.look_at(folder.path).has_files:
+        return True
+    if not has_same_files(app, folder.volume, folder.path):
+        raise CliError(
+            f"{folder.name} has files here that the cluster's would replace; nothing was fetched",
+            advice=f"move them away, or fetch {shlex.quote(folder.name)} with --to FOLDER",
+        )
+    return False
+
+
+def _require_all_here(app: App, sent: Sequence[_Folder]) -> None:
+    """A service's files must not come into a folder that is sent: they would return as outdated."""
+    lacking = [each.name for each in sent if files_if_all_here(app, each.volume, each.path) is None]
+    if lacking:
+        raise CliError(
+            f"not fetched: {', '.join(lacking)}",
+            why="the cluster has other files than this machine, whose own are sent with each up",
+            advice=f"fetch each to another place: {shlex.quote(lacking[0])} --to FOLDER",
+        )
+
+
+def _require_restorable(project: ComposeProject, folder: _Folder, source: str | None) -> None:
+    if not source and not packing.look_at(folder.path).has_files:
+        raise CliError(
+            f"{folder.name} has no files here; nothing was restored",
+            advice="unpack the backup there, or name only folders that it has",
+        )
+    # A restarted task would add the files that it was sent before to those of the backup.
+    if folder.record.keeping is Keeping.SENT and folder.volume in volumes_in_use(project.existing):
+        raise CliError(
+            f"services run with files that were sent from {folder.name}; nothing was restored",
+            advice=f"first run swarmlet compose -p {project.name} stop",
+        )
+
+
+# --- fetching -----------------------------------------------------------------------------------
+
+
+def _fetch_to(app: App, folder: _Folder, place: Path) -> None:
+    if os.path.lexists(place):
+        raise BadValue(f"{place} exists already", advice="give --to a new name")
+    if place.name.endswith((".gz", ".tgz", ".xz", ".zst", ".bz2", ".zip")) or str(place) == "-":
+        raise BadValue(f"--to {place}: only a folder or a .tar file can be written")
+    with archives.file_errors("write", place), _work_folder(place.parent) as work:
+        copy = Path(work, "copy")
+        if place.suffix == ".tar":
+            copy.touch(0o600)
+            with copy.open("wb") as file:
+                file.writelines(export(app, folder.volume))
+        else:
+            _unpack(app, folder.volume, copy)
+        copy.rename(place)
+    app.note(f"{folder.name}: fetched to {place}")
+
+
+def _fetch_in_place(app: App, folder: _Folder) -> None:
+    """The folder itself stays, since it may be a mount point or a shell's working folder."""
+    place = Path(folder.path)
+    near = data_marks.nearest_folder(place)
+    with archives.file_errors("write", place), _work_folder(near) as work:
+        copy = Path(work, "copy")
+        _unpack(app, folder.volume, copy)
+        status = copy.stat()
+        place.mkdir(parents=True, exist_ok=True)
+        former = Path(work, "former")
+        former.mkdir()
+        for child in list(place.iterdir()):
+            if child.name not in {Path(work).name, DATA_MARKS, *packing.PLACEHOLDERS}:
+                child.rename(former / child.name)
+        shutil.rmtree(copy / DATA_MARKS, ignore_errors=True)
+        for child in list(copy.iterdir()):
+            child.replace(place / child.name)
+        # A restore gives the volume this owner and mode, and databases check them.
+        place.chmod(status.st_mode)
+        os.chown(place, status.st_uid, status.st_gid)
+    data_marks.remove_note(place)
+    app.note(f"{folder.name}: fetched")
+
+
+def _work_folder(parent: Path) -> "tempfile.TemporaryDirectory[str]":
+    """A copy that breaks off must not pass for a backup, so it is renamed into place."""
+    return tempfile.TemporaryDirectory(prefix=".swarmlet-fetch-", dir=parent)
+
+
+def _unpack(app: App, volume: str, place: Path) -> None:
+    chunks = export(app, volume)
+    unpacker = archives.Unpacker(
+        place.parent, place.name, is_named=False, keeps_owners=os.geteuid() == 0, warn=app.warn
+    )
+    with archives.open_archive(chunks) as archive:
+        unpacker.unpack(archive)
+    for _ in chunks:
+        pass  # only the response's end shows that the node could read all files

@@ -1,0 +1,84 @@
+"""Finds the absolute paths that mean this machine, as scripts and ``compose config`` write them."""
+
+import os
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+
+from swarmlet.cli.app import App
+from swarmlet.cli.stacks import packing
+from swarmlet.cli.stacks.data_marks import DataMarks
+from swarmlet.client.api import RemoteError
+from swarmlet.model.system_paths import is_system_path, is_within
+from swarmlet.stack.compose.facts import ComposeFacts
+from swarmlet.stack.compose.host_folders import is_node_folder
+from swarmlet.stack.compose.paths import (
+    Found,
+    Keeping,
+    PathRecord,
+    absolute_mounts,
+    relative_name,
+)
+from swarmlet.stack.project import Project
+
+
+def local_names(
+    app: App, project: Project, facts: ComposeFacts, remembered: Mapping[str, PathRecord]
+) -> dict[str, str]:
+    """A name such as ``./data`` for each absolute path that is no folder of the nodes."""
+    marks = DataMarks(app, project.folder)
+    known = {name: each for name, each in remembered.items() if each.keeping is not Keeping.NODE}
+    names = {}
+    new = {}
+    for path, mount in absolute_mounts(project).items():
+        if is_node_folder(path, facts):
+            continue
+        spellings = (
+            *(name for name, record in known.items() if record.source == path),
+            relative_name(path, project.folder),
+            *_marked_names(marks, path, facts.stack),
+        )
+        if name := next((name for name in spellings if name in known), ""):
+            names[path] = name
+        elif _belongs_to_project(path, project.folder, is_computed=mount.is_computed):
+            new[path] = mount
+    missing = missing_on_nodes(app, new)
+    for path, mount in new.items():
+        # A node that has the path may have data in it, unless it is this very machine.
+        is_blank = packing.look_at(path) in (Found.EMPTY, Found.PLACEHOLDERS)
+        is_made_here = isinstance(app.path, Path) and is_blank and mount.is_computed
+        if path in missing or (is_made_here and mount.is_written):
+            names[path] = relative_name(path, project.folder)
+    return names
+
+
+def missing_on_nodes(app: App, paths: Collection[str]) -> list[str]:
+    """Those of the paths of which every node says that it lacks them."""
+    if not paths:
+        return []
+    try:
+        answer = app.client.post("/swarmlet/services/check-paths", {"Paths": sorted(paths)})
+    except RemoteError:
+        return []  # an older manager cannot tell, and a deployer may not ask
+    return list(answer["Missing"])
+
+
+def _marked_names(marks: DataMarks, path: str, stack: str) -> Iterator[str]:
+    """The path's name in the folder from which the stack was deployed before."""
+    real = os.path.realpath(path)
+    for mark in marks.around(path):
+        tail = mark.name.removeprefix(".")
+        if mark.stack == stack and mark.path == real:
+            yield mark.name
+        elif mark.stack == stack and mark.path.endswith(tail):
+            yield relative_name(real, mark.path.removesuffix(tail) or "/")
+
+
+def _belongs_to_project(path: str, folder: str, *, is_computed: bool) -> bool:
+    own = Path(os.path.realpath(folder))
+    above = [each for each in own.parents if each == Path.cwd() or os.path.lexists(each / ".git")]
+    if is_computed and os.path.lexists(path):
+        above.append(own.parent)  # scripts keep their Compose files in a folder beside the data
+    # Folders such as /srv and the home folder hold more than one project's files.
+    tops = (top for top in (own, *above) if len(top.parts) > 2 and top != Path.home())
+    real = os.path.realpath(path)
+    return not is_system_path(path) and any(is_within(real, str(top)) for top in tops)

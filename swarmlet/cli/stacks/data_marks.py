@@ -1,0 +1,225 @@
+"""What this machine remembers beside a project: which volume has the data of each mounted path.
+
+The marks move with the folder, as the data would under Compose. Git ignores them.
+"""
+
+import hashlib
+import os
+import shutil
+import tempfile
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import IO, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.cli.app import App
+from swarmlet.cli.stacks import packing
+from swarmlet.model.file_archives import MAX_UNPACKED
+from swarmlet.model.naming import DATA_MARKS
+
+#: Its name is the advice, since tar and cp print the name of a file that they cannot read.
+NOTE: Final = "NO-DATA-HERE--first-run--swarmlet-compose-fetch"
+
+_NOTE_TEXT: Final = """\
+The services of this project keep their data in a swarmlet cluster.
+A copy or an archive of this folder is no backup of that data.
+
+To bring the data here, run this in the project's folder: swarmlet compose fetch
+"""
+
+
+class SentFile(NamedTuple):
+    changed_at: int
+    checksum: int
+
+
+class Mark(msgspec.Struct, frozen=True, kw_only=True):
+    """A path of this machine, and the volume that stands for it."""
+
+    cluster: str
+    stack: str
+    volume: str
+    #: As the stack calls it, such as ``./data``.
+    name: str
+    #: Without links. It is stored relative to its folder of marks, and so follows a move.
+    path: str
+    #: Where the path was when the mark was written.
+    written_at: str = ""
+    existed: bool = False
+    had_files: bool = False
+    has_note: bool = False
+    #: The :func:`fingerprint` of the files here, as they were last fetched, restored or declined.
+    files: str = ""
+    #: The files here are no copy of the cluster's: they are sent, or of a developer's own runs.
+    is_apart: bool = False
+    #: By name, the files that were last sent from here.
+    sent: Mapping[str, SentFile] = {}
+
+    @property
+    def is_copied(self) -> bool:
+        """Whether the mark came here with a copy of a project that is still in its old place."""
+        if self.written_at == self.path:
+            return False
+        return any(mark.path == self.written_at for _, mark in _stored_above(self.written_at))
+
+
+class DataMarks:
+    """The marks for the cluster of a command. ``folder`` is that of the project."""
+
+    def __init__(self, app: App, folder: str) -> None:
+        self._app = app
+        self._folder = Path(os.path.realpath(folder))
+
+    @cached_property
+    def _cluster(self) -> str:
+        return str(self._app.client.get("/info")["Swarm"].get("Cluster", {}).get("ID", ""))
+
+    def around(self, path: str) -> list[Mark]:
+        """The marks in all folders above a path, the nearest first."""
+        return [mark for _, mark in _stored_above(path) if mark.cluster == self._cluster]
+
+    def find(self, path: str, volume: str) -> Mark | None:
+        wanted = (os.path.realpath(path), volume)
+        return next((m for m in self.around(path) if (m.path, m.volume) == wanted), None)
+
+    def new(self, path: str, *, stack: str, name: str, volume: str) -> Mark:
+        """A mark that takes the path's present files for the cluster's."""
+        return Mark(
+            cluster=self._cluster,
+            stack=stack,
+            volume=volume,
+            name=name,
+            path=os.path.realpath(path),
+            files=fingerprint(path),
+        )
+
+    def write(self, mark: Mark) -> None:
+        """A checkout that cannot be written to stays like a fresh clone."""
+        path = Path(mark.path)
+        home = self._folder if path.is_relative_to(self._folder) else nearest_folder(path.parent)
+        file = next(_files_of(mark), home / DATA_MARKS / f"{mark.volume}.{mark.cluster}.json")
+        stored = replace(
+            mark,
+            path=os.path.relpath(path, file.parent.parent),
+            written_at=mark.path,
+            existed=os.path.lexists(path),
+            had_files=packing.look_at(mark.path).has_files,
+            has_note=has_note(mark.path),
+        )
+        with suppress(OSError):
+            _put(file, msgspec.json.encode(stored), 0o644)
+            if not os.path.lexists(file.with_name(NOTE)):
+                _put(file.with_name("README"), _NOTE_TEXT.encode(), 0o644)
+
+    def note_upload(self, path: str, volume: str) -> None:
+        """Else the next deployment would ask for the upload that has just been made."""
+        if mark := self.find(path, volume):
+            self.write(replace(mark, files=fingerprint(path), is_apart=False))
+
+
+def forget(marks: Iterable[Mark]) -> None:
+    for mark in marks:
+        for file in _files_of(mark):
+            with suppress(OSError):
+                file.unlink()
+
+
+def _files_of(mark: Mark) -> Iterator[Path]:
+    for file, other in _stored_above(mark.path):
+        if (other.cluster, other.volume, other.path) == (mark.cluster, mark.volume, mark.path):
+            yield file
+
+
+def _stored_above(path: str) -> Iterator[tuple[Path, Mark]]:
+    real = Path(os.path.realpath(path))
+    for folder in (real, *real.parents):
+        files = []
+        with suppress(OSError):
+            files = sorted((folder / DATA_MARKS).glob("*.json"))
+        for file in files:
+            with suppress(OSError, ValueError, msgspec.MsgspecError):
+                mark = msgspec.json.decode(file.read_bytes(), type=Mark)
+                yield file, replace(mark, path=str(folder / mark.path))
+
+
+def nearest_folder(path: Path) -> Path:
+    """The path itself, or the first folder above it that exists."""
+    return next(filter(os.path.isdir, (path, *path.parents)))
+
+
+def _put(file: Path, content: bytes, mode: int) -> None:
+    """Write a file in a folder of marks, in one step. Raises OSError."""
+    with suppress(FileExistsError):
+        file.parent.mkdir()
+        file.with_name(".gitignore").write_text("*\n")
+    if file.parent.is_symlink():
+        return  # a checkout must not direct our writes elsewhere
+    with tempfile.NamedTemporaryFile(dir=file.parent, delete=False) as new:
+        new.write(content)
+        os.fchmod(new.fileno(), mode)
+    Path(new.name).replace(file)
+
+
+# --- the note in a data folder ------------------------------------------------------------------
+
+
+def has_note(folder: str) -> bool:
+    return os.path.lexists(Path(folder, DATA_MARKS, NOTE))
+
+
+def leave_note(folder: Path, *, is_readable: bool) -> None:
+    """One that is not readable makes ``tar`` and ``cp -r`` of the folder fail, except for root."""
+    with suppress(OSError):
+        _put(folder / DATA_MARKS / NOTE, _NOTE_TEXT.encode(), 0o644 if is_readable else 0o200)
+
+
+def remove_note(folder: Path) -> None:
+    with suppress(OSError):
+        (folder / DATA_MARKS / NOTE).unlink()
+        if not any((folder / DATA_MARKS).glob("*.json")):
+            shutil.rmtree(folder / DATA_MARKS)
+
+
+# --- the files of a path ------------------------------------------------------------------------
+
+
+def files_in(path: str) -> Iterator[Path]:
+    """All files and links of a folder, and the folders that cannot be read; or the one file."""
+    errors: list[OSError] = []
+    for folder, folders, files in os.walk(path, onerror=errors.append):
+        folders[:] = sorted(set(folders) - {DATA_MARKS})
+        yield from (Path(folder, name) for name in sorted(files))
+        yield from filter(os.path.islink, (Path(folder, name) for name in folders))
+    yield from filter(os.path.lexists, (Path(error.filename) for error in errors))
+
+
+def fingerprint(path: str) -> str:
+    """It changes with any file, also if an archive brings back the same files with their times."""
+    digest = hashlib.sha256()
+    for file in files_in(path):
+        with suppress(OSError):
+            status = file.lstat()
+            facts = (str(file.relative_to(path)), status.st_size, status.st_ctime_ns)
+            digest.update(ascii(facts).encode())
+    return digest.hexdigest()
+
+
+def sent_files(folder: str, names: Iterable[str]) -> dict[str, SentFile]:
+    files = {}
+    for name in names:
+        path = Path(folder, name)
+        with suppress(OSError):
+            if path.is_file():
+                with path.open("rb") as content:
+                    files[name] = SentFile(path.stat().st_ctime_ns, checksum(content))
+    return files
+
+
+def checksum(content: IO[bytes]) -> int:
+    """It is too short to give away a password in the file."""
+    return zlib.crc32(content.read(MAX_UNPACKED)) & 0xFFFF

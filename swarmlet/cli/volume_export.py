@@ -1,0 +1,110 @@
+"""Reads the present files of a volume, and compares them with a path of this machine."""
+
+import filecmp
+import os
+import tarfile
+from collections.abc import Collection, Mapping, Generator, Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.stacks.data_marks import checksum, files_in
+from swarmlet.cli.task import archives
+from swarmlet.cli.volume_backups import volume_route
+from swarmlet.client.api import RemoteError, if_route_is_unknown
+from swarmlet.client.duplex import CHUNK
+from swarmlet.errors import SwarmletError
+
+#: The search for a clash ends after so many entries of the top folder, or so many bytes of one.
+_MAX_ENTRIES: Final = 20
+_MAX_BYTES: Final = 32 << 20
+
+
+def export(app: App, volume: str, entry: str = "") -> Generator[bytes]:
+    """Yield a tar archive of a volume, or of one entry of its top folder."""
+    too_old = CliError(
+        "this manager's release cannot send the files of a volume",
+        advice="upgrade it, or copy them out of a running service with swarmlet compose cp",
+    )
+    with if_route_is_unknown(too_old):
+        yield from app.client.stream(f"{volume_route(volume)}/export", {"entry": entry})
+
+
+def files_if_all_here(app: App, volume: str, path: str) -> set[Path] | None:
+    """A volume's files, if ``path`` has each with the same content; else None.
+
+    Raises SwarmletError if the volume cannot be read.
+    """
+    top = Path(path)
+    files = set()
+    for entry, archive in _files(app, volume):
+        local = top if top.is_file() else top / entry.name
+        if not _is_same(archive, entry, local, top):
+            return None
+        files.add(local)
+    return files
+
+
+def has_same_files(app: App, volume: str, path: str) -> bool | None:
+    """None if the volume cannot be read."""
+    try:
+        return files_if_all_here(app, volume, path) == set(files_in(path))
+    except SwarmletError:
+        return None
+
+
+def first_clash(app: App, volume: str, folder: str, names: Iterable[str], harmless: Mapping[str, Collection[int]] = {}) -> str | None:
+    """One of these files that the volume has with other content; "" if none, None if unknown.
+
+    ``harmless`` has, for some of the files, the checksums of all contents that are no clash.
+    """
+    top = Path(folder)
+    wanted = [Path(name) for name in names]
+    entries = list(dict.fromkeys(name.parts[0] for name in wanted))
+    is_complete = len(entries) <= _MAX_ENTRIES
+    for outer in entries[:_MAX_ENTRIES]:
+        try:
+            for entry, archive in _files(app, volume, outer):
+                name = Path(entry.name)
+                if entry.name in harmless and entry.isreg():
+                    content = archive.extractfile(entry)
+                    if content and checksum(content) not in harmless[entry.name]:
+                        return entry.name
+                elif name in wanted and not _is_same(archive, entry, top / name, top):
+                    return str(name)
+                if entry.offset + entry.size > _MAX_BYTES:
+                    is_complete = False
+                    break
+        except SwarmletError as error:
+            if not (isinstance(error, RemoteError) and error.status == 404):
+                return None
+    return "" if is_complete else None
+
+
+def _files(
+    app: App, volume: str, outer: str = ""
+) -> Iterator[tuple[tarfile.TarInfo, tarfile.TarFile]]:
+    with closing(export(app, volume, outer)) as chunks, archives.open_archive(chunks) as archive:
+        for entry in archive:
+            if not entry.isdir():
+                yield entry, archive
+
+
+def _is_same(archive: tarfile.TarFile, entry: tarfile.TarInfo, local: Path, top: Path) -> bool:
+    try:
+        if entry.issym():
+            return os.readlink(local) == entry.linkname  # noqa: PTH115 - a Path would tidy the text
+        if entry.islnk():
+            return filecmp.cmp(local, top / entry.linkname, shallow=False)
+        content = archive.extractfile(entry)
+        if content is None or not local.is_file() or local.stat().st_size != entry.size:
+            return False
+        with local.open("rb") as file:
+            while piece := content.read(CHUNK):
+                if piece != file.read(len(piece)):
+                    return False
+    except OSError:
+        return False
+    return True

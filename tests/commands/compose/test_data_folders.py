@@ -1,0 +1,220 @@
+"""Services get the data that they would get under Compose, or the command stops with choices."""
+
+import random
+import re
+import shutil
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+from swarmlet.cli.stacks.data_marks import NOTE
+from swarmlet.model.naming import DATA_MARKS
+from swarmlet.stack.compose.paths import volume_name
+
+STOPPED = 7
+TUESDAY = {"table": "tuesday", "log-2": "tuesday"}
+MONDAY = {"table": "monday", "log-1": "monday"}
+VOLUME = volume_name("shop", "./data")
+
+
+def mount(*items, folder=".", service="db"):
+    text = f"services: {{{service}: {{image: 'db:17', restart: always, volumes: {list(items)}}}}}"
+    put(folder, {"compose.yml": text})
+
+
+def put(folder, files):
+    Path(folder).mkdir(parents=True, exist_ok=True)
+    for name, text in files.items():
+        Path(folder, name).write_text(text)
+
+
+def files_of(folder):
+    files = (file for file in Path(folder).iterdir() if file.is_file() and file.stat().st_size)
+    return {file.name: file.read_text() for file in files}
+
+
+def seen(shop, service="shop_db"):
+    """The files of the volume that a service mounts."""
+    spec = shop.cluster.get(f"/services/{service}")["Spec"]
+    [volume] = spec["TaskTemplate"]["ContainerSpec"]["Mounts"]
+    return files_of(shop.engine.folder(volume["Source"]))
+
+
+def follow(shop, refusal, choice, line="compose up -d"):
+    """Do what an error advises for a choice, and deploy again."""
+    advice = re.search(rf"{choice}[^:]*: ([^;\n]*)", refusal.err)[1]
+    for command in re.findall("swarmlet ([^&,]*)", advice):
+        shop.run(f"{command} --yes")
+    shop.run(f"{line} {advice.partition('deploy with')[2]}")
+
+
+@pytest.fixture
+def install(shop, compose):
+    def install(*, down=True):
+        shop.engine.shutdown_seconds = (0, 0)
+        mount("./data:/d")
+        compose("up -d")
+        put(shop.engine.folder(VOLUME), TUESDAY)
+        if down:
+            compose("down")
+
+    return install
+
+
+def test_a_renamed_project_takes_its_data_along_and_is_asked_before_it_returns(
+    shop, compose, install
+):
+    install()
+    shop.folder.rename(shop.folder.with_name("store"))
+    with shop.unchanged():
+        refusal = compose("up -d", STOPPED)
+    follow(shop, refusal, "to take the data along")
+    assert seen(shop, "store_db") == TUESDAY
+    assert "its data is in store_" in compose("-p shop up -d", STOPPED).err
+
+
+def test_a_second_project_in_one_folder_is_asked_once_and_a_second_stack_never(
+    shop, compose, install
+):
+    install(down=False)
+    line = "compose -p staging up -d"
+    follow(shop, shop.run(line, STOPPED), "to go on without", line)
+    shop.run(line)
+    compose("up -d")
+    shop.run("stack deploy --as-compose -c compose.yml preview")
+    assert (seen(shop), seen(shop, "staging_db")) == (TUESDAY, {})
+
+
+def test_every_other_way_to_the_same_folder_names_its_volume(shop, compose, install):
+    install()
+    mount("../data:/d", folder="deploy")
+    mount("../shop/data:/d:ro", folder="../reader")
+    mount("../shop/data/part:/d", folder="../part")
+    mount("./link:/d", folder="../linked")
+    Path("../linked/link").symlink_to(shop.folder / "data")
+    shutil.copytree(shop.folder, "../copy")
+    mount("./data:/pages", folder="../other/shop", service="wiki")
+    for folder in ("deploy", "../reader", "../part", "../linked", "../copy", "../other/shop"):
+        assert VOLUME in compose(f"-f {folder}/compose.yml up -d", STOPPED).err
+    mount("./a:/a", "./b:/b")
+    Path("b").symlink_to("a")
+    assert "a link" in compose("up -d", STOPPED).err
+
+
+def test_a_fresh_clone_deploys_and_is_stopped_only_for_a_renamed_path(shop, compose, install):
+    install()
+    shutil.rmtree(DATA_MARKS)
+    put("data", {"README": "from the repository"})
+    subprocess.run("git init -q && git add .", shell=True, check=True)
+    assert "restore ./data" in compose("up -d").err
+    assert not subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"])
+    shutil.rmtree(DATA_MARKS)
+    mount("./db:/d")
+    follow(shop, compose("up -d", STOPPED), "to take the data along")
+    assert seen(shop) == TUESDAY
+    mount("./data:/d")
+    follow(shop, compose("up -d", STOPPED), "to take the data along")
+
+
+def test_an_absolute_path_into_the_project_is_its_data(shop, compose, install):
+    install()
+    compose("config -o ../rendered.yml")
+    compose("-f ../rendered.yml up -d")
+    assert seen(shop) == TUESDAY
+    mount("/no-such-laptop/shop/data:/d")
+    assert "empty folder on a node" in compose("up -d", STOPPED).err
+
+
+def test_a_path_that_a_script_has_resolved_gets_a_volume(shop, compose):
+    mount("${DATA}:/d", folder="lib")
+    put("data", {".gitkeep": ""})
+    compose("-p shop -f lib/compose.yml up -d", env={"DATA": str(shop.folder / "data")})
+    put(shop.engine.folder(volume_name("shop", "../data")), TUESDAY)
+    compose("fetch data")
+    assert files_of("data") == TUESDAY
+
+
+def test_an_unpacked_backup_replaces_the_data_and_is_never_mixed_into_it(shop, compose, install):
+    install()
+    put("data", MONDAY)
+    assert "--send" not in compose("up -d", STOPPED).err
+    compose("fetch", 1)
+    follow(shop, compose("up -d --send ./data", STOPPED), "to replace")
+    assert seen(shop) == MONDAY
+
+
+def test_a_backup_is_not_mixed_into_a_folder_that_is_sent(shop, compose, install):
+    put("data", {"settings": "mine"})
+    install(down=False)
+    assert "--to" in compose("fetch", 1).err
+    put("data", MONDAY)
+    assert "stop" in compose("restore ./data --yes", 1).err
+    compose("down")
+    follow(shop, compose("up -d", STOPPED), "to replace")
+    assert seen(shop) == MONDAY | {"settings": "mine"}
+    compose("down")
+    put(shop.engine.folder(VOLUME), TUESDAY)
+    put("data", {"settings": "edited"})
+    compose("up -d --dry-run")
+    put("data", MONDAY)
+    assert "another table" in compose("up -d", STOPPED).err
+
+
+def test_a_developers_own_files_stop_one_deployment(shop, compose, install):
+    install(down=False)
+    put("data", {"local": "one"})
+    refusal = compose("restart", STOPPED)
+    assert "--send ./data" in refusal.err
+    follow(shop, refusal, "to keep")
+    put("data", {"local": "second"})
+    compose("up -d")
+    assert seen(shop) == TUESDAY
+
+
+def test_a_fetched_backup_has_the_data_and_its_return_is_noticed(shop, compose, install):
+    install()
+    compose("fetch")
+    compose("fetch ./data --to whole.tar")
+    shutil.copytree("data", "backup")
+    assert files_of("backup") == TUESDAY
+    compose("up -d")
+    assert Path("data", DATA_MARKS, NOTE).exists()
+    put(shop.engine.folder(VOLUME), {"damage": "yes"})
+    shutil.copytree("backup", "data", dirs_exist_ok=True)
+    follow(shop, compose("up -d", STOPPED), "to replace")
+    assert seen(shop) == TUESDAY
+    put(shop.engine.folder(VOLUME), {"damage": "yes"})
+    compose("fetch")
+    compose("restore data --from whole.tar --yes")
+    compose("fetch")
+    assert files_of("data") == TUESDAY
+
+
+def test_an_empty_folder_passes_for_no_backup_and_its_removal_is_noticed(shop, compose, install):
+    put("data", {})
+    install()
+    assert not Path("data", DATA_MARKS, NOTE).stat().st_mode & 0o444
+    Path("data", DATA_MARKS, NOTE).chmod(0o600)
+    with tarfile.open("empty.tar", "w") as archive:
+        archive.add("data")
+    assert "has no data" in compose("restore data --from empty.tar --yes", 8).err
+    shutil.rmtree("data")
+    compose("up -d", STOPPED)
+    put("data", {})
+    follow(shop, compose("up -d", STOPPED), "to start anew")
+    assert seen(shop) == {}
+
+
+def test_an_edit_of_a_large_read_only_folder_is_not_passed_over(shop, compose):
+    mount("./site:/site:ro")
+    put("site", {"photo": random.Random(1).randbytes(600_000).hex(), "page": "one"})
+    compose("restore ./site --yes")
+    compose("up -d")
+    shutil.rmtree(DATA_MARKS)
+    assert "restore" not in compose("up -d").err
+    put("site", {"page": "two"})
+    refusal = compose("up -d", STOPPED)
+    assert "--send" not in refusal.err
+    follow(shop, refusal, "to replace")
+    assert seen(shop)["page"] == "two"
