@@ -3,7 +3,7 @@
 import filecmp
 import os
 import tarfile
-from collections.abc import Collection, Mapping, Generator, Iterable, Iterator
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -55,7 +55,13 @@ def has_same_files(app: App, volume: str, path: str) -> bool | None:
         return None
 
 
-def first_clash(app: App, volume: str, folder: str, names: Iterable[str], harmless: Mapping[str, Collection[int]] = {}) -> str | None:
+def first_clash(
+    app: App,
+    volume: str,
+    folder: str,
+    names: Iterable[str],
+    harmless: Mapping[str, Collection[int]] = {},
+) -> str | None:
     """One of these files that the volume has with other content; "" if none, None if unknown.
 
     ``harmless`` has, for some of the files, the checksums of all contents that are no clash.

@@ -21,7 +21,7 @@ from swarmlet.cli.stacks.config import read_project, report_stack_errors
 from swarmlet.cli.stacks.data_check import volumes_in_use
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.task import archives
-from swarmlet.cli.volume_export import export, has_same_files, files_if_all_here
+from swarmlet.cli.volume_export import export, files_if_all_here, has_same_files
 from swarmlet.cli.volumes import restore_upload
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import DATA_MARKS
@@ -159,6 +159,9 @@ def _choose(
     top = os.path.realpath(typed or "/")
     top = next((folder.path for folder in known if folder.name == typed), top)
     chosen = [folder for folder in known if is_within(folder.path, top)]
+    if any(folder.record.uses for folder in chosen):
+        # A path that another one has replaced has outdated data, and is meant only if it is named.
+        chosen = [folder for folder in chosen if folder.record.uses or folder.path == top]
     names = ", ".join(folder.name for folder in known)
     if not chosen:
         raise NoSuchObject(

@@ -1,5 +1,6 @@
 """Services get the data that they would get under Compose, or the command stops with choices."""
 
+import os
 import random
 import re
 import shutil
@@ -104,6 +105,7 @@ def test_every_other_way_to_the_same_folder_names_its_volume(shop, compose, inst
 
 def test_a_fresh_clone_deploys_and_is_stopped_only_for_a_renamed_path(shop, compose, install):
     install()
+    shop.cluster.env["PATH"] = os.environ["PATH"]
     shutil.rmtree(DATA_MARKS)
     put("data", {"README": "from the repository"})
     subprocess.run("git init -q && git add .", shell=True, check=True)
