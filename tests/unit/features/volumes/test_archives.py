@@ -345,3 +345,21 @@ async def test_the_next_daemon_removes_what_an_upload_has_left_in_a_crash(cluste
 async def test_a_new_volume_is_not_made_on_a_drained_manager(cluster):
     cluster.world.availability("n1", Availability.DRAIN)
     assert (await upload(cluster, WHOLE, "new")).json["NodeID"] == "n2"
+
+
+# --- out of a volume ------------------------------------------------------------------------------
+
+
+async def test_an_export_has_the_present_files_and_follows_no_link(cluster, tmp_path):
+    data = cluster.engines["n1"].folder()
+    put(data / "rows", "one")
+    put(tmp_path / "outside/key", "of the node")
+    (data / "link").symlink_to(tmp_path / "outside")
+
+    async def export(entry):
+        return await ask(cluster.api, "GET", f"/swarmlet/volumes/data/export?entry={entry}")
+
+    assert entries_of((await export("")).body)["./rows"] == "one"
+    assert entries_of((await export("link/")).body) == {"link": str(tmp_path / "outside")}
+    for entry, status in {"link/key": 400, "..": 400, "missing": 404}.items():
+        assert (await export(entry)).status == status
