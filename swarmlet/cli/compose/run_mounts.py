@@ -135,7 +135,7 @@ def _keepings(app: App, project: ComposeProject) -> dict[Path, Keeping]:
     files = read_project(project.sources(), project.name)
     paths = gather_facts(app, files, project.name, project.existing).paths
     return {
-        Path(os.path.realpath(absolute_path(name, paths.folder))): record.keeping
+        Path(os.path.realpath(paths.path_named(name))): record.keeping
         for name, record in paths.remembered.items()
     }
 

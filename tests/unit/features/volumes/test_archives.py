@@ -12,6 +12,7 @@ import h11
 import pytest
 import trio
 import trio.testing
+from swarmlet.agent.volumes.stamps import write_stamp
 from swarmlet.control.cluster_backups import health
 from swarmlet.control.volumes import operations
 from swarmlet.features.volumes.node import files
@@ -359,6 +360,8 @@ async def test_an_export_has_the_present_files_and_follows_no_link(cluster, tmp_
     async def export(entry):
         return await ask(cluster.api, "GET", f"/swarmlet/volumes/data/export?entry={entry}")
 
+    assert (await export("")).status >= 400  # without its stamp, it may be a new volume
+    await write_stamp(data, cluster.world.group().stamp)
     assert entries_of((await export("")).body)["./rows"] == "one"
     assert entries_of((await export("link/")).body) == {"link": str(tmp_path / "outside")}
     for entry, status in {"link/key": 400, "..": 400, "missing": 404}.items():
