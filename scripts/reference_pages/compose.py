@@ -15,7 +15,8 @@ from swarmlet.stack.compose.networks import REFUSED_KEYS
 
 #: What depends on a value or on the cluster's state, so that no option or key declares it.
 _DIFFERENCES: Final = {
-    "`config`": "It keeps the file's order of sections, and commands as they were written.",
+    "`config`": "It keeps the file's order of sections and its commands, "
+    "and always indents YAML by two.",
     "`cp`": "It needs a running container.",
     "`create`, `up --no-start`": "They fail for a service that exists with other settings. "
     "A created service has no container until it starts.",
@@ -32,6 +33,9 @@ _DIFFERENCES: Final = {
     "`run -v`": "A local path is [copied there and back](../compose.md#one-offs-with-local-files).",
     "`top`": "Only an admin sees the processes. Others get one line for each container.",
     "`up` without `-d`": "Both streams of the logs go to stdout. It fails if a service has failed.",
+    "`up --abort-on-container-exit`": "The success of a service whose completion others wait "
+    "for stops nothing.",
+    "`up --no-recreate --scale`": "New replicas get the settings of those that run.",
     "`up` with a failed dependency": "The services that wait for it are not created.",
     "`-t`, `--timeout`": "It has no effect: set `stop_grace_period`.",
     "`--all-resources`, `--compatibility`": "They have no effect.",
@@ -42,10 +46,13 @@ _DIFFERENCES: Final = {
     "an anonymous volume": "It outlasts `down`, and `run` gets the service's own.",
     "sent files": "They belong to the container's user, unless that is root. "
     "A config is always read-only.",
+    "checks of the file": "It needs a service. Two may have the same `container_name`, "
+    "and `start_interval` needs no `start_period`.",
     "values": "They stay as they were written: Compose turns `010` into `8`, "
     "and an unset `$word` in an env file into nothing.",
     "the project's name": "With mounted files, it can have 38 characters. Choose one with `-p`.",
-    "`network_mode: service:NAME`": "The service starts and stops only with that one.",
+    "`network_mode: service:NAME`": "The service starts and stops only with that one. "
+    "`run` needs it deployed.",
     "`ipv4_address`, `interface_name`": "They are dropped, or refused if a key mentions the value.",
     "`macvlan`, another service's `pid` or `ipc`, an image's `subpath`": "They are refused.",
 }

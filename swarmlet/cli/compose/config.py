@@ -174,7 +174,7 @@ def _show_variables(app: App, root: YamlNode, form: str | None) -> None:
         elif sign:
             entry["DefaultValue" if sign == "-" else "PresenceValue"] = word
     if form == "json":
-        app.out_document(json.dumps(found, indent=2))
+        app.out_document(json.dumps(found, indent=4))
     elif form == "yaml":
         tree = {name: {k.lower(): v for k, v in entry.items()} for name, entry in found.items()}
         app.out_document(dump_stack(node_of(tree, root.mark), as_compose=True).rstrip())

@@ -124,6 +124,8 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> int:
             _require_up_to_date(project, asked)
         return 0
     treatments = {name: _treatment(how, is_chosen=name in chosen) for name in selected}
+    if how["no_recreate"]:
+        treatments |= dict.fromkeys(map(project.fit_name, replicas), Treatment.SCALE)
 
     def deploy() -> None:
         deploying.deploy_services(app, project, loaded, treatments, options)

@@ -21,6 +21,8 @@ class Treatment(Enum):
     REPLACE = auto()
     #: It keeps its spec, and is started if it is stopped.
     KEEP = auto()
+    #: As KEEP, but it gets the number of replicas that was asked for.
+    SCALE = auto()
     #: As KEEP, but the files that it mounts get their present contents.
     RELOAD = auto()
     #: As RELOAD, and it gets new tasks even if nothing has changed.
@@ -63,6 +65,8 @@ def _treated(service: DesiredService, treatment: Treatment | None) -> DesiredSer
     if service.existing is None or not treatment.keeps_settings:
         return service
     spec = copy.deepcopy(service.existing.spec_json)
+    if treatment is Treatment.SCALE:
+        spec["Mode"] = service.spec_json["Mode"]
     if treatment in {Treatment.RELOAD, Treatment.RESTART}:
         _take_contents(spec, service.spec_json)
     if treatment is Treatment.RESTART and STEPS.name in spec["Labels"]:

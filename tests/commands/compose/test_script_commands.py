@@ -47,6 +47,8 @@ def test_create_starts_nothing_and_does_not_pass_over_a_change(compose, shop):
     compose("start")
     compose("scale web=2")
     assert shop.take_starts() == ["db", "web", "web"]
+    compose("up -d --no-recreate --scale web=3", env={"COLOUR": "blue"})
+    assert shop.take_events() == ["start web"]
 
 
 TESTS = "services: {db: {image: 'db:17', restart: always}, tests: {image: '${KIND}:1'}}"
