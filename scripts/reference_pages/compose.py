@@ -27,7 +27,8 @@ _DIFFERENCES: Final = {
     "With `-f`, it goes on when a container ends.",
     "`ps`": "It shows only the file's command, health check and published ports, not the image's. "
     "It lists no one-off and no sleeping service, and ignores `psFormat`.",
-    "`restart`, `start`": "They make a new container, so files outside volumes are lost.",
+    "`restart`, `start`": "They make a new container, so files outside volumes are lost. "
+    "So does `up` for a service that has ended.",
     "`run`": "It always removes its container. While a service runs, a second copy of its program "
     "gets its data [read-only](../one-offs.md#volumes).",
     "`run -v`": "A local path is [copied there and back](../compose.md#one-offs-with-local-files).",
@@ -41,6 +42,7 @@ _DIFFERENCES: Final = {
     "`--all-resources`, `--compatibility`": "They have no effect.",
     "progress and errors": "They have other words. Outside `as-docker`, a failure has one of "
     "swarmlet's [exit statuses](commands.md#exit-status), and not always 1.",
+    "`up --wait-timeout`": "It also counts the time to pull images and create containers.",
     "an edited file": "A program sees it only after `up` or `restart`.",
     "a changed network or volume": "It keeps its settings until it is removed.",
     "an anonymous volume": "It outlasts `down`, and `run` gets the service's own.",
@@ -48,6 +50,7 @@ _DIFFERENCES: Final = {
     "A config is always read-only.",
     "checks of the file": "It needs a service. Two may have the same `container_name`, "
     "and `start_interval` needs no `start_period`.",
+    "`docker rm` of a service's container": "It is refused; use `swarmlet compose rm -s`.",
     "values": "They stay as they were written: Compose turns `010` into `8`, "
     "and an unset `$word` in an env file into nothing.",
     "the project's name": "With mounted files, it can have 38 characters. Choose one with `-p`.",

@@ -1,11 +1,7 @@
 """The name that Docker Compose would give the container of a stack's replica."""
 
-from typing import Final
-
+from swarmlet.model.scripts import CONTAINER_NAME_LABEL
 from swarmlet.model.specs import ServiceSpec, stack_of
-
-#: Label of a service: its ``container_name``. Older managers would warn of a new ``swarmlet.*``.
-CONTAINER_NAME_LABEL: Final = "io.swarmlet.container-name"
 
 
 def container_name(spec: ServiceSpec, number: int) -> str:

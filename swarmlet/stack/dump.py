@@ -27,7 +27,7 @@ _YAML11: Final = yaml.resolver.Resolver()
 _TEXT: Final = "tag:yaml.org,2002:str"
 
 
-class _ComposeLayout(yaml.Dumper):
+class _ComposeLayout(yaml.Dumper):  # type: ignore[misc]  # PyYAML has no types
     """Indents lists and prefers double quotes, for scripts that search Compose's output."""
 
     def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:  # noqa: FBT001, FBT002

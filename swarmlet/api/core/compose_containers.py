@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.api.core.filters import Filters, matches_engine_labels
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model.compose_names import container_name
 from swarmlet.model.compose_projects import ONE_OFF_LABEL, PROJECT_LABEL
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Service, Task, TaskState
@@ -36,8 +37,7 @@ class Replica(NamedTuple):
 
     @property
     def name(self) -> str:
-        chosen = self.service.spec.labels.get(CONTAINER_NAME_LABEL)
-        return chosen if chosen and self.number == 1 else self._joined_by("-")
+        return container_name(self.service.spec, self.number)
 
     @property
     def labels(self) -> dict[str, str]:

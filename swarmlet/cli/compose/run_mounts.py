@@ -98,7 +98,9 @@ def _in_cluster(project: ComposeProject, own: ServiceSpec, asked: Mount) -> Moun
     deployed = (each.details.spec for each in project.deployed.values())
     followed = () if is_opted_out(own.labels) else filter(is_managed, deployed)
     containers = (spec.task_template.container for spec in (*followed, own))
-    known = {mount.source: mount for container in containers for mount in container.mounts}
+    known: dict[str, Mount] = {
+        mount.source: mount for container in containers for mount in container.mounts
+    }
     mount = known.get(f"{project.name}_{asked.source}") or known.get(asked.source)
     if mount is None:
         raise UnsupportedCommand(

@@ -1,5 +1,6 @@
 """Lends a local file or folder to a one-off, and takes back what its command has changed."""
 
+import os
 import posixpath
 import tarfile
 from collections.abc import Collection, Iterable, Iterator
@@ -48,7 +49,7 @@ class Loan:
             self._source if is_folder else self._source.parent,
             "" if is_folder else self._source.name,
             is_named=True,
-            keeps_owners=False,
+            keeps_owners=os.geteuid() == 0,
             warn=self._warn,
         )
         returned = set[Path]()
