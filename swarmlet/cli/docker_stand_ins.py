@@ -9,6 +9,7 @@ from shlex import quote
 from typing import Final
 
 from swarmlet.cli.errors import CliError
+from swarmlet.cli.stand_in import AS_DOCKER
 
 #: The variables by which Docker's client chooses its engine.
 _ENGINE_VARIABLES: Final = (
@@ -17,7 +18,7 @@ _ENGINE_VARIABLES: Final = (
 )
 
 _DOCKER: Final = """\
-if [ "$1" = compose ]; then exec {folder}/swarmlet "$@"; fi
+if [ "$1" = compose ]; then shift; exec {folder}/docker-compose "$@"; fi
 unset {variables}
 export DOCKER_HOST={host}
 {run_client}
@@ -67,7 +68,7 @@ def install(folder: Path, address: Path, outer: Mapping[str, str]) -> dict[str, 
     client = shutil.which("docker", path=path)
     programs = {
         "swarmlet": _swarmlet(outer),
-        "docker-compose": f'exec {own}/swarmlet compose "$@"\n',
+        "docker-compose": f'export {AS_DOCKER}=1\nexec {own}/swarmlet compose "$@"\n',
         "docker": _DOCKER.format(
             folder=own,
             variables=" ".join(_ENGINE_VARIABLES),

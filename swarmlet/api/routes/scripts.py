@@ -43,6 +43,7 @@ _INSTEAD: Final = {"rm": "rm -sf", "kill": "kill", "pause": "stop", "unpause": "
 
 
 async def begin_script(call: ApiCall, _request: Nothing) -> Nothing:
+    """``GET /swarmlet/as-docker``: let this connection find containers by Compose's names."""
     call.backend.view()  # only a manager knows the containers of all nodes
     call.exchange.mark_as_script()
     return Nothing()

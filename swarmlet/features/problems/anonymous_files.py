@@ -48,6 +48,7 @@ def _has_file(folder: str) -> bool:
 
 
 async def list_anonymous_files(call: ApiCall, _request: Nothing) -> AnonymousReport:
+    """``GET /swarmlet/anonymous-files``: where tasks have files in anonymous volumes."""
     found: list[AnonymousFiles] = []
 
     async def ask(node: Peer) -> None:

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 from swarmlet.cli import docker_stand_ins
 
-BY_SWARMLET = "python [desktop] -P -m swarmlet compose build"
+SHOWN = "$DOCKER_HOST$DOCKER_CONTEXT$SWARMLET_AS_DOCKER"
+BY_SWARMLET = "python [desktop1] -P -m swarmlet compose build"
 AT_CLUSTER = "docker [unix:///relay] run -v data:/d"
 
 
@@ -27,7 +28,7 @@ AT_CLUSTER = "docker [unix:///relay] run -v data:/d"
 )
 def test_only_swarmlet_gets_the_machines_own_engine(tmp_path, monkeypatch, line, called):
     for name in ("docker", "python", "sudo", "id"):
-        (tmp_path / name).write_text(f'#!/bin/sh\necho "{name} [$DOCKER_HOST$DOCKER_CONTEXT] $*"')
+        (tmp_path / name).write_text(f'#!/bin/sh\necho "{name} [{SHOWN}] $*"')
         (tmp_path / name).chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     folder = tmp_path / "stand ins"
