@@ -364,15 +364,12 @@ def _confirm_replacement(app: App, volume: str, data: str, fate: str, *, yes: bo
 def restore_upload(
     app: App, volume: str, options: Mapping[str, object], timeout: str, *, yes: bool
 ) -> None:
-    from swarmlet.cli.stacks.data_marks import DataMarks  # noqa: PLC0415 - ls needs no YAML
-
     upload = open_upload(app, str(options["upload"]), unpacks=not options["no_unpack"])
     _confirm_replacement(app, volume, upload.title, "set aside", yes=yes)
     query = {key: str(options[key]) for key in ("node", "subpath") if options[key]}
     with uploaded(app, volume, upload, query) as source:
         body = {"repository": source.volume, "node": source.node_id}
         _run_operation(app, volume, "restore", body, timeout, detach=False)
-    DataMarks(app, ".").note_upload(str(options["upload"]), volume)
 
 
 @click.command(epilog=example("swarmlet volume cancel shop_data"))

@@ -20,8 +20,8 @@ from swarmlet.cli.stacks.compose_facts import remembered_paths
 from swarmlet.cli.stacks.config import read_project, report_stack_errors
 from swarmlet.cli.stacks.data_check import volumes_in_use
 from swarmlet.cli.stacks.data_marks import DataMarks
+from swarmlet.cli.stacks.volume_export import export, files_if_all_here, has_same_files
 from swarmlet.cli.task import archives
-from swarmlet.cli.volume_export import export, files_if_all_here, has_same_files
 from swarmlet.cli.volumes import restore_upload
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import DATA_MARKS

@@ -2,9 +2,11 @@
 
 import os
 import shlex
+from pathlib import Path
 from typing import NamedTuple
 
 from swarmlet.stack.compose.data_paths import DataPath
+from swarmlet.stack.compose.paths import Found
 
 
 class Doubt(NamedTuple):
@@ -18,6 +20,7 @@ class FormerData(NamedTuple):
     stack: str
     name: str
     volume: str
+    was_sent: bool = False
 
 
 class Advice:
@@ -40,6 +43,12 @@ class Advice:
         )
         if data.earlier:
             copy += f", then {_confirm(data)}"
+        if data.local.found is Found.FILE and Path(former.name).name != Path(data.name).name:
+            # A copy of the volume would have the file under its old name, which nobody mounts.
+            copy = (
+                f"swarmlet compose -p {former.stack} fetch {shlex.quote(former.name)} --to FOLDER, "
+                f"copy its file to {data.name}, then {_confirm(data)}"
+            )
         return Doubt(
             f"{data.name} would get the volume {data.volume}, "
             f"but its data is in {former.volume}, as {had}",

@@ -11,11 +11,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.cli import git, volume_export
+from swarmlet.cli import git
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.errors import BadValue, NotConfirmed
-from swarmlet.cli.stacks import data_marks, packing
+from swarmlet.cli.stacks import data_marks, packing, volume_export
 from swarmlet.cli.stacks.absolute_paths import missing_on_nodes
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.data_advice import Advice, Doubt, FormerData
@@ -125,17 +125,20 @@ class DataCheck:
         facts = self._facts
         for name in former_names(data.uses, facts, self._services, is_new=data.earlier is None):
             if name != data.name:
-                yield FormerData(facts.stack, name, volume_name(facts.stack, name))
+                was_sent = facts.paths.remembered[name].keeping is Keeping.SENT
+                yield FormerData(facts.stack, name, volume_name(facts.stack, name), was_sent)
         # Two projects that run from one folder, such as staging and production, have chosen.
         has_chosen = data.earlier and self._marks.find(data.path, data.volume)
         if not has_chosen and data.volume not in self._in_use:
             for mark in self._other_marks(data):
                 if may_exist(mark.volume, facts):
-                    yield FormerData(mark.stack, mark.name, mark.volume)
+                    was_sent = bool(mark.sent) or data.local.found is Found.FILE
+                    yield FormerData(mark.stack, mark.name, mark.volume, was_sent)
 
     def _would_lose(self, data: DataPath, former: FormerData) -> bool:
         """A folder of settings may be renamed freely, if no service has written to it."""
-        if not data.is_sent:
+        # A fetched database must not become a sent folder, whose old files would keep returning.
+        if not (data.is_sent and former.was_sent):
             return True
         was_at = data.path
         if former.stack == self._facts.stack:
@@ -259,10 +262,12 @@ class DataCheck:
         return self._advice.other_files(data, clash=clash, may_send=True) if clash else None
 
     def _doubt_of_unsent(self, data: DataPath, mark: Mark | None) -> Doubt | None:
-        if not data.local.is_written:
-            is_same = volume_export.has_same_files(self._app, data.volume, data.path)
-            if is_same is not None:
-                return None if is_same else self._advice.other_files(data)
+        is_same = volume_export.has_same_files(self._app, data.volume, data.path)
+        if is_same:  # else it would ask for an upload that somebody has just made
+            self._new_marks[data.path] = replace(self._new_marks[data.path], is_apart=False)
+            return None
+        if is_same is False and not data.local.is_written:
+            return self._advice.other_files(data)
         is_watched = mark is not None and not mark.is_apart
         looks_like_restore = data.volume not in self._in_use and not _is_from_git(data)
         if is_watched or looks_like_restore:

@@ -116,11 +116,6 @@ class DataMarks:
             if not os.path.lexists(file.with_name(NOTE)):
                 _put(file.with_name("README"), _NOTE_TEXT.encode(), 0o644)
 
-    def note_upload(self, path: str, volume: str) -> None:
-        """Else the next deployment would ask for the upload that has just been made."""
-        if mark := self.find(path, volume):
-            self.write(replace(mark, files=fingerprint(path), is_apart=False))
-
 
 def forget(marks: Iterable[Mark]) -> None:
     for mark in marks:

@@ -67,12 +67,22 @@ def test_a_renamed_project_takes_its_data_along_and_is_asked_before_it_returns(
     shop, compose, install
 ):
     install()
+    compose("fetch")
     shop.folder.rename(shop.folder.with_name("store"))
     with shop.unchanged():
         refusal = compose("up -d", STOPPED)
     follow(shop, refusal, "to take the data along")
     assert seen(shop, "store_db") == TUESDAY
     assert "its data is in store_" in compose("-p shop up -d", STOPPED).err
+
+
+def test_a_folder_of_settings_is_renamed_without_a_question(compose):
+    put("conf", {"settings": "mine"})
+    mount("./conf:/conf")
+    compose("up -d")
+    Path("conf").rename("config")
+    mount("./config:/conf")
+    assert "its data is in" not in compose("up -d").err
 
 
 def test_a_second_project_in_one_folder_is_asked_once_and_a_second_stack_never(
@@ -144,6 +154,13 @@ def test_an_unpacked_backup_replaces_the_data_and_is_never_mixed_into_it(shop, c
     compose("fetch", 1)
     follow(shop, compose("up -d --send ./data", STOPPED), "to replace")
     assert seen(shop) == MONDAY
+
+
+def test_an_upload_by_the_volumes_name_is_not_asked_for_again(shop, compose, install):
+    install()
+    put("data", MONDAY)
+    shop.run(f"volume restore --yes --upload data {VOLUME}")
+    assert "restore" not in compose("up -d").err
 
 
 def test_a_backup_is_not_mixed_into_a_folder_that_is_sent(shop, compose, install):
