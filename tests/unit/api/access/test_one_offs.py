@@ -180,3 +180,12 @@ async def test_an_older_node_or_manager_is_named_as_the_reason(api, backend, ids
     reply = await post(api, RUN, {}, LOCAL_ADMIN)
     assert "a manager with an older release" in reply.message
     assert backend.store.attached_containers() == []
+
+
+async def test_only_a_one_off_with_lent_paths_goes_by_a_method_that_older_nodes_refuse(
+    api, ids, offered
+):
+    for body in ({}, {"LentPaths": [{"Target": "/backup"}]}):
+        await post(api, RUN, body, LOCAL_ADMIN)
+    methods = [call.args[2] for call in streams.offer.call_args_list]
+    assert methods == [streams.ONE_OFF, streams.ONE_OFF_WITH_PATHS]
