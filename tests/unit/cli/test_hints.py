@@ -110,7 +110,7 @@ def test_a_known_word_leads_to_our_command_and_does_nothing(cli, api, line, expe
         ("rename a b", "swarmlet --help lists the commands"),
         ("plugin install a", "swarmlet --help lists the commands"),
         ("stack deploy --detach=false shop", "write --detach alone, or leave it out"),
-        ("docker", "swarmlet --help lists the commands"),
+        ("docker", "did you mean as-docker?"),
         ("/", "swarmlet --help lists the commands"),
     ],
 )
