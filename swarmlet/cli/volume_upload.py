@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common import archives
 from swarmlet.cli.errors import CliError, UsageError
-from swarmlet.cli.task import archives
 from swarmlet.cli.volume_backups import volume_route
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.duplex import CHUNK

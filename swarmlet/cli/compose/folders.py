@@ -11,6 +11,7 @@ from typing import NamedTuple
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import archives
 from swarmlet.cli.common.options import FILE, TIMEOUT, YES
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.compose.project import ComposeProject
@@ -21,7 +22,6 @@ from swarmlet.cli.stacks.config import read_project, report_stack_errors
 from swarmlet.cli.stacks.data_check import volumes_in_use
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.stacks.volume_export import export, files_if_all_here, has_same_files
-from swarmlet.cli.task import archives
 from swarmlet.cli.volumes import restore_upload
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import DATA_MARKS

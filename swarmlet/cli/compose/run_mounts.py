@@ -8,12 +8,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.archives import file_errors
 from swarmlet.cli.common.older_managers import is_before_0_6
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue, UnsupportedCommand, parse_option
 from swarmlet.cli.stacks.compose_facts import gather_facts
 from swarmlet.cli.stacks.config import read_project
-from swarmlet.cli.task.archives import file_errors
 from swarmlet.cli.task.loans import Loan
 from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS
 from swarmlet.model.one_offs import LentPath

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common import archives
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import checksum, files_in
-from swarmlet.cli.task import archives
 from swarmlet.cli.volume_backups import volume_route
 from swarmlet.client.api import RemoteError, if_route_is_unknown
 from swarmlet.client.duplex import CHUNK

@@ -15,11 +15,10 @@ import click
 
 from swarmlet.cli import volume_backups
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import task_lookup
+from swarmlet.cli.common import archives, task_lookup
 from swarmlet.cli.common.completion import complete_copied_path
 from swarmlet.cli.common.options import FILE, NODE, ObjectNameType
 from swarmlet.cli.errors import CliError, NoSuchObject, UsageError
-from swarmlet.cli.task import archives
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.client.duplex import CHUNK
 from swarmlet.model.json_types import Json

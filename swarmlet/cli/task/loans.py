@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.cli.task import archives
+from swarmlet.cli.common import archives
 from swarmlet.model.one_offs import LentPath
 
 

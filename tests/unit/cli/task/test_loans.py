@@ -4,7 +4,7 @@ import io
 import tarfile
 
 import pytest
-from swarmlet.cli.task import archives
+from swarmlet.cli.common import archives
 from swarmlet.cli.task.loans import Loan
 from swarmlet.model.one_offs import LentPath
 
