@@ -15,9 +15,11 @@ from swarmlet.stack.compose.networks import REFUSED_KEYS
 
 #: What depends on a value or on the cluster's state, so that no option or key declares it.
 _DIFFERENCES: Final = {
+    "the output of `ps`, `logs`, `config` and `version`": "It has Compose's names, columns and "
+    "long syntax only under [`as-docker`](../compose.md#scripts).",
     "`config`": "It keeps the file's order of sections and its commands, "
     "and always indents YAML by two.",
-    "`cp`": "It needs a running container.",
+    "`cp`": "It needs a running container. Outside `as-docker`, one replica gets the copy.",
     "`create`, `up --no-start`": "They fail for a service that exists with other settings. "
     "A created service has no container until it starts.",
     "`down -v`": "It asks first; in scripts, add `--yes`.",

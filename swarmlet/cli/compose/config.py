@@ -17,6 +17,7 @@ from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.stacks import unneeded
 from swarmlet.cli.stacks.config import load_stack, read_project, report_stack_errors
+from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.model.json_types import Json
 from swarmlet.stack.builds import name_unbuilt
 from swarmlet.stack.compose import long_forms
@@ -57,7 +58,7 @@ _VARIABLE_COLUMNS: Final = (
 @click.option("--no-interpolate", is_flag=True, help="Do not fill in variables.")
 @click.option("--no-path-resolution", is_flag=True, help="Leave relative paths as they are.")
 @click.option("--no-env-resolution", is_flag=True, help="Do not read the services' env files.")
-@click.option("--no-normalize", is_flag=True, help="Add no default network and no full names.")
+@click.option("--no-normalize", is_flag=True, help="Under as-docker, add no defaults.")
 @click.option("--no-consistency", is_flag=True, help="Do not check that it could be deployed.")
 @refused(
     "--lock-image-digests", "--resolve-image-digests",
@@ -125,6 +126,8 @@ def _merged(project: ComposeProject, chosen: list[str], how: Json, listed: str |
     shown = {*chosen}.intersection(project.enabled)
     others = (name for name in services.fields if project.fit_name(name) not in shown)
     root = with_key(root, ["services"], without_keys(services, *others))
+    if not is_standing_in():
+        return root
     # Or the output would need the same --profile again.
     return map_entries(root, "services", lambda _, service: without_keys(service, "profiles"))
 
@@ -147,21 +150,28 @@ def _hashes(root: YamlNode) -> Iterator[str]:
 
 
 def _document(name: str, root: YamlNode, how: Json) -> str:
-    if how["no_path_resolution"]:
-        root = long_forms.with_long_forms(root)
-    else:
-        root = long_forms.with_long_forms(resolve_paths(root, Diagnostics()))
-        root = long_forms.with_absolute_contexts(root)
-    if not how["no_normalize"]:
-        root = long_forms.with_defaults(root, name)
+    """Only ``as-docker`` has Compose's forms: scripts for swarmlet read those of the files."""
+    as_compose = is_standing_in()
+    if not how["no_path_resolution"]:
+        root = resolve_paths(root, Diagnostics())
+    if as_compose:
+        root = _in_long_forms(name, root, how)
+    # Without interpolation, each dollar sign still has the meaning that it was written with.
+    is_interpolated = not how["no_interpolate"]
     if how["form"] == "json":
         tree = with_key(root, ["name"], name).to_builtins()
-        text = json.dumps(tree, indent=2, ensure_ascii=False).replace("$", "$$")
-    else:
-        title = name if isinstance(resolve_scalar(name), str) else json.dumps(name)
-        text = f"name: {title}\n{dump_stack(root, as_compose=True).rstrip()}"
-    # Without interpolation, each dollar sign still has the meaning that it was written with.
-    return text.replace("$$", "$") if how["no_interpolate"] else text
+        text = json.dumps(tree, indent=2, ensure_ascii=False)
+        return text.replace("$", "$$") if as_compose and is_interpolated else text
+    title = name if as_compose and isinstance(resolve_scalar(name), str) else json.dumps(name)
+    text = f"name: {title}\n{dump_stack(root, as_compose=as_compose).rstrip()}"
+    return text if is_interpolated else text.replace("$$", "$")
+
+
+def _in_long_forms(name: str, root: YamlNode, how: Json) -> YamlNode:
+    root = long_forms.with_long_forms(root)
+    if not how["no_path_resolution"]:
+        root = long_forms.with_absolute_contexts(root)
+    return root if how["no_normalize"] else long_forms.with_defaults(root, name)
 
 
 def _show_variables(app: App, root: YamlNode, form: str | None) -> None:

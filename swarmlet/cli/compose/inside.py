@@ -11,6 +11,7 @@ from swarmlet.cli.common.options import FILE, F
 from swarmlet.cli.compose.options import INDEX, SHORT_NAME, ignored
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.cli.task import cp, streams
 from swarmlet.cli.task.exec import run_inside, start_inside
 from swarmlet.cli.task.streams import RemoteCommand
@@ -83,7 +84,8 @@ def execute(app: App, /, service: str, command: tuple[str, ...], **how: Json) ->
 def copy(app: App, /, source: str, destination: str, **how: Json) -> None:
     """Copy a file or a folder into a running container, or out of it.
 
-    Write the container's side as SERVICE:PATH. Without --index, all replicas get the copy.
+    Write the container's side as SERVICE:PATH. Of several replicas, one gets the copy; under
+    as-docker, all do.
     """
 
     def in_full(argument: str) -> list[str]:
@@ -92,7 +94,8 @@ def copy(app: App, /, source: str, destination: str, **how: Json) -> None:
             return [argument]
         task = _task(ComposeProject(app, [service], needs_settings=False), service, how["index"])
         places = _running_places(app, task, service, path)
-        if how["index"] or len(places) == 1 or source == cp.STREAM:  # stdin is read only once
+        is_for_all = is_standing_in() and not how["index"] and len(places) > 1
+        if not is_for_all or source == cp.STREAM:  # stdin is read only once
             return [f"{task}:{path}"]
         return [f"{task}.{place}:{path}" for place in places]
 

@@ -7,6 +7,7 @@ from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import UsageError
 from swarmlet.cli.logs import LogOptions, show_service_logs, show_stack_logs, show_task_logs
+from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.model.json_types import Json
 
 
@@ -40,11 +41,11 @@ def logs(
 
 
 def as_in_compose(project: ComposeProject, options: LogOptions) -> LogOptions:
-    """Put all lines on stdout, behind names such as ``web-1``."""
+    """Put all lines on stdout; under ``as-docker``, behind names such as ``web-1``."""
 
     def name_of(task: Json) -> str:
         service, _, slot = project.short_name(task["Name"]).partition(".")
         is_replica = slot.isdecimal() and slot != "0"
         return f"{service}-{slot if is_replica else 1} "
 
-    return options._replace(merges_streams=True, name_of=name_of)
+    return options._replace(merges_streams=True, name_of=name_of if is_standing_in() else None)

@@ -15,11 +15,20 @@ from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.containers import ComposeContainer, exit_status, list_containers
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.service.convergence import fetch_all_progress
+from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.display.cells import short_image
 from swarmlet.model.json_types import Json
 from swarmlet.model.service_health import SlotProblemCause
 
 COLUMNS: Final = (
+    Column("NAME", "Name"),
+    Column("IMAGE", "Image", 3),
+    Column("SERVICE", "Service"),
+    Column("NODE", "Node", 1),
+    Column("STATUS", "Status"),
+    Column("PORTS", "Ports", 2),
+)
+_COMPOSE_COLUMNS: Final = (
     Column("NAME", "Name"),
     Column("IMAGE", "Image", 3),
     Column("COMMAND", "Command", 5),
@@ -59,11 +68,13 @@ def ps(app: App, /, names: tuple[str, ...], wanted: FilterValues, **how: Json) -
             app.out(name)
         return
     rows = list(_rows(app, project, [each for each in containers if each.id or not app.quiet]))
-    if app.style == "json" and not (app.quiet or click.get_current_context().params["watch"]):
+    if not is_standing_in():
+        print_table(app, COLUMNS, rows, key="ID")
+    elif app.style == "json" and not (app.quiet or click.get_current_context().params["watch"]):
         for row in rows:  # without spaces, since scripts search for "State":"running"
             app.out(json.dumps(row, separators=(",", ":")))
     else:
-        print_table(app, COLUMNS, rows, key="ID")
+        print_table(app, _COMPOSE_COLUMNS, rows, key="ID")
 
 
 def _rows(
@@ -83,7 +94,7 @@ def _rows(
         command = " ".join([*spec.command, *spec.args])
         if len(command) > _COMMAND_WIDTH and not app.no_trunc:
             command = command[: _COMMAND_WIDTH - 1] + "…"
-        yield {
+        row: dict[str, Json] = {
             "ID": container.id,
             "Name": container.name,
             "Names": container.name,
@@ -103,6 +114,19 @@ def _rows(
             "Ports": ", ".join(_ports(container)),
             "Publishers": list(_publishers(container)),
         }
+        yield row if is_standing_in() else _in_own_forms(row, container)
+
+
+def _in_own_forms(row: dict[str, Json], container: ComposeContainer) -> dict[str, Json]:
+    """Scripts that were written for swarmlet read these forms, and pass the name to ``exec``."""
+    service = container.service
+    place = row["Node"] if service.spec.is_global else container.task.slot
+    ports = (services.format_ports(service), services.format_routes(service))
+    return row | {
+        "Name": f"{service.spec.name}.{place}" if container.task.id else service.spec.name,
+        "ExitCode": str(row["ExitCode"]),
+        "Ports": "" if container.is_down else ", ".join(filter(None, ports)),
+    }
 
 
 def _ports(container: ComposeContainer) -> Iterator[str]:

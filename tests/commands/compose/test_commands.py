@@ -284,7 +284,7 @@ def test_config_lists_names_without_a_cluster(shop):
 
 def test_config_shows_the_files_as_compose_does_and_fails_for_a_mistake(cli, compose, shop):
     text = "name: Blog\nservices: {web: {image: '${COMPOSE_PROJECT_NAME}'}}"
-    result = cli("compose", "-f", "-", "config", "--no-normalize", "--format", "json", stdin=text)
+    result = cli("compose", "-f", "-", "config", "--format", "json", stdin=text)
     assert json.loads(result.out) == {"name": "blog", "services": {"web": {"image": "blog"}}}
     (shop.folder / "compose.override.yml").write_text("services: {web: {imge: x}}")
     assert "compose.override.yml:1" in compose("config -q", 8).err

@@ -5,6 +5,7 @@ import json
 import pytest
 from swarmlet import __version__
 from swarmlet.cli.stand_in import AS_DOCKER
+from swarmlet.cli.task import cp
 from swarmlet.model.one_offs import LentPath
 
 
@@ -22,7 +23,7 @@ def test_only_a_script_of_compose_gets_its_version_and_its_exit_status(compose, 
 def test_the_lists_have_composes_forms_and_tell_whether_the_project_runs(compose, shop):
     shop.write("services: {web: {image: 'db:17', ports: ['8080:80'], volumes: [./data:/data]}}")
     compose("up --detach=true --menu=false --pull if_not_present")
-    row = json.loads(compose("ps --format json").out)
+    row = json.loads(compose("ps --format json", env={AS_DOCKER: "1"}).out)
     assert (row["Name"], row["Ports"], row["ExitCode"]) == ("shop-web-1", "0.0.0.0:8080->80/tcp", 0)
     assert compose("port web 80").out == "0.0.0.0:8080\n"
     compose("port --protocol udp web 80", 3)
@@ -36,6 +37,29 @@ def test_the_lists_have_composes_forms_and_tell_whether_the_project_runs(compose
     assert "exited(1)" in compose("ls -a").out
     compose("down")
     assert compose("volumes -q").out.startswith("shop_data-")
+
+
+def test_outside_as_docker_scripts_get_the_forms_of_0_5(compose, shop, monkeypatch):
+    web = {"image": "db:17", "ports": ["8080:80"], "command": "echo $$A", "scale": 2}
+    shop.write(json.dumps({"services": {"web": web}}))
+    shown = json.loads(compose("config --format json").out)
+    assert shown == {"name": "shop", "services": {"web": web | {"command": "echo $A"}}}
+    assert compose("config").out.startswith('name: "shop"')
+    compose("up -d")
+    assert compose("ps").out.split()[:6] == ["NAME", "IMAGE", "SERVICE", "NODE", "STATUS", "PORTS"]
+    assert '"ExitCode": "0"' in compose("ps --format json").out
+    assert compose("ps --format {{.Name}}").out.split() == ["shop_web.1", "shop_web.2"]
+
+    for container in shop.containers("web"):
+        shop.engine.logs.write(container, "ready\n")
+    assert "shop_web.1@n1" in compose("logs").out
+    assert "web-1  |" in compose("logs", env={AS_DOCKER: "1"}).out
+
+    copies = []
+    monkeypatch.setattr(cp, "copy_between", lambda _app, _source, to, _how: copies.append(to))
+    compose("cp a web:/a")
+    compose("cp a web:/b", env={AS_DOCKER: "1"})
+    assert copies == ["shop_web:/a", "shop_web.1:/b", "shop_web.2:/b"]
 
 
 def test_create_starts_nothing_and_does_not_pass_over_a_change(compose, shop):
@@ -130,6 +154,7 @@ def test_config_prints_long_forms_that_deploy_as_the_same_project(compose, shop)
             volumes: [data:/data]
         volumes: {data: }
     """)
+    shop.cluster.env[AS_DOCKER] = "1"
     tree = json.loads(compose("config --format json").out)
     assert tree["services"]["web"]["environment"] == {"PRICE": "$$5"}
     assert tree["services"]["web"]["ports"][0]["published"] == "8080"
