@@ -11,6 +11,7 @@ import trio
 
 from swarmlet.engine.client import Engine
 from swarmlet.errors import NotFound
+from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.one_offs import LentPath
 from swarmlet.model.specs import Mount, VolumeOptions
 from swarmlet.rpc.channel import stream_errors
@@ -30,7 +31,8 @@ async def receive(engine: Engine, container: str, path: LentPath, client: Shared
     if not path.is_folder:
         return
     for mount in (await engine.inspect(container))["Mounts"]:
-        if mount["Destination"] == posixpath.normpath(path.target):
+        is_anonymous = ENGINE_ID.fullmatch(mount.get("Name") or "")  # never a folder of the node
+        if is_anonymous and mount["Destination"] == posixpath.normpath(path.target):
             # A new volume is root's, so an image with another user could not write its backup.
             await trio.Path(mount["Source"]).chmod(0o777)
 

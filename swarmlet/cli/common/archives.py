@@ -51,7 +51,7 @@ def entries(
     """Yield each path that :func:`pack` takes, with its header."""
     for path, entry_name in _walk(source, name, without):
         with file_errors("read", path):
-            entry = entry_of(path, entry_name, keeps_owners=keeps_owners)
+            entry = _entry_of(path, entry_name, keeps_owners=keeps_owners)
         if entry is None:
             warn(f"{path} is left out: it is no file, folder or link")
         else:
@@ -82,7 +82,7 @@ def _walk(path: Path, name: str, without: Container[Path]) -> Iterator[tuple[Pat
             yield from _walk(child, f"{name}/{child.name}".removeprefix("/"), without)
 
 
-def entry_of(path: Path, name: str, *, keeps_owners: bool) -> tarfile.TarInfo | None:
+def _entry_of(path: Path, name: str, *, keeps_owners: bool) -> tarfile.TarInfo | None:
     status = path.lstat()
     entry = tarfile.TarInfo(name)
     entry.mode = stat.S_IMODE(status.st_mode)
@@ -166,7 +166,7 @@ class Unpacker:
         """Raises CliError, also for an entry that would leave the folder."""
         for entry in archive:
             parts = self._place_of(entry.name)
-            if parts and is_wanted(entry):
+            if is_wanted(entry) and parts:
                 with file_errors("write", self._folder.joinpath(*parts)):
                     self._write(archive, entry, parts)
         # Last, because a folder's mode may forbid writing, and each write changes its time.

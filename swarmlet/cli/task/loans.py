@@ -2,12 +2,18 @@
 
 import os
 import posixpath
+import shutil
 import tarfile
+import tempfile
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import IO
 
 from swarmlet.cli.common import archives
+from swarmlet.cli.errors import CliError
+from swarmlet.client.duplex import CHUNK
+from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.one_offs import LentPath
 
 
@@ -32,6 +38,7 @@ class Loan:
         self._unsent = {*unsent, *covered}
         self._covered = covered
         self._sent: dict[Path, tarfile.TarInfo] = {}
+        self._versions: dict[Path, tuple[int, ...]] = {}
 
     def pack(self) -> Iterator[bytes]:
         """Yield the archive for the one-off. Raises CliError."""
@@ -40,6 +47,7 @@ class Loan:
             self._source, name, keeps_owners=True, warn=self._warn, without=self._unsent
         )
         self._sent = dict(found)
+        self._versions = {path: _version_of(path) for path in self._sent}
         yield from archives.blocks(self._sent.items())
 
     def take_back(self, chunks: Iterable[bytes]) -> None:
@@ -57,10 +65,21 @@ class Loan:
         def is_changed(entry: tarfile.TarInfo) -> bool:
             path = self._source.joinpath(*posixpath.normpath(entry.name).strip("/").split("/")[1:])
             returned.add(path)
-            if any(map(path.is_relative_to, self._covered)):
+            if path == self._source and not (entry.isdir() if is_folder else entry.isreg()):
+                # All files would seem to be removed.
+                raise CliError(
+                    f"nothing came back to {path}, since {self.path.target} is a link in the image",
+                    advice="give --volume the path to which that link leads",
+                )
+            if DATA_MARKS in path.parts or any(map(path.is_relative_to, self._covered)):
                 return False
-            # Writing all files back would undo what somebody has edited here meanwhile.
-            return not _is_same(entry, self._sent.get(path))
+            if not _is_same(entry, self._sent.get(path)):
+                return True
+            # A rename can give a file other content of the same size and time.
+            if entry.isreg() and self._is_untouched(path):
+                with archives.file_errors("write", path):
+                    _write_difference(path, archive.extractfile(entry))
+            return False  # or it would undo what somebody has edited here meanwhile
 
         chunks = iter(chunks)
         with archives.open_archive(chunks) as archive:
@@ -73,12 +92,39 @@ class Loan:
     def _remove(self, path: Path) -> None:
         """Remove what the command has removed, unless it has changed here meanwhile."""
         with archives.file_errors("remove", path), suppress(FileNotFoundError):
-            if not _is_same(self._sent[path], archives.entry_of(path, "", keeps_owners=False)):
-                return
-            if not self._sent[path].isdir():
+            if self._sent[path].isdir():
+                if not any(path.iterdir()):
+                    path.rmdir()
+            elif self._is_untouched(path):
                 path.unlink()
-            elif not any(path.iterdir()):
-                path.rmdir()
+
+    def _is_untouched(self, path: Path) -> bool:
+        return _version_of(path) == self._versions[path]
+
+
+def _version_of(path: Path) -> tuple[int, ...]:
+    """With the inode: on a disk that ignores case, a file renamed to ``A`` replaces ``a``."""
+    with suppress(OSError):
+        status = path.lstat()
+        return (status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns)
+    return ()
+
+
+def _write_difference(path: Path, content: IO[bytes] | None) -> None:
+    """Give a file a content of the same size. One that has it already is not written to."""
+    assert content is not None
+    offset = 0
+    with path.open("rb") as file:
+        while (piece := content.read(CHUNK)) and piece == file.read(len(piece)):
+            offset += len(piece)
+    if not piece:
+        return
+    with tempfile.TemporaryFile() as rest, path.open("r+b") as file:
+        shutil.copyfileobj(content, rest)  # first, since the stream may break off
+        rest.seek(0)
+        file.seek(offset)
+        file.write(piece)
+        shutil.copyfileobj(rest, file)
 
 
 def _is_same(entry: tarfile.TarInfo, other: tarfile.TarInfo | None) -> bool:

@@ -1,11 +1,14 @@
 """What comes back from a one-off to a folder that it has borrowed."""
 
 import io
+import os
 import tarfile
 
 import pytest
 from swarmlet.cli.common import archives
+from swarmlet.cli.errors import CliError
 from swarmlet.cli.task.loans import Loan
+from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.one_offs import LentPath
 
 
@@ -62,3 +65,42 @@ def test_a_stream_that_breaks_off_removes_nothing(lent):
     with pytest.raises(EOFError):
         loan.take_back(broken())
     assert (here / "old").exists()
+
+
+def test_other_content_of_the_same_size_and_time_comes_back(lent):
+    loan, here, there = lent
+    untouched = (here / "notes").stat().st_mtime_ns
+    time = (there / "old").stat().st_mtime
+    (there / "old").write_text("other")
+    os.utime(there / "old", (time, time))
+    loan.take_back(archive_of(there))
+    assert (here / "old").read_text() == "other"
+    assert (here / "notes").stat().st_mtime_ns == untouched
+
+
+def headers(*entries):
+    """An archive of empty files, and of links that are written as ``NAME>TARGET``."""
+    for text in entries:
+        entry = tarfile.TarInfo()
+        entry.name, _, entry.linkname = text.partition(">")
+        entry.type = tarfile.SYMTYPE if entry.linkname else tarfile.REGTYPE
+        yield entry.tobuf()
+    yield bytes(2 * tarfile.BLOCKSIZE)
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [["backup>/mnt/backup"], ["backup/../escaped"], ["backup/up>..", "backup/up/escaped"]],
+)
+def test_no_link_or_name_from_a_container_removes_files_or_leaves_the_folder(lent, entries):
+    loan, here, _ = lent
+    with pytest.raises(CliError):
+        loan.take_back(headers(*entries))
+    assert (here / "old").exists()
+    assert not (here.parent / "escaped").exists()
+
+
+def test_a_container_writes_no_marks(lent):
+    loan, here, _ = lent
+    loan.take_back(headers(f"backup/{DATA_MARKS}>.."))
+    assert not (here / DATA_MARKS).exists()
