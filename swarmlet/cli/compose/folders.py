@@ -2,9 +2,9 @@
 
 import os
 import shlex
-import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ from swarmlet.cli.common.options import FILE, TIMEOUT, YES
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue, CliError, NoSuchObject, UsageError
+from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.cli.stacks import data_marks, packing
 from swarmlet.cli.stacks.compose_facts import remembered_paths
 from swarmlet.cli.stacks.config import read_project, report_stack_errors
@@ -41,7 +42,7 @@ class _Folder(NamedTuple):
 
     @property
     def is_data(self) -> bool:
-        """Else the files here are the user's own, and the next deployment sends them."""
+        """Whether only the cluster has its files. Those of other paths are sent from here."""
         return self.record.keeping is Keeping.DATA and not self.record.is_file
 
 
@@ -70,6 +71,8 @@ def fetch(app: App, path: str | None, to: str | None) -> None:
         return
     marks = DataMarks(app, project.found.folder)
     data = [folder for folder in chosen if folder.is_data]
+    if path is None:
+        _require_expected_places(project, marks, data)
     data = [folder for folder in data if _needs_fetch(app, marks, folder)]
     for folder in data:
         _fetch_in_place(app, folder)
@@ -106,7 +109,7 @@ def restore(app: App, /, path: str, source: str | None, timeout: str, **how: Jso
         raise UsageError("a path is empty", advice="give it a value")
     project = ComposeProject(app, needs_settings=False)
     known = _remembered(app, project)
-    known += _without_volume(app, project, known, path)
+    known += _not_deployed_yet(app, project, known, path)
     chosen = _choose(project, known, path, only_one=bool(source or how["subpath"]))
     for folder in chosen:
         _require_restorable(project, folder, source)
@@ -136,7 +139,7 @@ def _remembered(app: App, project: ComposeProject) -> list[_Folder]:
     return sorted(folders, key=lambda folder: folder.path)
 
 
-def _without_volume(
+def _not_deployed_yet(
     app: App, project: ComposeProject, known: Sequence[_Folder], typed: str
 ) -> list[_Folder]:
     """The typed path, if only the files know it, as before the first deployment."""
@@ -181,6 +184,19 @@ def _mark(marks: DataMarks, project: ComposeProject, folder: _Folder) -> None:
 
 
 # --- guards -------------------------------------------------------------------------------------
+
+
+def _require_expected_places(
+    project: ComposeProject, marks: DataMarks, folders: Sequence[_Folder]
+) -> None:
+    """Any deployer of the stack chooses these paths, and could fill a folder such as ``~/.ssh``."""
+    for folder in folders:
+        is_inside = is_within(folder.path, os.path.realpath(project.found.folder))
+        if not (is_inside or marks.find(folder.path, folder.volume)):
+            raise CliError(
+                f"{folder.name} is {folder.path}, outside of the project; nothing was fetched",
+                advice=f"to fill it, name it: swarmlet compose fetch {shlex.quote(folder.path)}",
+            )
 
 
 def _needs_fetch(app: App, marks: DataMarks, folder: _Folder) -> bool:
@@ -245,20 +261,18 @@ def _fetch_to(app: App, folder: _Folder, place: Path) -> None:
 def _fetch_in_place(app: App, folder: _Folder) -> None:
     """The folder itself stays, since it may be a mount point or a shell's working folder."""
     place = Path(folder.path)
+    if os.path.realpath(place) != folder.path:  # it came with the data of an outer folder
+        raise CliError(f"{folder.name} is now behind a link, so it was not fetched")
+    before = data_marks.fingerprint(folder.path)
     near = data_marks.nearest_folder(place)
     with archives.file_errors("write", place), _work_folder(near) as work:
         copy = Path(work, "copy")
         _unpack(app, folder.volume, copy)
+        if data_marks.fingerprint(folder.path) != before:
+            raise CliError(f"{folder.name} has changed here meanwhile, so it was not fetched")
         status = copy.stat()
         place.mkdir(parents=True, exist_ok=True)
-        former = Path(work, "former")
-        former.mkdir()
-        for child in list(place.iterdir()):
-            if child.name not in {Path(work).name, DATA_MARKS, *packing.PLACEHOLDERS}:
-                child.rename(former / child.name)
-        shutil.rmtree(copy / DATA_MARKS, ignore_errors=True)
-        for child in list(copy.iterdir()):
-            child.replace(place / child.name)
+        _exchange_contents(place, copy, Path(work, "former"))
         # A restore gives the volume this owner and mode, and databases check them.
         place.chmod(status.st_mode)
         os.chown(place, status.st_uid, status.st_gid)
@@ -266,9 +280,34 @@ def _fetch_in_place(app: App, folder: _Folder) -> None:
     app.note(f"{folder.name}: fetched")
 
 
-def _work_folder(parent: Path) -> "tempfile.TemporaryDirectory[str]":
-    """A copy that breaks off must not pass for a backup, so it is renamed into place."""
-    return tempfile.TemporaryDirectory(prefix=".swarmlet-fetch-", dir=parent)
+def _exchange_contents(place: Path, copy: Path, former: Path) -> None:
+    """Move all or nothing: half a folder would pass for a backup."""
+    former.mkdir()
+    new = {child.name for child in copy.iterdir()} - {DATA_MARKS}
+    staying = {DATA_MARKS, *packing.PLACEHOLDERS} - new
+    moves = [(old, former / old.name) for old in place.iterdir() if old.name not in staying]
+    moves += [(copy / name, place / name) for name in new]
+    try:
+        for source, target in moves:
+            source.rename(target)
+    except BaseException:
+        for source, target in reversed(moves):
+            if not os.path.lexists(source):
+                target.rename(source)
+        raise
+
+
+@contextmanager
+def _work_folder(parent: Path) -> Generator[str]:
+    """A place for an unfinished copy. What a crash leaves there is never taken for data."""
+    marks = parent / DATA_MARKS
+    marks.mkdir(exist_ok=True)
+    try:
+        with interrupted_by_sigterm(), tempfile.TemporaryDirectory(dir=marks) as work:
+            yield work
+    finally:
+        with suppress(OSError):  # it is not empty
+            marks.rmdir()
 
 
 def _unpack(app: App, volume: str, place: Path) -> None:
