@@ -7,6 +7,7 @@ from pathlib import Path
 from swarmlet.cli.app import App
 from swarmlet.cli.stacks import packing
 from swarmlet.cli.stacks.data_marks import DataMarks
+from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.client.api import RemoteError
 from swarmlet.model.system_paths import is_system_path, is_within
 from swarmlet.stack.compose.facts import ComposeFacts
@@ -41,11 +42,16 @@ def local_names(
             names[path] = name
         elif _belongs_to_project(path, project.folder, is_computed=mount.is_computed):
             new[path] = mount
-    missing = missing_on_nodes(app, new)
+    if not new:
+        return names
+    missing = missing_on_nodes(app, {*new, project.folder})
+    is_on_node = isinstance(app.path, Path) and project.folder not in missing
+    if is_on_node and not is_standing_in():
+        return names  # its user may mean that very folder, such as a large disk or one for dumps
     for path, mount in new.items():
         # A node that has the path may have data in it, unless it is this very machine.
         is_blank = packing.look_at(path) in (Found.EMPTY, Found.PLACEHOLDERS)
-        is_made_here = isinstance(app.path, Path) and is_blank and mount.is_computed
+        is_made_here = is_on_node and is_blank and mount.is_computed
         if path in missing or (is_made_here and mount.is_written):
             names[path] = relative_name(path, project.folder)
     return names

@@ -112,8 +112,8 @@ class StackInputs(NamedTuple):
     only: Collection[str] | None = None
     #: The files and their paths are on the machine from which an import takes them.
     is_imported: bool = False
-    #: Another name asks for a stack with data of its own, which under Compose it does not.
-    is_separate_stack: bool = False
+    #: The command has named the stack, so no rename of a folder or edit of a file has done that.
+    is_name_given: bool = False
 
 
 class LoadedStack(NamedTuple):
@@ -188,7 +188,7 @@ def load_stack(
             facts = replace(facts, image_volumes={**facts.image_volumes, **sources.image_volumes})
             if deploys and sources.existing is not None and not sources.is_imported:
                 data_check = DataCheck(app, project, facts, sources.existing)
-                data_check.require_meant_data(is_separate_stack=sources.is_separate_stack)
+                data_check.require_meant_data(is_name_given=sources.is_name_given)
             original = project
             project, decisions = rewrite_project(project, facts)
             rewrite_with = partial(_rewrite_again, app, original, facts, decisions)

@@ -59,6 +59,13 @@ class Advice:
             ],
         )
 
+    def separate(self, data: DataPath, other: FormerData) -> str:
+        return (
+            f"{data.name} gets a volume of its own, without the data that the project "
+            f"{other.stack} has in {other.volume}; to replace it with a copy of that: "
+            f"swarmlet volume restore --from {other.volume} {data.volume}"
+        )
+
     def shared(self, name: str, former: FormerData) -> Doubt:
         return Doubt(
             f"{name} would lack the data that the project {former.stack} keeps in {former.name}",

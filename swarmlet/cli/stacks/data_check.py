@@ -29,6 +29,7 @@ from swarmlet.stack.compose.data_paths import (
     former_names,
     is_of_other_application,
     may_exist,
+    was_deployed_by_0_5,
 )
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.host_folders import is_node_folder
@@ -67,12 +68,14 @@ class DataCheck:
         self._marks = DataMarks(app, project.folder)
         self._advice = Advice(facts.stack, project.folder)
         self._new_marks: dict[str, Mark] = {}
+        self._is_name_given = False
 
-    def require_meant_data(self, *, is_separate_stack: bool) -> None:
+    def require_meant_data(self, *, is_name_given: bool) -> None:
         """Raise NotConfirmed with the choices of the first doubt. The others are warnings."""
+        self._is_name_given = is_name_given
         doubts = [*self._lost_to_node_folders(), *self._shared_with_others()]
         for data in self._paths:
-            doubt = self._doubt_of_volume(data, is_separate_stack=is_separate_stack)
+            doubt = self._doubt_of_volume(data)
             if doubt and data.is_confirmed:
                 self._app.warn(doubt.message)  # a script may always give the option
                 doubt = None
@@ -99,16 +102,13 @@ class DataCheck:
 
     # --- is it the right volume? ----------------------------------------------------------------
 
-    def _doubt_of_volume(self, data: DataPath, *, is_separate_stack: bool) -> Doubt | None:
+    def _doubt_of_volume(self, data: DataPath) -> Doubt | None:
         if data.is_prepared:
             return None
         if data.earlier is None and (other := self._other_spelling(data)):
             return self._advice.two_spellings(data, other)
         for former in self._former_data(data):
-            is_other_stack = former.stack != self._facts.stack
-            if is_separate_stack and is_other_stack and editable_services(self._app, former.stack):
-                self._app.note(f"{data.name} has other data here than in the stack {former.stack}")
-            elif self._would_lose(data, former):
+            if self._would_lose(data, former):
                 return self._advice.other_volume(data, former)
         if self._marks.find(data.path, data.volume):
             return None
@@ -127,13 +127,32 @@ class DataCheck:
             if name != data.name:
                 was_sent = facts.paths.remembered[name].keeping is Keeping.SENT
                 yield FormerData(facts.stack, name, volume_name(facts.stack, name), was_sent)
-        # Two projects that run from one folder, such as staging and production, have chosen.
-        has_chosen = data.earlier and self._marks.find(data.path, data.volume)
-        if not has_chosen and data.volume not in self._in_use:
-            for mark in self._other_marks(data):
-                if may_exist(mark.volume, facts):
-                    was_sent = bool(mark.sent) or data.local.found is Found.FILE
-                    yield FormerData(mark.stack, mark.name, mark.volume, was_sent)
+        # A project that has been deployed from this folder before has chosen its volume.
+        was_here = self._marks.find(data.path, data.volume) or was_deployed_by_0_5(facts)
+        if (data.earlier and was_here) or data.volume in self._in_use:
+            return
+        separate = []
+        for mark in self._other_marks(data):
+            if may_exist(mark.volume, facts):
+                was_sent = bool(mark.sent) or data.local.found is Found.FILE
+                former = FormerData(mark.stack, mark.name, mark.volume, was_sent)
+                if self._is_separate_installation(data, mark):
+                    separate.append(former)
+                else:
+                    yield former
+        if separate:
+            self._app.warn(self._advice.separate(data, separate[0]))
+
+    def _is_separate_installation(self, data: DataPath, other: Mark) -> bool:
+        """Whether a mark is of another stack from the same files, as production is to staging."""
+        if other.stack == self._facts.stack or other.name != data.name:
+            return False
+        is_unmoved = other.written_at == other.path
+        if is_unmoved and self._is_name_given and other.is_name_given:
+            return True  # a pipeline names a stack for each run, and has removed the last one
+        is_same_project = is_unmoved and is_within(data.path, self._project.folder)
+        is_deployed = bool(editable_services(self._app, other.stack))
+        return is_deployed and (is_same_project or self._is_name_given)
 
     def _would_lose(self, data: DataPath, former: FormerData) -> bool:
         """A folder of settings may be renamed freely, if no service has written to it."""
@@ -161,7 +180,7 @@ class DataCheck:
         return ""
 
     def _shared_with_others(self) -> Iterator[Doubt]:
-        """A new mount that reads another project's data, or has it in a part, would be empty."""
+        """A new mount would be empty if it reads, contains or lies in another project's data."""
         facts = self._facts
         for path, local in facts.paths.mounted.items():
             is_decided = local.name in facts.paths.remembered or path in facts.paths.no_send
@@ -200,6 +219,7 @@ class DataCheck:
         # A fetch replaces files that are not apart, so only a fetch or a restore vouches for them.
         is_vouched_for = mark is not None and is_unchanged and not (mark.is_apart or data.is_sent)
         new = replace(new, is_apart=has_files and not is_vouched_for)
+        new = replace(new, is_name_given=self._is_name_given)
         if data.is_sent:
             new = replace(new, sent=data_marks.sent_files(data.path, data.local.files))
         self._new_marks[data.path] = new
@@ -224,7 +244,8 @@ class DataCheck:
         # Nobody starts anew under a running service; an empty folder was just tidied away then.
         if mark and not is_running and self._was_emptied(data, mark):
             return self._advice.removed(data)
-        # rm -rf leaves no trace of a folder that never was here, and a clone looks like a stranger.
+        # Only notes: the removal of a folder that never was here cannot be seen, and a fresh
+        # clone cannot be told from a second installation.
         if not data.is_sent and mark is None:
             self._app.note(self._advice.joined(data))
         elif not data.is_sent and not self._facts.deployed:
@@ -268,6 +289,11 @@ class DataCheck:
             return None
         if is_same is False and not data.local.is_written:
             return self._advice.other_files(data)
+        # Files that have lain here since an upload must not keep a nightly stop from its start.
+        is_read_only = not os.access(self._project.folder, os.W_OK)
+        if mark is None and (was_deployed_by_0_5(self._facts) or is_read_only):
+            self._warn(self._advice.other_files(data))
+            return None
         is_watched = mark is not None and not mark.is_apart
         looks_like_restore = data.volume not in self._in_use and not _is_from_git(data)
         if is_watched or looks_like_restore:
@@ -294,7 +320,8 @@ class DataCheck:
         for data in self._paths:
             if data.is_prepared:
                 # The former volumes are outdated from now on, so a return to them must be asked.
-                data_marks.forget(self._other_marks(data))
+                others = self._other_marks(data)
+                data_marks.forget(m for m in others if not editable_services(self._app, m.stack))
             mark = self._new_marks[data.path]
             if data.local.is_written and not (data.is_sent or mark.is_apart):
                 self._leave_note(data)
@@ -308,10 +335,12 @@ class DataCheck:
         folder = data_marks.nearest_folder(path)
         is_own = folder == Path(data.path) or folder.is_relative_to(self._project.folder)
         if is_own and not Path(self._project.folder).is_relative_to(folder):
-            data_marks.leave_note(folder, is_readable=self._may_be_built(folder))
+            data_marks.leave_note(folder, is_readable=self._is_copied_as_source(folder))
 
-    def _may_be_built(self, folder: Path) -> bool:
-        """A build fails on a file of its context that it cannot read."""
+    def _is_copied_as_source(self, folder: Path) -> bool:
+        """A build, or a pipeline that archives its checkout, would fail on an unreadable note."""
+        if os.environ.get("CI"):
+            return True
         has_build = any("build" in service.fields for service in self._services.values())
         return has_build or any(os.path.lexists(each / "Dockerfile") for each in folder.parents)
 

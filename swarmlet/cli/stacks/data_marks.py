@@ -50,6 +50,8 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     #: Where the path was when the mark was written.
     written_at: str = ""
+    #: The command has named the stack, as with ``-p``.
+    is_name_given: bool = False
     existed: bool = False
     had_files: bool = False
     has_note: bool = False
@@ -99,7 +101,7 @@ class DataMarks:
         )
 
     def write(self, mark: Mark) -> None:
-        """A checkout that cannot be written to stays like a fresh clone."""
+        """Store a mark if that is possible. A read-only checkout deploys without marks."""
         path = Path(mark.path)
         home = self._folder if path.is_relative_to(self._folder) else nearest_folder(path.parent)
         file = next(_files_of(mark), home / DATA_MARKS / f"{mark.volume}.{mark.cluster}.json")
@@ -168,7 +170,7 @@ def has_note(folder: str) -> bool:
 
 
 def leave_note(folder: Path, *, is_readable: bool) -> None:
-    """One that is not readable makes ``tar`` and ``cp -r`` of the folder fail, except for root."""
+    """An unreadable note makes ``tar`` and ``cp -r`` of the folder fail, except for root."""
     with suppress(OSError):
         _put(folder / DATA_MARKS / NOTE, _NOTE_TEXT.encode(), 0o644 if is_readable else 0o200)
 
@@ -194,7 +196,7 @@ def files_in(path: str) -> Iterator[Path]:
 
 
 def fingerprint(path: str) -> str:
-    """It changes with any file, also if an archive brings back the same files with their times."""
+    """A hash that changes with any file, even if an archive brings it back with its old time."""
     digest = hashlib.sha256()
     for file in files_in(path):
         with suppress(OSError):
@@ -216,5 +218,5 @@ def sent_files(folder: str, names: Iterable[str]) -> dict[str, SentFile]:
 
 
 def checksum(content: IO[bytes]) -> int:
-    """It is too short to give away a password in the file."""
+    """A checksum that is too short to give away a password in the file."""
     return zlib.crc32(content.read(MAX_UNPACKED)) & 0xFFFF

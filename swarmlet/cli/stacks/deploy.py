@@ -125,7 +125,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         is_default_timeout=source is ParameterSource.DEFAULT,
     )
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"], how["as_compose"])
-    sources = sources._replace(send=how["send"], no_send=how["no_send"], is_separate_stack=True)
+    sources = sources._replace(send=how["send"], no_send=how["no_send"], is_name_given=True)
     _deploy_files(app, sources, name, options)
 
 

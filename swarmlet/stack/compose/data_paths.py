@@ -61,13 +61,18 @@ def may_exist(volume: str, facts: ComposeFacts) -> bool:
     return volume in facts.volumes or bool(facts.silent_nodes)
 
 
+def was_deployed_by_0_5(facts: ComposeFacts) -> bool:
+    """That release has noted no mounts in the stack's records, and has left no marks."""
+    records = facts.paths.remembered.values()
+    return bool(records) and not any(record.uses for record in records)
+
+
 def former_names(
     uses: Collection[str], facts: ComposeFacts, services: Collection[str], *, is_new: bool
 ) -> Iterator[str]:
     """The paths whose data these mounts have had. ``services`` are those of all profiles."""
-    records = facts.paths.remembered
-    is_of_0_5 = not any(record.uses for record in records.values())
-    for name, record in records.items():
+    is_of_0_5 = was_deployed_by_0_5(facts)
+    for name, record in facts.paths.remembered.items():
         volume = volume_name(facts.stack, name)
         if record.keeping not in IN_VOLUME or not may_exist(volume, facts):
             continue

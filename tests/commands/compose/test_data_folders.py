@@ -9,9 +9,12 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from swarmlet.cli.compose import folders
+from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE
+from swarmlet.cli.stand_in import AS_DOCKER
 from swarmlet.model.naming import DATA_MARKS
-from swarmlet.stack.compose.paths import volume_name
+from swarmlet.stack.compose.paths import PathPlan, volume_name
 
 STOPPED = 7
 TUESDAY = {"table": "tuesday", "log-2": "tuesday"}
@@ -54,6 +57,7 @@ def follow(shop, refusal, choice, line="compose up -d"):
 def install(shop, compose):
     def install(*, down=True):
         shop.engine.shutdown_seconds = (0, 0)
+        shop.cluster.env["CI"] = ""
         mount("./data:/d")
         compose("up -d")
         put(shop.engine.folder(VOLUME), TUESDAY)
@@ -73,6 +77,7 @@ def test_a_renamed_project_takes_its_data_along_and_is_asked_before_it_returns(
         refusal = compose("up -d", STOPPED)
     follow(shop, refusal, "to take the data along")
     assert seen(shop, "store_db") == TUESDAY
+    compose("down")
     assert "its data is in store_" in compose("-p shop up -d", STOPPED).err
 
 
@@ -85,16 +90,37 @@ def test_a_folder_of_settings_is_renamed_without_a_question(compose):
     assert "its data is in" not in compose("up -d").err
 
 
-def test_a_second_project_in_one_folder_is_asked_once_and_a_second_stack_never(
-    shop, compose, install
-):
+def test_staging_and_previews_deploy_beside_production_without_a_question(shop, compose, install):
     install(down=False)
-    line = "compose -p staging up -d"
-    follow(shop, shop.run(line, STOPPED), "to go on without", line)
-    shop.run(line)
-    compose("up -d")
-    shop.run("stack deploy --as-compose -c compose.yml preview")
+    assert VOLUME in compose("-p staging up -d").err
     assert (seen(shop), seen(shop, "staging_db")) == (TUESDAY, {})
+    compose("-p staging down")
+    shop.run("stack deploy --as-compose -c compose.yml preview")
+    compose("down")
+    compose("-p renamed up -d", STOPPED)
+
+
+def test_old_files_in_a_folder_from_0_5_stop_no_start(shop, compose, install, monkeypatch):
+    with monkeypatch.context() as as_in_0_5:
+        as_in_0_5.setattr(PathPlan, "uses_of", lambda *_: ())
+        install()
+    shutil.rmtree(DATA_MARKS)
+    put("data", MONDAY)
+    assert "restore ./data" in compose("up -d").err
+    compose("stop")
+    compose("start")
+    compose("fetch", 1)
+
+
+def test_a_read_only_checkout_with_old_files_deploys(shop, compose, install, monkeypatch):
+    install()
+    shutil.rmtree(DATA_MARKS)
+    put("data", MONDAY)
+    compose("up -d", STOPPED)
+    # Modes do not hold root back.
+    Path(DATA_MARKS).touch()
+    monkeypatch.setattr(os, "access", lambda path, *_, **__: path != str(shop.folder))
+    assert "restore ./data" in compose("up -d").err
 
 
 def test_every_other_way_to_the_same_folder_names_its_volume(shop, compose, install):
@@ -138,10 +164,14 @@ def test_an_absolute_path_into_the_project_is_its_data(shop, compose, install):
     assert "empty folder on a node" in compose("up -d", STOPPED).err
 
 
-def test_a_path_that_a_script_has_resolved_gets_a_volume(shop, compose):
+def test_on_a_node_only_a_scripts_new_absolute_path_gets_a_volume(shop, compose):
     mount("${DATA}:/d", folder="lib")
     put("data", {".gitkeep": ""})
-    compose("-p shop -f lib/compose.yml up -d", env={"DATA": str(shop.folder / "data")})
+    shop.cluster.env["DATA"] = str(shop.folder / "data")
+    assert "folders of a node" in compose("-p old -f lib/compose.yml up -d").err
+    shop.cluster.env[AS_DOCKER] = "1"
+    assert "unchanged" in compose("-p old -f lib/compose.yml up -d").err
+    compose("-p shop -f lib/compose.yml up -d")
     put(shop.engine.folder(volume_name("shop", "../data")), TUESDAY)
     compose("fetch data")
     assert files_of("data") == TUESDAY
@@ -214,7 +244,8 @@ def test_an_empty_folder_passes_for_no_backup_and_its_removal_is_noticed(shop, c
     put("data", {})
     install()
     assert not Path("data", DATA_MARKS, NOTE).stat().st_mode & 0o444
-    Path("data", DATA_MARKS, NOTE).chmod(0o600)
+    compose("create", env={"CI": "true"})
+    assert Path("data", DATA_MARKS, NOTE).stat().st_mode & 0o444
     with tarfile.open("empty.tar", "w") as archive:
         archive.add("data")
     assert "has no data" in compose("restore data --from empty.tar --yes", 8).err
@@ -237,3 +268,49 @@ def test_an_edit_of_a_large_read_only_folder_is_not_passed_over(shop, compose):
     assert "--send" not in refusal.err
     follow(shop, refusal, "to replace")
     assert seen(shop)["page"] == "two"
+
+
+def test_a_fetch_that_fails_halfway_leaves_the_earlier_copy(shop, compose, install, monkeypatch):
+    install()
+    compose("fetch")
+    put(shop.engine.folder(VOLUME), MONDAY)
+    export = folders.export
+    rename = Path.rename
+
+    def broken_at_the_end(*args):
+        yield from export(*args)
+        raise CliError("a file could not be read")
+
+    def refusing(source, target):
+        if source.name == "log-1":
+            raise PermissionError
+        return rename(source, target)
+
+    for fault in ((folders, "export", broken_at_the_end), (Path, "rename", refusing)):
+        with monkeypatch.context() as patch:
+            patch.setattr(*fault)
+            compose("fetch", 1)
+        assert files_of("data") == TUESDAY
+
+
+def test_a_fetch_replaces_no_file_of_the_user(compose, install, monkeypatch):
+    install()
+    put(".", {"old.tar": "an earlier backup"})
+    compose("fetch ./data --to old.tar", 2)
+    export = folders.export
+    monkeypatch.setattr(folders, "export", lambda *args: put("data", MONDAY) or export(*args))
+    assert "meanwhile" in compose("fetch", 1).err
+    assert files_of("data") == MONDAY
+
+
+def test_a_link_in_fetched_data_leads_no_fetch_out_of_the_project(shop, compose):
+    mount("./data:/d", "./data/inner:/i")
+    compose("up -d --no-send ./data/inner")
+    put("../home", {})
+    put(shop.engine.folder(volume_name("shop", "./data/inner")), TUESDAY)
+    link = shop.engine.folder(VOLUME) / "inner"
+    shutil.rmtree(link, ignore_errors=True)
+    link.symlink_to("../../home")
+    assert "behind a link" in compose("fetch", 1).err
+    assert "outside of the project" in compose("fetch", 1).err
+    assert files_of("../home") == {}

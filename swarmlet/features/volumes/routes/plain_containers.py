@@ -130,6 +130,8 @@ async def _check_folder(call: ApiCall, folder: str, volumes: list[str]) -> list[
     if not call.exchange.is_of_script and await trio.to_thread.run_sync(posixpath.exists, folder):
         return [fact]
     ways = _ways_to_data(volumes[0]) if volumes else "run this step outside of swarmlet as-docker"
+    if not call.exchange.is_of_script:
+        ways = f"if you mean the node's, create it there first; {ways}"
     raise FailedPrecondition(
         f"{fact}; {ways}; or use a pipe in place of the folder, as in tar czf - . > backup.tgz"
     )
