@@ -19,6 +19,7 @@ from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.cli.service.convergence import fetch_progress
 from swarmlet.cli.stacks import lifecycle, pulled_images, secrets
 from swarmlet.cli.stacks.config import load_stack
+from swarmlet.cli.stacks.data_advice import Advice
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove
 from swarmlet.model.json_types import Json
@@ -242,10 +243,7 @@ def _name_absent_data(app: App, project: ComposeProject, names: Iterable[str]) -
     """A guide's next step is often to archive the folders."""
     specs = [project.deployed[name].spec_json for name in names if name in project.deployed]
     if any(is_path_volume(mount.source) for mount in _mounts(specs)):
-        app.note(
-            "the data of mounted folders is in the cluster; "
-            "before you copy or archive them, run: swarmlet compose fetch"
-        )
+        app.note(Advice(project.name, project.found.folder).fetch_first())
 
 
 def _listed_volumes(app: App) -> set[str]:

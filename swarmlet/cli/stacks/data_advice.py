@@ -113,6 +113,12 @@ class Advice:
             [f"to start anew: {self._reset(data)}", f"to keep the data: {keep}"],
         )
 
+    def fetch_first(self) -> str:
+        return (
+            "the data of mounted folders is in the cluster; "
+            f"before you copy or archive them, run: {self._compose} fetch"
+        )
+
     def kept(self, data: DataPath) -> str:
         return f"{data.name} keeps its data in the cluster; to start anew: {self._reset(data)}"
 

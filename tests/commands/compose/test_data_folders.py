@@ -173,6 +173,8 @@ def test_on_a_node_only_a_scripts_new_absolute_path_gets_a_volume(shop, compose)
     assert "unchanged" in compose("-p old -f lib/compose.yml up -d").err
     compose("-p shop -f lib/compose.yml up -d")
     put(shop.engine.folder(volume_name("shop", "../data")), TUESDAY)
+    shop.run(compose("-p shop -f lib/compose.yml stop").err.rpartition("run: swarmlet ")[2])
+    assert files_of("data") == TUESDAY
     compose("fetch data")
     assert files_of("data") == TUESDAY
 
