@@ -124,6 +124,12 @@ class FailedPrecondition(SwarmletError):
     code, http_status, exit_status = "precondition", 400, 1
 
 
+class DataOutOfReach(FailedPrecondition):
+    """A request of Docker's client would miss the data that it means, and so is refused."""
+
+    code = "data-out-of-reach"
+
+
 class NotAllowed(SwarmletError):
     """The caller's role or credential does not permit this."""
 

@@ -38,16 +38,27 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
     )
     with if_route_is_unknown(too_old), app.client.connection_after(BEGIN_SCRIPT.path):
         pass  # a script must not begin, and then find no cluster
-    if not command:
+    is_shell = not command
+    refusals: list[str] = []
+    if is_shell:
         app.note(f"In this shell, docker means the cluster at {app.path}. Leave it with exit.")
         command = (os.environ.get("SHELL") or "sh",)
     with tempfile.TemporaryDirectory(prefix="swarmlet-") as name:
         address = Path(name, "docker.sock")
         environment = docker_stand_ins.install(Path(name), address, _with_this_cluster(app))
         with _listen(address) as listener:
-            relay = (listener, app.client)
+            relay = (listener, app.client, refusals)
             threading.Thread(target=script_relay.serve, args=relay, daemon=True).start()
             status = _run(command, environment)
+    if refusals and not is_shell:
+        # Scripts hide the errors of Docker's client, and then report a successful restore.
+        for refusal in dict.fromkeys(refusals):
+            app.warn(f"a step was refused: {refusal}")
+        if status == 0:
+            raise CliError(
+                "the script has ended with status 0, but steps on data were refused",
+                advice="do not rely on its backup or restore; use the commands in the warnings",
+            )
     click.get_current_context().exit(status)
 
 

@@ -8,23 +8,26 @@ from select import select
 
 from swarmlet.client.api import Client
 from swarmlet.client.duplex import CHUNK, DuplexStream
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import DataOutOfReach, SwarmletError
 from swarmlet.model.scripts import BEGIN_SCRIPT
 
 
-def serve(listener: socket.socket, client: Client) -> None:
-    """Relay each connection as a script's, until the listener is closed."""
+def serve(listener: socket.socket, client: Client, refusals: list[str]) -> None:
+    """Relay each connection as a script's, until the listener is closed.
+
+    ``refusals`` gets the message for each step on data that the daemon has refused.
+    """
     with suppress(OSError):
         while True:
             local, _ = listener.accept()
-            threading.Thread(target=_serve_one, args=(local, client), daemon=True).start()
+            threading.Thread(target=_serve_one, args=(local, client, refusals), daemon=True).start()
 
 
-def _serve_one(local: socket.socket, client: Client) -> None:
+def _serve_one(local: socket.socket, client: Client, refusals: list[str]) -> None:
     with local, suppress(OSError):
         try:
             with client.connection_after(BEGIN_SCRIPT.path) as remote:
-                _relay(DuplexStream(local), remote)
+                _relay(DuplexStream(local), remote, refusals)
         except SwarmletError as error:
             local.recv(CHUNK)  # a client ignores an answer that comes before its request
             local.sendall(
@@ -33,7 +36,7 @@ def _serve_one(local: socket.socket, client: Client) -> None:
             )
 
 
-def _relay(local: DuplexStream, remote: DuplexStream) -> None:
+def _relay(local: DuplexStream, remote: DuplexStream, refusals: list[str]) -> None:
     """Copy both ways until the daemon has ended. The end of the input is passed on."""
     takes_input = True
     while local.unsent or not remote.at_eof:
@@ -44,7 +47,10 @@ def _relay(local: DuplexStream, remote: DuplexStream) -> None:
         readable, writable, _ = select(sources, [s for s in (local, remote) if s.unsent], [])
         if remote in readable:
             remote.receive()
-            local.write(remote.read_buffered())
+            received = remote.read_buffered()
+            if refusal := _refusal_in(received):
+                refusals.append(refusal)
+            local.write(received)
         if local in readable:
             local.receive()
             remote.write(local.read_buffered())
@@ -55,3 +61,13 @@ def _relay(local: DuplexStream, remote: DuplexStream) -> None:
             takes_input = False
         if local in writable and not local.send():
             return
+
+
+def _refusal_in(received: bytes) -> str:
+    """The message, if these bytes refuse a step on data. The daemon writes an error at once."""
+    if received.startswith(b"HTTP/1.1 %d " % DataOutOfReach.http_status):
+        with suppress(ValueError, LookupError, TypeError):
+            body = json.loads(received.partition(b"\r\n\r\n")[2])
+            if body["code"] == DataOutOfReach.code:
+                return str(body["message"])
+    return ""

@@ -158,7 +158,7 @@ def _entry(view: StoreView, replica: Replica, task: Task, now: Instant) -> Json:
     container = task.spec.container
     networks = filter(None, (view.network(each.network_id) for each in task.attachments))
     exit_code = (task.status.container.exit_code or 0) if task.status.container else 0
-    health = _health(task)
+    health = health_of(task)
     if has_process(task):
         state = "running"
         remark = {"none": "", "starting": " (health: starting)"}.get(health, f" ({health})")
@@ -193,7 +193,7 @@ def _entry(view: StoreView, replica: Replica, task: Task, now: Instant) -> Json:
     }
 
 
-def _health(task: Task) -> str:
+def health_of(task: Task) -> str:
     if not has_process(task):
         return "none"
     if task.status.state is TaskState.STARTING:

@@ -4,8 +4,8 @@ Only its connections see all nodes, and Compose's names. A proxy or a log shippe
 must go on seeing the containers of its own node.
 """
 
+import posixpath
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -14,20 +14,21 @@ from msgspec.structs import replace
 
 from swarmlet.api.access.permissions import require_permission
 from swarmlet.api.core import compose_containers, filters
-from swarmlet.api.core.compose_containers import Replica, has_process
+from swarmlet.api.core.compose_containers import Replica, has_process, health_of
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import containers, services
 from swarmlet.api.routes.remote_containers import COMMAND_SECONDS, find_container_task
 from swarmlet.engine.core.convert import task_id_of
 from swarmlet.engine.core.volumes import anonymous_volumes
 from swarmlet.engine.remote_proxy import MAY_ASK
-from swarmlet.errors import FailedPrecondition, NotFound, Unavailable
+from swarmlet.errors import DataOutOfReach, EngineError, FailedPrecondition, NotFound, Unavailable
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState
+from swarmlet.model.system_paths import is_within
 from swarmlet.model.volumes.labels import is_opted_out
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.stopping import is_stopped
@@ -80,6 +81,8 @@ async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | s
     if replica is None:
         return None
     action = "rm" if is_removal else segments[2]
+    if (request.method, action) == ("PUT", "archive"):
+        _require_lasting_copy(replica, posixpath.join("/", call.query.get("path", "")))
     if action in MAY_ASK["containers"]:
         return f"/containers/{container_of(replica)}/{action}"
     if request.method == "POST" and action in {"stop", "start", "restart"}:
@@ -92,11 +95,29 @@ async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | s
     )
 
 
+def _require_lasting_copy(replica: Replica, folder: str) -> None:
+    """A stopped container never runs again, so only what is copied into its mounts is of use."""
+    if replica.task is None or has_process(replica.task):
+        return
+    targets = [mount.target for mount in replica.task.spec.container.mounts]
+    if not any(is_within(posixpath.normpath(folder), target) for target in targets):
+        raise DataOutOfReach(
+            f"{replica.name} is stopped, and will start in a new container without the files in "
+            f"{folder}; copy them after its start, or into a volume: "
+            f"docker cp FOLDER/. {replica.name}:MOUNT"
+        )
+
+
 def with_compose_names(view: StoreView, details: Json) -> Json:
-    """An inspected container with the name and the labels that it has in a script's lists."""
+    """An inspected container with the name, labels and health that it has in a script's lists."""
     if replica := find_replica(view, details["Id"]):
         details["Name"] = f"/{replica.name}"
         details["Config"]["Labels"] |= replica.labels
+        # An engine that ignores start_interval does not know that the agent's check has passed.
+        health = details["State"].get("Health") or {}
+        has_passed = replica.task is not None and health_of(replica.task) == "healthy"
+        if has_passed and health.get("Status") == "starting":
+            health["Status"] = "healthy"
     return details
 
 
@@ -156,16 +177,20 @@ async def _require_lasting_volumes(call: ApiCall, replica: Replica) -> None:
     task = replica.task
     if task is None or is_opted_out(replica.service.spec.labels):
         return
-    with suppress(NotFound):
-        is_local = task.node_id == call.backend.local_state().node_id
+    is_local = task.node_id == call.backend.local_state().node_id
+    path = f"/containers/{container_of(replica)}/json"
+    try:
         engine = call.engine if is_local else await call.backend.engine_of(task.node_id)
-        path = f"/containers/{container_of(replica)}/json"
         answer = await engine.request("GET", path, seconds=COMMAND_SECONDS)
-        if paths := anonymous_volumes(msgspec.json.decode(answer.body)):
-            raise FailedPrecondition(
-                f"{replica.name} has an anonymous volume at {', '.join(paths)}, which would be "
-                "empty after a start; save its files with docker cp, and mount a named volume there"
-            )
+    except (NotFound, EngineError) as exc:
+        if isinstance(exc, NotFound) or exc.status == NotFound.http_status:
+            return  # the restore or the move of a volume removes its stopped containers
+        raise
+    if paths := anonymous_volumes(msgspec.json.decode(answer.body)):
+        raise FailedPrecondition(
+            f"{replica.name} has an anonymous volume at {', '.join(paths)}, which would be "
+            "empty after a start; save its files with docker cp, and mount a named volume there"
+        )
 
 
 async def _start(call: ApiCall, replica: Replica) -> None:

@@ -1,13 +1,16 @@
 """What Docker's client gets from the daemon: in a script under ``as-docker``, and outside."""
 
 import json
+import os
 from urllib.parse import quote
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.api import local_user
 from swarmlet.api.http.exchange import Exchange
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.compose_projects import CREATED_LABEL
+from swarmlet.stack.compose.paths import volume_name
 
 from tests.sim.cluster.laptop.blocking import wait
 
@@ -132,6 +135,9 @@ def test_what_a_script_stops_stays_stopped_until_it_starts_it(script, shop, clus
     assert shop.containers("db") == []
     cluster.sleep(15)
     assert shop.containers("db") == []
+    assert "new container" in script("PUT /containers/shop-db-1/archive?path=/etc").body
+    assert "new container" not in script("PUT /containers/shop-db-1/archive?path=/data").body
+    del cluster.machines["n2"].engine.containers[before["Id"]]  # as a restore does
     assert script(f"POST /containers/{before['Id']}/start").ok
     [after] = shop.containers("db")
     assert script(f"GET /containers/{before['Id']}/json").body["Id"] == after["Id"]
@@ -166,3 +172,24 @@ def test_files_in_an_anonymous_volume_are_named_and_never_replaced(script, shop,
     assert "as-docker docker cp" in compose("up -d", 1).err
     shop.run("service rm shop_web")
     compose("up -d")
+
+
+def test_a_script_on_the_manager_archives_a_data_folder_only_after_a_fetch(
+    shop, compose, script, monkeypatch
+):
+    monkeypatch.setattr(local_user, "local_client", lambda _: os.getpid())
+    shop.write(FILE.replace("site:/site", "./site:/site"))
+    compose("up -d")
+    (shop.engine.folder(volume_name("shop", "./site")) / "page").write_text("1")
+    binds = [f"{shop.folder}/site:/site", f"{shop.folder}:/backup"]
+    assert "compose fetch" in create(script, Binds=binds).body
+    compose("fetch")
+    assert create(script, Binds=binds).ok
+
+
+def test_a_script_sees_the_health_for_which_up_has_waited(shop, compose, script):
+    shop.write(FILE.replace("container_name: front", "healthcheck: {test: check}"))
+    compose("up -d --wait")
+    for of_engine, shown in (("starting", "healthy"), ("unhealthy", "unhealthy")):
+        shop.containers("web")[0]["State"]["Health"]["Status"] = of_engine
+        assert script("GET /containers/shop-web-1/json").body["State"]["Health"]["Status"] == shown

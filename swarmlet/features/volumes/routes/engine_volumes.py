@@ -20,6 +20,7 @@ from swarmlet.control.volumes.stack_data import stack_data
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import (
     Concealed,
+    DataOutOfReach,
     FailedPrecondition,
     NotAllowed,
     NotFound,
@@ -90,15 +91,18 @@ async def _is_protected(call: ApiCall, name: str, protected: Collection[str]) ->
 async def remove_volume(call: ApiCall) -> ApiResponse | None:
     """``DELETE /volumes/{name}``: passed to the engine, unless the cluster manages the volume."""
     name = call.params["name"]
+    # Scripts remove a volume as the first step of a restore.
+    restore = f"to replace its data: swarmlet volume restore --upload BACKUP {name}"
     if await _is_protected(call, name, _protected_volumes(call)):
-        raise FailedPrecondition(
-            f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
-        )
+        fact = f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
+        if call.exchange.is_of_script:
+            raise DataOutOfReach(f"{fact}; {restore}")
+        raise FailedPrecondition(fact)
     if node := await distant_volumes.other_node_of(call, name):
         # A script would go on as if the data were gone.
-        raise FailedPrecondition(
+        raise DataOutOfReach(
             f"the data of volume {name} is on node {node}; to remove it: swarmlet volume rm "
-            f"{name}; to remove only what another node has left, add --node NODE"
+            f"{name}; to remove only what another node has left, add --node NODE; {restore}"
         )
     return None
 

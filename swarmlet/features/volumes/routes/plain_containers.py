@@ -18,8 +18,9 @@ from swarmlet.api.handler import ApiCall, ApiResponse, manager_view
 from swarmlet.api.routes import containers, scripts
 from swarmlet.api.routes.remote_containers import find_container_task
 from swarmlet.engine.core import attachments
-from swarmlet.errors import EngineError, FailedPrecondition, NotFound, Unavailable
+from swarmlet.errors import DataOutOfReach, EngineError, NotFound, Unavailable
 from swarmlet.features.volumes.locator import locate
+from swarmlet.features.volumes.marked_folders import volumes_behind
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.system_paths import is_system_path
 from swarmlet.model.volumes.anchors import is_anchor
@@ -56,7 +57,7 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
 
 
 async def _local_container(call: ApiCall, reference: str) -> str:
-    """What this node's engine calls a container. Raises FailedPrecondition for another node's."""
+    """What this node's engine calls a container. Raises DataOutOfReach for another node's."""
     if (view := manager_view(call)) is None:
         return reference
     container = reference
@@ -66,7 +67,7 @@ async def _local_container(call: ApiCall, reference: str) -> str:
     if task and task.node_id != call.backend.own_id():
         node = node_name(view, task.node_id)
         await _require_here(call, task_volumes(task))
-        raise FailedPrecondition(
+        raise DataOutOfReach(
             f"container {reference} is on node {node}; "
             f"copy its files with swarmlet cp {task.service_name}:PATH FOLDER"
         )
@@ -82,7 +83,7 @@ async def _volumes_of(call: ApiCall, container: str) -> list[str]:
 
 
 async def _require_here(call: ApiCall, names: Iterable[str]) -> tuple[list[str], list[str]]:
-    """Return the volumes that are the cluster's, and warnings. Raises FailedPrecondition."""
+    """Return the volumes that are the cluster's, and warnings. Raises DataOutOfReach."""
     of_cluster: list[str] = []
     for name in dict.fromkeys(names):
         if ENGINE_ID.fullmatch(name) or is_anchor(name):
@@ -98,12 +99,12 @@ async def _require_here(call: ApiCall, names: Iterable[str]) -> tuple[list[str],
             repeat = f"run this command on {found.elsewhere}"
             if found.is_managed:
                 repeat += f", or again after swarmlet volume move {name} {found.here}"
-            raise FailedPrecondition(
+            raise DataOutOfReach(
                 f"the data of volume {name} is on node {found.elsewhere}, and this container would "
                 f"run on {found.here}; {_ways_to_data(name)}; or {repeat}"
             )
         if found.is_unsettled:
-            raise FailedPrecondition(
+            raise DataOutOfReach(
                 f"volume {name} is being moved or restored, or lacks its data; "
                 f"see swarmlet volume inspect {name}"
             )
@@ -124,6 +125,8 @@ async def _check_folder(call: ApiCall, folder: str, volumes: list[str]) -> list[
     """Refuse a folder by which the client means its own, and warn of one that may be."""
     pid = local_user.local_client(call.exchange.connection)
     if pid and await trio.to_thread.run_sync(local_user.sees_same_folder, pid, folder):
+        if call.exchange.is_of_script:
+            await _require_data_in(call, folder)
         return []
     fact = f"{folder} means a folder of the node, and not the one on your machine"
     # Whoever has pointed Docker's client at a node may know its folders. A script does not.
@@ -132,6 +135,16 @@ async def _check_folder(call: ApiCall, folder: str, volumes: list[str]) -> list[
     ways = _ways_to_data(volumes[0]) if volumes else "run this step outside of swarmlet as-docker"
     if not call.exchange.is_of_script:
         ways = f"if you mean the node's, create it there first; {ways}"
-    raise FailedPrecondition(
+    raise DataOutOfReach(
         f"{fact}; {ways}; or use a pipe in place of the folder, as in tar czf - . > backup.tgz"
     )
+
+
+async def _require_data_in(call: ApiCall, folder: str) -> None:
+    """Even on the node of its volume, a project's ``./data`` is not what its services use."""
+    for volume in await trio.to_thread.run_sync(volumes_behind, folder):
+        if await locate(call, volume):
+            raise DataOutOfReach(
+                f"the data of {folder} is in the volume {volume}; to fill the folder first: "
+                f"swarmlet compose fetch; {_ways_to_data(volume)}"
+            )

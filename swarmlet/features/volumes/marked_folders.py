@@ -1,0 +1,32 @@
+"""Reads the marks that a deployment from this very node has left beside a project's folders."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from swarmlet.model.naming import DATA_MARKS
+
+
+class _Mark(msgspec.Struct):
+    """The needed fields of :class:`swarmlet.cli.stacks.data_marks.Mark`."""
+
+    path: str
+    volume: str
+    had_files: bool
+    has_note: bool
+
+
+def volumes_behind(folder: str) -> list[str]:
+    """The volumes that have a folder's data, while the folder has none or an outdated copy."""
+    real = Path(os.path.realpath(folder))
+    volumes = []
+    for above in real.parents:
+        for file in filter(os.path.isfile, (above / DATA_MARKS).glob("*.json")):
+            with suppress(OSError, msgspec.MsgspecError):
+                mark = msgspec.json.decode(file.read_bytes(), type=_Mark)
+                lacks_data = mark.has_note or not mark.had_files
+                if lacks_data and real.is_relative_to(above / mark.path):
+                    volumes.append(mark.volume)
+    return volumes

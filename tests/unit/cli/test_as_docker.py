@@ -1,0 +1,39 @@
+"""The exit status of ``swarmlet as-docker``."""
+
+import socket
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+from click.testing import CliRunner
+from swarmlet.api.handler import error_response
+from swarmlet.cli import as_docker
+from swarmlet.cli.app import App
+from swarmlet.client.duplex import DuplexStream
+from swarmlet.errors import DataOutOfReach, FailedPrecondition
+
+
+def script_that_ignores_errors(_command, environment):
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(environment["DOCKER_HOST"].removeprefix("unix://"))
+        assert b"the reason" in connection.recv(1000)
+    return 0
+
+
+@pytest.mark.parametrize(("error", "fails"), [(DataOutOfReach, True), (FailedPrecondition, False)])
+def test_a_script_cannot_hide_that_a_step_on_data_was_refused(monkeypatch, error, fails):
+    @contextmanager
+    def connection_after(_path):
+        response = error_response(error("the reason"))
+        near, daemon = socket.socketpair()
+        with daemon:
+            daemon.sendall(b"HTTP/1.1 %d \r\n\r\n%s" % (response.status, response.encode_body()))
+        with near:
+            yield DuplexStream(near)
+
+    app = mock.Mock(App, client=mock.Mock(connection_after=connection_after))
+    monkeypatch.setattr(as_docker, "_with_this_cluster", lambda _: {})
+    monkeypatch.setattr(as_docker, "_run", script_that_ignores_errors)
+    result = CliRunner().invoke(as_docker.as_docker, ["./restore.sh"], obj=app)
+    assert result.exit_code == int(fails)
+    assert ("the reason" in str(app.warn.call_args)) == fails
