@@ -25,7 +25,7 @@ def volumes_for(paths: Sequence[LentPath]) -> list[Mount]:
 
 
 async def receive(engine: Engine, container: str, path: LentPath, client: SharedStream) -> None:
-    """Raises SwarmletError, also if the archive breaks off."""
+    """Copy the client's files in. Raises SwarmletError, also if the archive breaks off."""
     with stream_errors("the client"):
         await engine.put_archive(container, path.target if path.is_folder else "/", client)
     if not path.is_folder:
@@ -38,7 +38,7 @@ async def receive(engine: Engine, container: str, path: LentPath, client: Shared
 
 
 async def give_back(engine: Engine, container: str, path: LentPath, client: SharedStream) -> None:
-    """Raises SwarmletError. Only a whole archive is followed by an EOF."""
+    """Send the files back. Raises SwarmletError. Only a whole archive is followed by an EOF."""
     with stream_errors("the client"):
         try:
             async with engine.archive(container, path.target) as chunks:

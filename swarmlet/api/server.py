@@ -125,7 +125,7 @@ class Api:
                 await self._forward_to_node(exchange, node_target, version, query)
                 return
             segments = split_path(path)
-        if exchange.is_of_script:
+        if exchange.is_from_script:
             call = self._call(exchange, caller, version, {}, query)
             outcome = await scripts.intercept(call, segments)
             if isinstance(outcome, ApiResponse):
@@ -244,7 +244,7 @@ class Api:
         )
         if requested_task is not None:
             details = shapes.task_to_json(requested_task, call.backend.view()) | details
-        if call.exchange.is_of_script:
+        if call.exchange.is_from_script:
             details = scripts.with_compose_names(call.backend.view(), details)
         return ApiResponse(details)
 

@@ -63,7 +63,7 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
 
 
 def _with_this_cluster(app: App) -> dict[str, str]:
-    """The variables, by which a ``context use`` elsewhere cannot divert half of a script."""
+    """Variables that pin the cluster, so that no ``context use`` diverts half of a script."""
     environment = dict(os.environ)
     choice = app.context_selection()
     if choice.source != contexts.CREDENTIAL:
@@ -82,7 +82,7 @@ def _listen(address: Path) -> socket.socket:
 
 
 def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Outlast the command, whose handler of a signal may still start what it has stopped."""
+    """Run a command to its end. After a signal, it may still need the relay to clean up."""
     if not shutil.which(command[0], path=environment["PATH"]):
         raise CliError(
             f"{command[0]} is no program, or is not executable",

@@ -1,7 +1,12 @@
 """The name that Docker Compose would give the container of a stack's replica."""
 
-from swarmlet.model.scripts import CONTAINER_NAME_LABEL
+from typing import Final
+
 from swarmlet.model.specs import ServiceSpec, stack_of
+
+#: Label of a service: its ``container_name``.
+#: It does not begin with ``swarmlet.``, because older managers warn of unknown labels that do.
+CONTAINER_NAME_LABEL: Final = "compose.container-name"
 
 
 def container_name(spec: ServiceSpec, number: int) -> str:

@@ -5,9 +5,6 @@ from typing import Final
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import Nothing, TypedRoute
 
-#: Label of a service: its ``container_name``. Older managers warn of new labels with our name.
-CONTAINER_NAME_LABEL: Final = "compose.container-name"
-
 #: The further requests on this connection are a script's, and see containers as Compose names them.
 #: It is no header of each request, because older Docker clients cannot be given one by a variable.
 BEGIN_SCRIPT: Final = TypedRoute("GET", "/swarmlet/as-docker", Permission.VIEW, Nothing, Nothing)

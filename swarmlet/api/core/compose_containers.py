@@ -6,12 +6,11 @@ from typing import Final, NamedTuple
 
 from swarmlet.api.core.filters import Filters, matches_engine_labels
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.model.compose_names import container_name
+from swarmlet.model.compose_names import CONTAINER_NAME_LABEL, container_name
 from swarmlet.model.compose_projects import ONE_OFF_LABEL, PROJECT_LABEL
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.publish_addresses import ANY_IPV4
-from swarmlet.model.scripts import CONTAINER_NAME_LABEL
 from swarmlet.model.specs import stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
@@ -21,7 +20,7 @@ _MOST_OPERATORS: Final = 2
 
 
 class Replica(NamedTuple):
-    """What is one lasting container under Compose. ``task`` has its latest container, if any."""
+    """A slot, which under Compose is one lasting container. ``task`` has its latest one."""
 
     service: Service
     number: int

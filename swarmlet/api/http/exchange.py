@@ -60,7 +60,7 @@ class HttpConnection:
         self.stream = stream
         self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=header_bytes)
         self.hijacked = False
-        self.is_of_script = False
+        self.is_from_script = False
 
     async def receive(self) -> bool:
         """Wait for the client's next bytes, and buffer them. Returns False at EOF."""
@@ -194,12 +194,12 @@ class Exchange:
         )
 
     @property
-    def is_of_script(self) -> bool:
+    def is_from_script(self) -> bool:
         """Whether the connection comes from ``swarmlet as-docker``. That gives it no rights."""
-        return self._connection.is_of_script
+        return self._connection.is_from_script
 
     def mark_as_script(self) -> None:
-        self._connection.is_of_script = True
+        self._connection.is_from_script = True
 
     async def read_body(self, *, limit: int, seconds: float) -> bytes:
         """Read the whole body, and cache it. Raises RequestTooLarge or RequestTooSlow."""

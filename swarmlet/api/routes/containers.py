@@ -152,7 +152,7 @@ async def create_container(
             )
         warnings += label_places.describe(labels, Place.PLAIN_CONTAINER)
         if CREATED_LABEL in labels and call.backend.local_state().state != "inactive":
-            if call.exchange.is_of_script:
+            if call.exchange.is_from_script:
                 raise FailedPrecondition(NOT_THE_CLUSTERS)
             warnings.append(NOT_THE_CLUSTERS)
     network_names = attachments.requested_networks(body)

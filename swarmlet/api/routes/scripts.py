@@ -173,7 +173,7 @@ async def _change(call: ApiCall, replica: Replica, action: str) -> None:
 
 
 async def _require_lasting_volumes(call: ApiCall, replica: Replica) -> None:
-    """Docker would start the same container again, with its anonymous volumes. We would not."""
+    """Refuse a container with anonymous volumes, which its successor would not get."""
     task = replica.task
     if task is None or is_opted_out(replica.service.spec.labels):
         return

@@ -126,8 +126,6 @@ def _merged(project: ComposeProject, chosen: list[str], how: Json, listed: str |
     shown = {*chosen}.intersection(project.enabled)
     others = (name for name in services.fields if project.fit_name(name) not in shown)
     root = with_key(root, ["services"], without_keys(services, *others))
-    if not is_standing_in():
-        return root
     # Or the output would need the same --profile again.
     return map_entries(root, "services", lambda _, service: without_keys(service, "profiles"))
 

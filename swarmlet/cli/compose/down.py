@@ -240,7 +240,7 @@ def _name_kept_folders(app: App, specs: Iterable[Json]) -> None:
 
 
 def _name_absent_data(app: App, project: ComposeProject, names: Iterable[str]) -> None:
-    """A guide's next step is often to archive the folders."""
+    """Say that the folders here lack their data, since guides often archive them next."""
     specs = [project.deployed[name].spec_json for name in names if name in project.deployed]
     if any(is_path_volume(mount.source) for mount in _mounts(specs)):
         app.note(Advice(project.name, project.found.folder).fetch_first())

@@ -20,7 +20,7 @@ class AbortRule(NamedTuple):
 
 
 class Exits:
-    """Make it before the deployment, so that the exit of an earlier run does not count."""
+    """The exits of containers since it was made, which must be before the deployment."""
 
     def __init__(
         self, app: App, project: ComposeProject, names: Collection[str], rule: AbortRule

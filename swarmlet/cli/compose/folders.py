@@ -126,7 +126,7 @@ def restore(app: App, /, path: str, source: str | None, timeout: str, **how: Jso
 
 
 def _remembered(app: App, project: ComposeProject) -> list[_Folder]:
-    """Outer folders come first. The files are not read: a script may have set their variables."""
+    """The deployed folders, outer ones first. The files may lack variables, and are not read."""
     records = remembered_paths(app, project.name)
     folders = []
     for name, record in records.items():
@@ -202,7 +202,7 @@ def _require_expected_places(
 def _needs_fetch(app: App, marks: DataMarks, folder: _Folder) -> bool:
     """Raises CliError for files that may exist nowhere else: only an untouched copy may go."""
     mark = marks.find(folder.path, folder.volume)
-    is_copy = mark and not mark.is_apart and mark.files == data_marks.fingerprint(folder.path)
+    is_copy = mark and not mark.has_own_files and mark.files == data_marks.fingerprint(folder.path)
     if is_copy or not packing.look_at(folder.path).has_files:
         return True
     if not has_same_files(app, folder.volume, folder.path):
@@ -214,7 +214,7 @@ def _needs_fetch(app: App, marks: DataMarks, folder: _Folder) -> bool:
 
 
 def _require_all_here(app: App, sent: Sequence[_Folder]) -> None:
-    """A service's files must not come into a folder that is sent: they would return as outdated."""
+    """Fail for sent folders that differ. Files fetched there would be sent back, outdated."""
     lacking = [each.name for each in sent if files_if_all_here(app, each.volume, each.path) is None]
     if lacking:
         raise CliError(

@@ -29,7 +29,7 @@ def command_options(function: F) -> F:
 
 
 def parse_command(words: tuple[str, ...], how: Json, variables: Mapping[str, str]) -> RemoteCommand:
-    """Even with ``-t``, no terminal changes a pipe's bytes.
+    """Read a remote command. Even with ``-t``, no terminal changes a pipe's bytes.
 
     ``-e NAME`` takes its value from the project's ``variables``, and does nothing without one.
     """
@@ -41,7 +41,7 @@ def parse_command(words: tuple[str, ...], how: Json, variables: Mapping[str, str
         elif text in variables:
             env.append(f"{text}={variables[text]}")
     command = RemoteCommand.parse(words, how | {"tty": tty, "env": env})
-    return command._replace(spares_input=not how["interactive"])
+    return command._replace(ignores_stdin=not how["interactive"])
 
 
 @click.command(

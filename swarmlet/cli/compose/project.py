@@ -122,7 +122,7 @@ class ComposeProject:
 
     @property
     def members(self) -> list[ApiService]:
-        """Those of them that were named, or else all."""
+        """The deployed services that the command has named, or else all."""
         names = self.named or self.deployed
         return [self.deployed[name].details for name in names if name in self.deployed]
 

@@ -92,7 +92,7 @@ def with_mounts(
 
 
 def _in_cluster(project: ComposeProject, own: ServiceSpec, asked: Mount) -> Mount:
-    """A volume that the one-off does not follow to its node would be a new, empty one elsewhere."""
+    """The mount of a volume that leads the one-off to its node. Any other would be empty."""
     if asked.type == "bind" or not asked.source:
         return asked
     deployed = (each.details.spec for each in project.deployed.values())

@@ -102,7 +102,7 @@ def _send_signal(app: App, container: ComposeContainer, signal: str) -> None:
     settings = app.client.get(f"/containers/{container.task.id}/json")["HostConfig"]
     if settings.get("PidMode", "") not in {"", "private"}:  # process 1 would be the node's init
         raise UnsupportedCommand(f"{container.name} shares its node's processes", advice=restart)
-    command = RemoteCommand(("sh", "-c", f"kill -{signal} 1"), spares_input=True)
+    command = RemoteCommand(("sh", "-c", f"kill -{signal} 1"), ignores_stdin=True)
     if run_inside(app, container.task.id, command):
         raise CliError(f"{container.name} may not have got the signal {signal}", advice=restart)
     app.note(f"{container.name} got the signal {signal}; edited files reach it only by {restart}")

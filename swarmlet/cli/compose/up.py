@@ -155,7 +155,7 @@ def create(context: click.Context, /, **how: Json) -> None:
 
 
 def _require_up_to_date(project: ComposeProject, asked: Mapping[str, DesiredService]) -> None:
-    """Else the ``start`` of an upgrade script would run the old version, and report success."""
+    """Refuse changed services: a script's ``start`` would run their old version, and succeed."""
     outdated = [project.short_name(name) for name, each in asked.items() if gets_new_tasks(each)]
     if outdated:
         names = " ".join(outdated)

@@ -11,7 +11,7 @@ from swarmlet.model.api_routes import Nothing
 
 
 def require_none(app: App, services: Collection[str]) -> None:
-    """``services`` are about to get new containers, to which Compose would hand such volumes on."""
+    """Refuse new containers for services with such files. Compose would hand the volumes on."""
     if not services:
         return
     try:

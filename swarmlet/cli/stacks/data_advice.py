@@ -24,7 +24,7 @@ class FormerData(NamedTuple):
 
 
 class Advice:
-    """Its commands name the project, so that they work without the options of this one."""
+    """The messages for one project. Their commands name it, and need no further options."""
 
     def __init__(self, stack: str, folder: str) -> None:
         self._stack = stack

@@ -216,9 +216,11 @@ class DataCheck:
         )
         has_files = data.local.found.has_files
         is_unchanged = mark is not None and mark.files == new.files
-        # A fetch replaces files that are not apart, so only a fetch or a restore vouches for them.
-        is_vouched_for = mark is not None and is_unchanged and not (mark.is_apart or data.is_sent)
-        new = replace(new, is_apart=has_files and not is_vouched_for)
+        # A fetch may replace only files that an earlier fetch or a restore has shown to be a copy.
+        is_vouched_for = (
+            mark is not None and is_unchanged and not (mark.has_own_files or data.is_sent)
+        )
+        new = replace(new, has_own_files=has_files and not is_vouched_for)
         new = replace(new, is_name_given=self._is_name_given)
         if data.is_sent:
             new = replace(new, sent=data_marks.sent_files(data.path, data.local.files))
@@ -233,7 +235,7 @@ class DataCheck:
             if is_unchanged and is_sent_as_before:
                 return None
             return self._doubt_of_sending(data) or self._doubt_of_overwritten(data, mark)
-        if is_unchanged and (data.has_volume or new.is_apart):
+        if is_unchanged and (data.has_volume or new.has_own_files):
             return None
         return self._doubt_of_unsent(data, mark)
 
@@ -285,7 +287,7 @@ class DataCheck:
     def _doubt_of_unsent(self, data: DataPath, mark: Mark | None) -> Doubt | None:
         is_same = volume_export.has_same_files(self._app, data.volume, data.path)
         if is_same:  # else it would ask for an upload that somebody has just made
-            self._new_marks[data.path] = replace(self._new_marks[data.path], is_apart=False)
+            self._new_marks[data.path] = replace(self._new_marks[data.path], has_own_files=False)
             return None
         if is_same is False and not data.local.is_written:
             return self._advice.other_files(data)
@@ -294,13 +296,15 @@ class DataCheck:
         if mark is None and (was_deployed_by_0_5(self._facts) or is_read_only):
             self._warn(self._advice.other_files(data))
             return None
-        is_watched = mark is not None and not mark.is_apart
+        is_watched = mark is not None and not mark.has_own_files
         looks_like_restore = data.volume not in self._in_use and not _is_from_git(data)
         if is_watched or looks_like_restore:
             return self._advice.other_files(data, may_send=self._may_send(data, mark))
         # A clone's own files, or those of a developer's local runs, must not stop each deployment.
         self._warn(self._advice.other_files(data))
-        self._new_marks[data.path] = replace(self._new_marks[data.path], files="", is_apart=True)
+        self._new_marks[data.path] = replace(
+            self._new_marks[data.path], files="", has_own_files=True
+        )
         return None
 
     def _may_send(self, data: DataPath, mark: Mark | None) -> bool:
@@ -323,7 +327,7 @@ class DataCheck:
                 others = self._other_marks(data)
                 data_marks.forget(m for m in others if not editable_services(self._app, m.stack))
             mark = self._new_marks[data.path]
-            if data.local.is_written and not (data.is_sent or mark.is_apart):
+            if data.local.is_written and not (data.is_sent or mark.has_own_files):
                 self._leave_note(data)
             self._marks.write(mark)
 

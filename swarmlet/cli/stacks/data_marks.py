@@ -58,7 +58,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     #: The :func:`fingerprint` of the files here, as they were last fetched, restored or declined.
     files: str = ""
     #: The files here are no copy of the cluster's: they are sent, or of a developer's own runs.
-    is_apart: bool = False
+    has_own_files: bool = False
     #: By name, the files that were last sent from here.
     sent: Mapping[str, SentFile] = {}
 

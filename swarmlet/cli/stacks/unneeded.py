@@ -1,4 +1,4 @@
-"""Finds the missing inputs that only such services need as a command does not deploy."""
+"""Lets a command for some services go on although the files of other services are missing."""
 
 import json
 from collections.abc import Collection, Sequence

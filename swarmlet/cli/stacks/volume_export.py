@@ -48,7 +48,7 @@ def files_if_all_here(app: App, volume: str, path: str) -> set[Path] | None:
 
 
 def has_same_files(app: App, volume: str, path: str) -> bool | None:
-    """None if the volume cannot be read."""
+    """Whether a volume and a path have the same files; None if the volume cannot be read."""
     try:
         return files_if_all_here(app, volume, path) == set(files_in(path))
     except SwarmletError:

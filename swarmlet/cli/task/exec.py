@@ -144,7 +144,7 @@ def run_beside(
 def _streams(app: App, command: RemoteCommand) -> tuple[bool, bool]:
     """Decide whether to forward stdin, and whether the command gets a TTY."""
     tty = bool(command.tty)
-    if command.spares_input:
+    if command.ignores_stdin:
         return False, tty
     if command.interactive:
         if tty:

@@ -18,7 +18,7 @@ from swarmlet.model.one_offs import LentPath
 
 
 class Loan:
-    """``unsent`` are local paths below ``source`` that the one-off does not get.
+    """A lent path. The one-off does not get the ``unsent`` paths below ``source``.
 
     Nothing travels in either direction for the ``covered`` ones, at which it has other mounts.
     """

@@ -95,7 +95,7 @@ def run_one_off(
     # A terminal would change the bytes of a file, and could not pass its end on.
     if tty and (command.interactive or streams.has_redirected_input()):
         streams.require_terminal_input()
-    passes_input = not command.spares_input and (not tty or sys.stdin.isatty())
+    passes_input = not command.ignores_stdin and (not tty or sys.stdin.isatty())
     name, _, slot = service.partition(".")
     request = replace(
         command.as_one_off(tty=tty),

@@ -33,7 +33,7 @@ class RemoteCommand(NamedTuple):
     interactive: bool = False
     tty: bool | None = None
     #: The user has said that it must not read stdin.
-    spares_input: bool = False
+    ignores_stdin: bool = False
 
     @classmethod
     def parse(cls, words: tuple[str, ...], given: Json) -> "RemoteCommand":

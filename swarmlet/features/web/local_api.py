@@ -48,7 +48,7 @@ class _LocalExchange(Exchange):
         headers = [("Host", "web"), ("User-Agent", "swarmlet-web")]
         super().__init__(
             # The auditor tells connections apart by their streams.
-            cast("Any", SimpleNamespace(stream=self, is_of_script=False)),
+            cast("Any", SimpleNamespace(stream=self, is_from_script=False)),
             HttpRequest(h11.Request(method=method, target=target, headers=headers)),
             send_seconds=TIMEOUT,
             silence_seconds=TIMEOUT,

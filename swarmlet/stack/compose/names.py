@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Iterator
 
 from swarmlet.model.basic_labels import LINKS
+from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.dependencies import DependencyCondition
 from swarmlet.model.naming import SLOT_TEMPLATE
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.scripts import CONTAINER_NAME_LABEL
 from swarmlet.model.template_expansion import is_template
 from swarmlet.stack.compose.facts import Rewriting
 from swarmlet.stack.compose.nodes import (

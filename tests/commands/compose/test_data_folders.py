@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from swarmlet.cli.compose import folders
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.stacks.data_marks import NOTE
+from swarmlet.cli.stacks.data_marks import NOTE, leave_note
 from swarmlet.cli.stand_in import AS_DOCKER
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.stack.compose.paths import PathPlan, volume_name
@@ -81,12 +81,16 @@ def test_a_renamed_project_takes_its_data_along_and_is_asked_before_it_returns(
     assert "its data is in store_" in compose("-p shop up -d", STOPPED).err
 
 
-def test_a_folder_of_settings_is_renamed_without_a_question(compose):
+def test_a_folder_of_settings_is_renamed_freely_if_its_volume_can_be_compared(shop, compose):
     put("conf", {"settings": "mine"})
     mount("./conf:/conf")
     compose("up -d")
     Path("conf").rename("config")
     mount("./config:/conf")
+    export = f"GET /swarmlet/volumes/{volume_name('shop', './conf')}/export"
+    shop.cluster.script(export, (500, {"message": "its node is down"}))
+    compose("up -d", STOPPED)
+    shop.cluster.script(export, None)
     assert "its data is in" not in compose("up -d").err
 
 
@@ -251,6 +255,9 @@ def test_an_empty_folder_passes_for_no_backup_and_its_removal_is_noticed(shop, c
     with tarfile.open("empty.tar", "w") as archive:
         archive.add("data")
     assert "has no data" in compose("restore data --from empty.tar --yes", 8).err
+    put("data", {".gitkeep": ""})
+    assert "has no files here" in compose("restore data --yes", 1).err
+    assert "is empty" in compose("restore data --from= --yes", 2).err
     shutil.rmtree("data")
     compose("up -d", STOPPED)
     put("data", {})
@@ -316,3 +323,10 @@ def test_a_link_in_fetched_data_leads_no_fetch_out_of_the_project(shop, compose)
     assert "behind a link" in compose("fetch", 1).err
     assert "outside of the project" in compose("fetch", 1).err
     assert files_of("../home") == {}
+
+
+def test_marks_follow_no_link_of_a_checkout(tmp_path):
+    put(tmp_path / "elsewhere", {})
+    (tmp_path / DATA_MARKS).symlink_to("elsewhere")
+    leave_note(tmp_path, is_readable=True)
+    assert files_of(tmp_path / "elsewhere") == {}

@@ -1,11 +1,13 @@
 """The commands and options of ``compose`` that applications' own scripts use."""
 
+import io
 import json
+import tarfile
 
 import pytest
 from swarmlet import __version__
 from swarmlet.cli.stand_in import AS_DOCKER
-from swarmlet.cli.task import cp
+from swarmlet.cli.task import cp, one_off
 from swarmlet.model.one_offs import LentPath
 
 
@@ -129,7 +131,12 @@ def test_run_needs_only_its_own_inputs_and_finds_those_of_an_include(compose, sh
 
 @pytest.mark.usefixtures("with_data", "running")
 def test_run_mounts_the_real_data_or_refuses(compose, shop, one_offs):
-    assert "leaves out" in compose("run --no-deps -v .:/backup -v data:/from:ro web", 7).err
+    for name in ("library", "from"):
+        (shop.folder / name).mkdir()
+    assert "leaves out" in compose("run --no-deps -v .:/backup -v data:/backup/from:ro web", 7).err
+    [loan] = one_off.attend.call_args.kwargs["loans"]
+    with tarfile.open(fileobj=io.BytesIO(b"".join(loan.pack()))) as archive:
+        assert archive.getnames() == ["compose.override.yml", "compose.yml"]
     for mount, text in [
         ("./library/2027:/from", "is in the cluster"),
         ("dta:/from", "keeps no volume dta"),
@@ -141,7 +148,7 @@ def test_run_mounts_the_real_data_or_refuses(compose, shop, one_offs):
     [request] = one_offs()
     assert request.lent_paths == (LentPath("/backup"),)
     [mount] = request.task_template.container.mounts
-    assert (mount.source, mount.target, mount.read_only) == ("shop_data", "/from", True)
+    assert (mount.source, mount.target, mount.read_only) == ("shop_data", "/backup/from", True)
 
 
 def test_config_prints_long_forms_that_deploy_as_the_same_project(compose, shop):

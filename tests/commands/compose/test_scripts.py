@@ -8,7 +8,10 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api import local_user
 from swarmlet.api.http.exchange import Exchange
+from swarmlet.control.volumes.whereabouts import Whereabouts
+from swarmlet.features.volumes import locator
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.compose_projects import CREATED_LABEL
 from swarmlet.stack.compose.paths import volume_name
 
@@ -50,7 +53,7 @@ def api(cluster, shop, compose):
 
 @pytest.fixture
 def script(api, monkeypatch):
-    monkeypatch.setattr(Exchange, "is_of_script", True)
+    monkeypatch.setattr(Exchange, "is_from_script", True)
     return api
 
 
@@ -85,12 +88,19 @@ def test_a_plain_container_gets_a_volume_only_on_the_node_of_its_data(api, shop,
     assert "is on node n2" in create(api, Binds=["shop_data:/data"]).body
 
 
+def test_a_plain_container_does_not_start_while_its_volume_is_moved(api, monkeypatch):
+    assert create(api, Mounts=[{"Type": "volume", "Source": "shop_site", "Target": "/site"}]).ok
+    moving = Whereabouts(here="n1", is_managed=True, is_unsettled=True)
+    monkeypatch.setattr(locator, "find_whereabouts", lambda *_: moving)
+    assert "is being moved" in api("POST /containers/backup/start").body
+
+
 def test_an_archive_is_not_left_on_a_node_unnoticed(api, tmp_path, monkeypatch):
     missing = create(api, Binds=["shop_site:/site", f"{tmp_path}/laptop:/backup"])
     assert "means a folder of the node" in missing.body
     binds = ["shop_site:/site", f"{tmp_path}:/backup"]
     assert "means a folder of the node" in create(api, Binds=binds).body["Warnings"][0]
-    monkeypatch.setattr(Exchange, "is_of_script", True)
+    monkeypatch.setattr(Exchange, "is_from_script", True)
     assert "means a folder of the node" in create(api, Binds=binds).body
 
 
@@ -114,6 +124,8 @@ def test_a_script_finds_containers_by_composes_names_on_any_node(script, shop):
         )
     assert {v["Name"] for v in script("GET /volumes").body["Volumes"]} == {"shop_data", "shop_site"}
     assert not create(script, labels={CREATED_LABEL: "1"}).ok
+    shop.run(f"service update -d --label-add {CONTAINER_NAME_LABEL}=front shop_db")
+    assert "shop_db and shop_web have" in script("GET /containers/front/json").body
 
 
 def test_a_script_has_only_its_callers_rights(script, shop):
@@ -126,6 +138,9 @@ def test_a_script_has_only_its_callers_rights(script, shop):
     with shop.unchanged():
         for caller in (stranger, viewer):
             assert script("POST /containers/shop-db-1/stop", caller=caller).status == 403
+            assert script("POST /containers/shop-db-1/start", caller=caller).status == 403
+            assert script("GET /volumes/shop_data", caller=caller).status == 404
+            assert script("GET /volumes", caller=caller).status == 403
     assert script("POST /containers/shop-db-1/restart", caller=DEPLOYER).ok
 
 

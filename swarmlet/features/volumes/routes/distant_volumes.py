@@ -27,7 +27,7 @@ async def other_node_of(call: ApiCall, name: str) -> str:
     with suppress(Unavailable):
         found = await locate(call, name)
         # Each node has an unmanaged volume of its own, which admins create and remove one by one.
-        if found and (found.is_managed or call.exchange.is_of_script):
+        if found and (found.is_managed or call.exchange.is_from_script):
             return found.elsewhere
     return ""
 
@@ -52,7 +52,7 @@ async def inspect_volume(call: ApiCall) -> ApiResponse | None:
     name = call.params["name"]
     if node := await other_node_of(call, name):
         return ApiResponse(describe(name) | {"Status": {"Node": node}})
-    if call.exchange.is_of_script and not local_client(call.exchange.connection):
+    if call.exchange.is_from_script and not local_client(call.exchange.connection):
         # On a laptop, the node's path would lead to a volume of the laptop's own engine.
         answer = await call.request_engine("GET", f"/volumes/{quote(name, safe='')}")
         unreachable = {"Mountpoint": describe(name)["Mountpoint"]}
@@ -62,7 +62,7 @@ async def inspect_volume(call: ApiCall) -> ApiResponse | None:
 
 async def list_volumes(call: ApiCall) -> ApiResponse | None:
     """``GET /volumes``: for a script, also the cluster's volumes on other nodes."""
-    if not call.exchange.is_of_script:
+    if not call.exchange.is_from_script:
         return None
     criteria = filters.parse_filters(call.query.get("filters", ""))
     if filters.parse_flag(criteria, "dangling") or "local" not in criteria.get("driver", ["local"]):

@@ -95,7 +95,7 @@ async def remove_volume(call: ApiCall) -> ApiResponse | None:
     restore = f"to replace its data: swarmlet volume restore --upload BACKUP {name}"
     if await _is_protected(call, name, _protected_volumes(call)):
         fact = f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
-        if call.exchange.is_of_script:
+        if call.exchange.is_from_script:
             raise DataOutOfReach(f"{fact}; {restore}")
         raise FailedPrecondition(fact)
     if node := await distant_volumes.other_node_of(call, name):

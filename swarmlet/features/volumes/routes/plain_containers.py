@@ -42,7 +42,7 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
         volumes += await _volumes_of(call, container)
         resolved.append(f"{container}{colon}{mode}")
     of_cluster, warnings = await _require_here(call, volumes)
-    if of_cluster or call.exchange.is_of_script:
+    if of_cluster or call.exchange.is_from_script:
         for folder in map(posixpath.normpath, folders):
             if folder == _TEMPORARY or not is_system_path(folder):
                 warnings += await _check_folder(call, folder, of_cluster)
@@ -61,7 +61,7 @@ async def _local_container(call: ApiCall, reference: str) -> str:
     if (view := manager_view(call)) is None:
         return reference
     container = reference
-    if call.exchange.is_of_script and (replica := scripts.find_replica(view, reference)):
+    if call.exchange.is_from_script and (replica := scripts.find_replica(view, reference)):
         container = scripts.container_of(replica)
     task = find_container_task(view, container)
     if task and task.node_id != call.backend.own_id():
@@ -125,15 +125,15 @@ async def _check_folder(call: ApiCall, folder: str, volumes: list[str]) -> list[
     """Refuse a folder by which the client means its own, and warn of one that may be."""
     pid = local_user.local_client(call.exchange.connection)
     if pid and await trio.to_thread.run_sync(local_user.sees_same_folder, pid, folder):
-        if call.exchange.is_of_script:
+        if call.exchange.is_from_script:
             await _require_data_in(call, folder)
         return []
     fact = f"{folder} means a folder of the node, and not the one on your machine"
     # Whoever has pointed Docker's client at a node may know its folders. A script does not.
-    if not call.exchange.is_of_script and await trio.to_thread.run_sync(posixpath.exists, folder):
+    if not call.exchange.is_from_script and await trio.to_thread.run_sync(posixpath.exists, folder):
         return [fact]
     ways = _ways_to_data(volumes[0]) if volumes else "run this step outside of swarmlet as-docker"
-    if not call.exchange.is_of_script:
+    if not call.exchange.is_from_script:
         ways = f"if you mean the node's, create it there first; {ways}"
     raise DataOutOfReach(
         f"{fact}; {ways}; or use a pipe in place of the folder, as in tar czf - . > backup.tgz"

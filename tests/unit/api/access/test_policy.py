@@ -450,6 +450,14 @@ async def test_a_restore_into_another_volume_touches_no_foreign_one(
     assert shop.store.index == index
 
 
+async def test_a_deployer_exports_no_volume_of_a_service_beyond_its_grants(shop, volumes):
+    mounts = [*BIND["Mounts"], {"Type": "volume", "Source": "shop_data", "Target": "/data"}]
+    await shop.write(shop_json(container={"Mounts": mounts}), as_admin=True)
+    group = replace(shop.store.volumes.get("shop_data"), owners=((shop.web.id, 1),))
+    shop.backend.apply(operations.write(group))
+    assert "Mounts[0]" in await shop.refused("GET", "/swarmlet/volumes/shop_data/export")
+
+
 async def test_a_deployer_has_no_manager_unpack_files_of_a_backup(shop, volumes):
     shop.backend.apply(PutNode(node=current_node("w9"), expect=0))
     group = replace(shop.store.volumes.get("shop_data"), primary="w9")

@@ -90,14 +90,14 @@ def headers(*entries):
 
 @pytest.mark.parametrize(
     "entries",
-    [["backup>/mnt/backup"], ["backup/../escaped"], ["backup/up>..", "backup/up/escaped"]],
+    [["backup>/mnt/backup"], ["backup/../there/escaped"], ["backup/up>..", "backup/up/escaped"]],
 )
 def test_no_link_or_name_from_a_container_removes_files_or_leaves_the_folder(lent, entries):
     loan, here, _ = lent
     with pytest.raises(CliError):
         loan.take_back(headers(*entries))
     assert (here / "old").exists()
-    assert not (here.parent / "escaped").exists()
+    assert not list(here.parent.glob("**/escaped"))
 
 
 def test_a_container_writes_no_marks(lent):
