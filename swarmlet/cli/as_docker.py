@@ -1,6 +1,7 @@
 """``as-docker``: a shell or a script in which Docker's commands mean the cluster."""
 
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -15,6 +16,7 @@ import click
 from swarmlet.cli import contexts, docker_stand_ins
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import CliError, UnsupportedCommand
+from swarmlet.cli.stacks import data_marks, packing
 from swarmlet.client import script_relay
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.model.scripts import BEGIN_SCRIPT
@@ -40,6 +42,7 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
         pass  # a script must not begin, and then find no cluster
     is_shell = not command
     refusals: list[str] = []
+    changed_before = _changed_data_folders(app)
     if is_shell:
         app.note(f"In this shell, docker means the cluster at {app.path}. Leave it with exit.")
         command = (os.environ.get("SHELL") or "sh",)
@@ -50,16 +53,33 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
             relay = (listener, app.client, refusals)
             threading.Thread(target=script_relay.serve, args=relay, daemon=True).start()
             status = _run(command, environment)
-    if refusals and not is_shell:
-        # Scripts hide the errors of Docker's client, and then report a successful restore.
-        for refusal in dict.fromkeys(refusals):
-            app.warn(f"a step was refused: {refusal}")
-        if status == 0:
-            raise CliError(
-                "the script has ended with status 0, but steps on data were refused",
-                advice="do not rely on its backup or restore; use the commands in the warnings",
-            )
+    # Scripts hide the errors of Docker's client, and then report a successful restore.
+    missed = [] if is_shell else [f"a step was refused: {each}" for each in dict.fromkeys(refusals)]
+    # Unlike compose start, docker start does not see a backup that was unpacked here.
+    missed += (
+        f"services do not get the changes in {path}; to replace their data with its files: "
+        f"swarmlet compose -p {stack} restore {shlex.quote(path)}"
+        for stack, path, _ in sorted(_changed_data_folders(app) - changed_before)
+    )
+    for warning in missed:
+        app.warn(warning)
+    if missed and status == 0 and not is_shell:
+        raise CliError(
+            "the script has ended with status 0, but some steps have not reached the data",
+            advice="do not rely on its backup or restore; use the commands in the warnings",
+        )
     click.get_current_context().exit(status)
+
+
+def _changed_data_folders(app: App) -> set[tuple[str, str, str]]:
+    """Stack, path and fingerprint of this project's data folders with files that are only here."""
+    changed = set()
+    for mark in data_marks.DataMarks(app, ".").around("."):
+        if not mark.has_own_files and packing.look_at(mark.path).has_files:
+            files = data_marks.fingerprint(mark.path)
+            if files != mark.files:
+                changed.add((mark.stack, mark.path, files))
+    return changed
 
 
 def _with_this_cluster(app: App) -> dict[str, str]:

@@ -7,12 +7,15 @@ import shutil
 import subprocess
 import tarfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from swarmlet.cli import as_docker
 from swarmlet.cli.compose import folders
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE, leave_note
 from swarmlet.cli.stand_in import AS_DOCKER
+from swarmlet.client.api import Client
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.stack.compose.paths import PathPlan, volume_name
 
@@ -330,3 +333,15 @@ def test_marks_follow_no_link_of_a_checkout(tmp_path):
     (tmp_path / DATA_MARKS).symlink_to("elsewhere")
     leave_note(tmp_path, is_readable=True)
     assert files_of(tmp_path / "elsewhere") == {}
+
+
+def test_a_script_that_unpacks_a_backup_only_here_does_not_succeed(shop, install, monkeypatch):
+    install(down=False)
+    monkeypatch.setattr(Client, "connection_after", mock.MagicMock())
+    monkeypatch.setattr(as_docker.script_relay, "serve", mock.Mock())
+    monkeypatch.setattr(as_docker, "_run", lambda *_: put("data", MONDAY) or 0)
+    failure = shop.run("as-docker ./restore.sh", 1)
+    monkeypatch.setattr(as_docker, "_run", lambda *_: 0)
+    shop.run("as-docker ./other.sh")
+    follow(shop, failure, "to replace")
+    assert seen(shop) == MONDAY
