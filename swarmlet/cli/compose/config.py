@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 import click
+from click.core import ParameterSource
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FILE
@@ -53,7 +54,9 @@ _VARIABLE_COLUMNS: Final = (
     "--hash", default="", metavar="SERVICE", type=flags.SHORT_NAME,
     help="Show a hash of its settings; * for all services.",
 )  # fmt: skip
-@click.option("--format", "form", type=click.Choice(["yaml", "json"]), help="Output format.")
+@click.option(
+    "--format", "form", type=click.Choice(["yaml", "json"]), default="yaml", help="Output format."
+)
 @click.option("-o", "--output", default="", metavar="FILE", type=FILE, help="Write to this file.")
 @click.option("--no-interpolate", is_flag=True, help="Do not fill in variables.")
 @click.option("--no-path-resolution", is_flag=True, help="Leave relative paths as they are.")
@@ -79,7 +82,9 @@ def config(app: App, /, names: tuple[str, ...], listed: str | None, **how: Json)
             app.out(f"{name}={value}")
         return
     if how["variables"]:
-        _show_variables(app, _uninterpolated(project), how["form"])
+        source = click.get_current_context().get_parameter_source("form")
+        form = "table" if source is ParameterSource.DEFAULT else how["form"]
+        _show_variables(app, _uninterpolated(project), form)
         return
     chosen = project.enabled
     if names:
@@ -172,7 +177,7 @@ def _in_long_forms(name: str, root: YamlNode, how: Json) -> YamlNode:
     return root if how["no_normalize"] else long_forms.with_defaults(root, name)
 
 
-def _show_variables(app: App, root: YamlNode, form: str | None) -> None:
+def _show_variables(app: App, root: YamlNode, form: str) -> None:
     found: dict[str, Json] = {}
     for name, sign, word in sorted({use for text in _texts(root) for use in references(text)}):
         entry = {"Name": name, "DefaultValue": "", "PresenceValue": "", "Required": False}
