@@ -146,6 +146,12 @@ class Advice:
             choices.append("to change single files: keep the data, and use swarmlet compose cp")
         return Doubt(message, choices)
 
+    def unsent_part(self, part: str, whole: str) -> str:
+        return (
+            f"{part} has files here that services do not get; to replace all data of {whole} "
+            f"with the files here: {self._compose} restore {shlex.quote(whole)}"
+        )
+
     def _reset(self, data: DataPath) -> str:
         return f"{self._compose} down && swarmlet volume rm {data.volume}"
 

@@ -81,6 +81,7 @@ class DataCheck:
                 doubt = None
             if doubt := doubt or self._doubt_of_files(data):
                 doubts.append(doubt)
+        self._warn_of_unsent_parts()
         if doubts:
             for other in doubts[1:]:
                 self._warn(other)
@@ -238,6 +239,18 @@ class DataCheck:
         if is_unchanged and (data.has_volume or new.has_own_files):
             return None
         return self._doubt_of_unsent(data, mark)
+
+    def _warn_of_unsent_parts(self) -> None:
+        """``./data/db`` stays in the volume of ``./data``, even when nobody mounts the whole."""
+        mounted = self._facts.paths.mounted
+        for path, local in mounted.items():
+            holder = self._plan.holder(path)
+            if holder is None or holder.path in mounted or not local.found.has_files:
+                continue
+            if holder.record.keeping is Keeping.DATA:
+                mark = self._marks.find(holder.path, volume_name(self._facts.stack, holder.name))
+                if mark is None or mark.files != data_marks.fingerprint(holder.path):
+                    self._app.warn(self._advice.unsent_part(local.name, holder.name))
 
     def _doubt_of_absence(self, data: DataPath, mark: Mark | None) -> Doubt | None:
         if not data.has_volume or data.is_confirmed:

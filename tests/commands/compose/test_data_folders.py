@@ -345,3 +345,12 @@ def test_a_script_that_unpacks_a_backup_only_here_does_not_succeed(shop, install
     shop.run("as-docker ./other.sh")
     follow(shop, failure, "to replace")
     assert seen(shop) == MONDAY
+
+
+def test_a_backup_in_the_only_mounted_part_of_a_folder_is_named(shop, compose, install):
+    install()
+    mount("./data/db:/d/db")
+    put("data/db", MONDAY)
+    follow(shop, compose("up -d"), "to replace")
+    assert files_of(shop.engine.folder(VOLUME) / "db") == MONDAY
+    assert "restore" not in compose("up -d").err
