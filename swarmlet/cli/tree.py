@@ -316,7 +316,9 @@ ROOT: Final[CommandTree] = {
     "run": _entry("task.run:run", "Run a one-off command with a service's image and settings"),
     "cp": _entry("task.cp:copy", "Copy files into a task, or out of it"),
     "forward": _entry("task.forward:forward", "Bring a service's port to this machine"),
-    "as-docker": _entry("as_docker:as_docker", "Run a script in which docker means the cluster"),
+    "as-docker": _entry(
+        "compose.as_docker:as_docker", "Run a script in which docker means the cluster"
+    ),
     "logs": _entry("logs:logs", "Show the logs of services or stacks"),
     "restart": _entry("stacks.lifecycle:restart", "Replace the tasks of services or stacks"),
     "stop": _entry("stacks.lifecycle:stop", "Stop services or stacks until you start them"),

@@ -10,8 +10,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from swarmlet.cli import as_docker
-from swarmlet.cli.compose import folders
+from swarmlet.cli.compose import as_docker, folders
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE, leave_note
 from swarmlet.cli.stand_in import AS_DOCKER

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 from swarmlet.api.handler import error_response
-from swarmlet.cli import as_docker
 from swarmlet.cli.app import App
+from swarmlet.cli.compose import as_docker
 from swarmlet.client.duplex import DuplexStream
 from swarmlet.errors import DataOutOfReach, FailedPrecondition
 
