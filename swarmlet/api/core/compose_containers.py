@@ -19,7 +19,7 @@ from swarmlet.state.store import StoreView
 _MOST_OPERATORS: Final = 2
 
 
-class Replica(NamedTuple):
+class NamedReplica(NamedTuple):
     """A slot, which under Compose is one lasting container. ``task`` has its latest one."""
 
     service: Service
@@ -61,7 +61,7 @@ def has_process(task: Task) -> bool:
     return TaskState.STARTING <= task.status.state <= TaskState.RUNNING and not task.status.halted
 
 
-def replicas_of(view: StoreView, service: Service) -> list[Replica]:
+def replicas_of(view: StoreView, service: Service) -> list[NamedReplica]:
     """A service without any container has one replica, by whose name it can be started."""
     if not stack_of(service.spec):
         return []
@@ -69,14 +69,16 @@ def replicas_of(view: StoreView, service: Service) -> list[Replica]:
     # An update prepares the next container while the present one still serves.
     tasks.sort(key=lambda task: (has_process(task), task.serves, task.created_at))
     latest = {task.slot_key: task for task in tasks}
-    replicas = [Replica(service, n, latest[key]) for n, key in enumerate(sorted(latest), start=1)]
+    replicas = [
+        NamedReplica(service, n, latest[key]) for n, key in enumerate(sorted(latest), start=1)
+    ]
     if not (service.spec.is_global or service.spec.is_job):
         # Else a replica would get its neighbour's name while that one has no container.
-        replicas = [Replica(service, task.slot, task) for _, task in sorted(latest.items())]
-    return replicas or [Replica(service, 1, None)]
+        replicas = [NamedReplica(service, task.slot, task) for _, task in sorted(latest.items())]
+    return replicas or [NamedReplica(service, 1, None)]
 
 
-def find_by_name(view: StoreView, name: str) -> Replica | None:
+def find_by_name(view: StoreView, name: str) -> NamedReplica | None:
     """Raises FailedPrecondition if several have the name: a restore must not go to a guess."""
     found = [
         replica
@@ -94,7 +96,7 @@ def find_by_name(view: StoreView, name: str) -> Replica | None:
     return found[0] if found else None
 
 
-def find_by_task(view: StoreView, task: Task) -> Replica | None:
+def find_by_task(view: StoreView, task: Task) -> NamedReplica | None:
     """An ended task stands for its successor, since a script keeps an ID across a restart."""
     service = view.service(task.service_id)
     for replica in replicas_of(view, service) if service else ():
@@ -153,7 +155,7 @@ def _matches(entry: Json, criteria: Filters) -> bool:
     return matches_engine_labels(criteria, entry["Labels"])
 
 
-def _entry(view: StoreView, replica: Replica, task: Task, now: Instant) -> Json:
+def _entry(view: StoreView, replica: NamedReplica, task: Task, now: Instant) -> Json:
     container = task.spec.container
     networks = filter(None, (view.network(each.network_id) for each in task.attachments))
     exit_code = (task.status.container.exit_code or 0) if task.status.container else 0

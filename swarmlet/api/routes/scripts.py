@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.access.permissions import require_permission
 from swarmlet.api.core import compose_containers, filters
-from swarmlet.api.core.compose_containers import Replica, has_process, health_of
+from swarmlet.api.core.compose_containers import NamedReplica, has_process, health_of
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import containers, services
 from swarmlet.api.routes.remote_containers import COMMAND_SECONDS, find_container_task
@@ -50,13 +50,13 @@ async def begin_script(call: ApiCall, _request: Nothing) -> Nothing:
     return Nothing()
 
 
-def find_replica(view: StoreView, reference: str) -> Replica | None:
+def find_replica(view: StoreView, reference: str) -> NamedReplica | None:
     if task := find_container_task(view, reference):
         return compose_containers.find_by_task(view, task)
     return compose_containers.find_by_name(view, reference.removeprefix("/"))
 
 
-def container_of(replica: Replica) -> str:
+def container_of(replica: NamedReplica) -> str:
     """The ID of a replica's container, which is safe in a path. Raises FailedPrecondition."""
     if replica.task is None or not ENGINE_ID.fullmatch(replica.task.container_id):
         raise FailedPrecondition(
@@ -95,7 +95,7 @@ async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | s
     )
 
 
-def _require_lasting_copy(replica: Replica, folder: str) -> None:
+def _require_lasting_copy(replica: NamedReplica, folder: str) -> None:
     """A stopped container never runs again, so only what is copied into its mounts is of use."""
     if replica.task is None or has_process(replica.task):
         return
@@ -138,7 +138,7 @@ async def _list_containers(call: ApiCall) -> ApiResponse:
     return ApiResponse(listed[: last or None])
 
 
-async def _change(call: ApiCall, replica: Replica, action: str) -> None:
+async def _change(call: ApiCall, replica: NamedReplica, action: str) -> None:
     """Stop or start the service. A container alone would be replaced in the middle of a backup."""
     require_permission(call.caller, Permission.DEPLOY)
     service = replica.service
@@ -172,7 +172,7 @@ async def _change(call: ApiCall, replica: Replica, action: str) -> None:
         await _start(call, replica)
 
 
-async def _require_lasting_volumes(call: ApiCall, replica: Replica) -> None:
+async def _require_lasting_volumes(call: ApiCall, replica: NamedReplica) -> None:
     """Refuse a container with anonymous volumes, which its successor would not get."""
     task = replica.task
     if task is None or is_opted_out(replica.service.spec.labels):
@@ -193,7 +193,7 @@ async def _require_lasting_volumes(call: ApiCall, replica: Replica) -> None:
         )
 
 
-async def _start(call: ApiCall, replica: Replica) -> None:
+async def _start(call: ApiCall, replica: NamedReplica) -> None:
     service = replica.service
     earlier = {t.id for t in call.backend.view().tasks_of_service(service.id) if not t.is_active}
 
@@ -214,7 +214,7 @@ async def _start(call: ApiCall, replica: Replica) -> None:
 
 
 async def _wait(
-    call: ApiCall, replica: Replica, is_done: Callable[[StoreView], bool], outcome: str
+    call: ApiCall, replica: NamedReplica, is_done: Callable[[StoreView], bool], outcome: str
 ) -> None:
     with trio.move_on_after(_CHANGE_TIMEOUT), call.backend.changes() as next_change:
         while not is_done(call.backend.view()):
