@@ -8,6 +8,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
+from swarmlet.cli import copy_sources
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stand_in import AS_DOCKER
 
@@ -16,6 +17,9 @@ _ENGINE_VARIABLES: Final = (
     *("DOCKER_HOST", "DOCKER_CONTEXT"),
     *("DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"),
 )
+
+#: The file, beside the programs, with a line for each copy that was refused.
+REFUSALS: Final = "refused-copies"
 
 _DOCKER: Final = """\
 if [ "$1" = compose ]; then shift; exec {folder}/docker-compose "$@"; fi
@@ -39,7 +43,10 @@ run_if_docker() {{
     esac
   done
   program=${{1##*/}}
-  case "$program" in docker|docker-compose) shift; exec {folder}/"$program" "$@" ;; esac
+  case "$program" in
+    docker|docker-compose) shift; exec {folder}/"$program" "$@" ;;
+    {copiers}) shift; {fetch} "$program" "$@" || exit ;;
+  esac
 }}
 run_if_docker "$@"
 way_out="to stay with the cluster, run sudo -E swarmlet as-docker COMMAND"
@@ -60,14 +67,15 @@ exec {sudo} "$@"
 """
 
 
-def install(folder: Path, address: Path, outer: Mapping[str, str]) -> dict[str, str]:
+def install(folder: Path, address: Path, outer: Mapping[str, str], cluster: str) -> dict[str, str]:
     """Write the programs, and return the variables that lead to them and to the socket."""
     path = outer.get("PATH", os.defpath)
     host = f"unix://{address}"
     own = quote(str(folder))
     client = shutil.which("docker", path=path)
     programs = {
-        "swarmlet": _swarmlet(outer),
+        "swarmlet": _run_module("swarmlet", outer),
+        "swarmlet-before-copy": _run_module("swarmlet.cli.compose.before_copy", outer),
         "docker-compose": f'export {AS_DOCKER}=1\nexec {own}/swarmlet compose "$@"\n',
         "docker": _DOCKER.format(
             folder=own,
@@ -76,8 +84,15 @@ def install(folder: Path, address: Path, outer: Mapping[str, str]) -> dict[str, 
             run_client=f'exec {quote(client)} "$@"' if client else _NO_CLIENT,
         ),
     }
+    fetch = f"{own}/swarmlet-before-copy {quote(cluster)} {own}/{REFUSALS}"
+    (folder / REFUSALS).touch()
+    for name in copy_sources.PROGRAMS:
+        if real := shutil.which(name, path=path):
+            programs[name] = f'{fetch} {name} "$@" || exit\nexec {quote(real)} "$@"\n'
     if sudo := shutil.which("sudo", path=path):
-        programs["sudo"] = _SUDO.format(folder=own, sudo=quote(sudo))
+        programs["sudo"] = _SUDO.format(
+            folder=own, sudo=quote(sudo), fetch=fetch, copiers="|".join(copy_sources.PROGRAMS)
+        )
     for name, text in programs.items():
         (folder / name).write_bytes(os.fsencode(f"#!/bin/sh\n{text}"))
         (folder / name).chmod(0o700)
@@ -88,10 +103,10 @@ def install(folder: Path, address: Path, outer: Mapping[str, str]) -> dict[str, 
     return inner | {"PATH": f"{folder}{os.pathsep}{path}", "DOCKER_HOST": host}
 
 
-def _swarmlet(outer: Mapping[str, str]) -> str:
+def _run_module(module: str, outer: Mapping[str, str]) -> str:
     """Give swarmlet the outer variables back, because it builds with this machine's engine."""
     lines = [
         f"export {name}={quote(outer[name])}" if name in outer else f"unset {name}"
         for name in ("PATH", "PYTHONPATH", *_ENGINE_VARIABLES)
     ]
-    return "\n".join([*lines, f'exec {quote(sys.executable)} -P -m swarmlet "$@"\n'])
+    return "\n".join([*lines, f'exec {quote(sys.executable)} -P -m {module} "$@"\n'])

@@ -96,6 +96,10 @@ def test_files_travel_and_data_stays_whichever_checkout_deploys(cluster, tmp_pat
     assert inside(cluster, "web", "/home/run") == ["two"]
     assert cluster.started("app_db") == before
 
+    archived = run_in(cluster, laptop, "as-docker", "sh", "-c", "tar cf - data | tar xOf - data/a")
+    assert archived.stdout == "row\n", archived.stderr
+    shutil.rmtree(laptop / "data")
+
     # Somebody has run Compose on the laptop.
     cluster.swarmlet("m1", "stack", "rm", "--yes", "app")
     (laptop / "data").mkdir()

@@ -48,11 +48,15 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
         command = (os.environ.get("SHELL") or "sh",)
     with tempfile.TemporaryDirectory(prefix="swarmlet-") as name:
         address = Path(name, "docker.sock")
-        environment = docker_stand_ins.install(Path(name), address, _with_this_cluster(app))
+        cluster = data_marks.DataMarks(app, ".").cluster
+        environment = docker_stand_ins.install(
+            Path(name), address, _with_this_cluster(app), cluster
+        )
         with _listen(address) as listener:
             relay = (listener, app.client, refusals)
             threading.Thread(target=script_relay.serve, args=relay, daemon=True).start()
             status = _run(command, environment)
+        refusals += Path(name, docker_stand_ins.REFUSALS).read_text(errors="replace").splitlines()
     # Scripts hide the errors of Docker's client, and then report a successful restore.
     missed = [] if is_shell else [f"a step was refused: {each}" for each in dict.fromkeys(refusals)]
     # Unlike compose start, docker start does not see a backup that was unpacked here.

@@ -67,7 +67,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the mark came here with a copy of a project that is still in its old place."""
         if self.written_at == self.path:
             return False
-        return any(mark.path == self.written_at for _, mark in _stored_above(self.written_at))
+        return any(mark.path == self.written_at for _, mark in stored_above(self.written_at))
 
 
 class DataMarks:
@@ -78,12 +78,12 @@ class DataMarks:
         self._folder = Path(os.path.realpath(folder))
 
     @cached_property
-    def _cluster(self) -> str:
+    def cluster(self) -> str:
         return str(self._app.client.get("/info")["Swarm"].get("Cluster", {}).get("ID", ""))
 
     def around(self, path: str) -> list[Mark]:
         """The marks in all folders above a path, the nearest first."""
-        return [mark for _, mark in _stored_above(path) if mark.cluster == self._cluster]
+        return [mark for _, mark in stored_above(path) if mark.cluster == self.cluster]
 
     def find(self, path: str, volume: str) -> Mark | None:
         wanted = (os.path.realpath(path), volume)
@@ -92,7 +92,7 @@ class DataMarks:
     def new(self, path: str, *, stack: str, name: str, volume: str) -> Mark:
         """A mark that takes the path's present files for the cluster's."""
         return Mark(
-            cluster=self._cluster,
+            cluster=self.cluster,
             stack=stack,
             volume=volume,
             name=name,
@@ -127,12 +127,13 @@ def forget(marks: Iterable[Mark]) -> None:
 
 
 def _files_of(mark: Mark) -> Iterator[Path]:
-    for file, other in _stored_above(mark.path):
+    for file, other in stored_above(mark.path):
         if (other.cluster, other.volume, other.path) == (mark.cluster, mark.volume, mark.path):
             yield file
 
 
-def _stored_above(path: str) -> Iterator[tuple[Path, Mark]]:
+def stored_above(path: str) -> Iterator[tuple[Path, Mark]]:
+    """The marks of all clusters in the folders above a path, each with its file."""
     real = Path(os.path.realpath(path))
     for folder in (real, *real.parents):
         files = []

@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 from swarmlet.cli.compose import as_docker, folders
+from swarmlet.cli.compose.before_copy import fetch_sources
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE, leave_note
 from swarmlet.cli.stand_in import AS_DOCKER
@@ -353,3 +354,31 @@ def test_a_backup_in_the_only_mounted_part_of_a_folder_is_named(shop, compose, i
     follow(shop, compose("up -d"), "to replace")
     assert files_of(shop.engine.folder(VOLUME) / "db") == MONDAY
     assert "restore" not in compose("up -d").err
+
+
+def before_copy(shop, *paths):
+    cluster = shop.cluster.get("/info")["Swarm"]["Cluster"]["ID"]
+    return fetch_sources(cluster, paths, lambda words: shop.cluster.run(*words).status)
+
+
+def test_each_copy_by_a_script_gets_the_present_data(shop, install):
+    install()
+    for source in ("data/table", ".", "..", "data"):
+        put(shop.engine.folder(VOLUME), {"table": source})
+        assert before_copy(shop, source) == ""
+        assert files_of("data") == TUESDAY | {"table": source}
+
+
+def test_a_copy_is_refused_if_its_star_has_missed_files_or_the_fetch_fails(shop, install):
+    install()
+    assert "run the script again" in before_copy(shop, "compose.yml")
+    assert before_copy(shop, "compose.yml", "data") == ""
+    put("data", MONDAY)
+    assert "could not be fetched" in before_copy(shop, "data")
+
+
+def test_a_copy_from_the_backup_of_a_project_fetches_nothing_into_that_backup(shop, install):
+    install()
+    shutil.copytree(DATA_MARKS, Path("../backup", DATA_MARKS), ignore=shutil.ignore_patterns(NOTE))
+    assert before_copy(shop, "../backup/data") == ""
+    assert not Path("../backup/data").exists()

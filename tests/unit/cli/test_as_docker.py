@@ -31,7 +31,7 @@ def test_a_script_cannot_hide_that_a_step_on_data_was_refused(monkeypatch, error
         with near:
             yield DuplexStream(near)
 
-    app = mock.Mock(App, client=mock.Mock(connection_after=connection_after))
+    app = mock.Mock(App, client=mock.MagicMock(connection_after=connection_after))
     monkeypatch.setattr(as_docker, "_with_this_cluster", lambda _: {})
     monkeypatch.setattr(as_docker, "_run", script_that_ignores_errors)
     result = CliRunner().invoke(as_docker.as_docker, ["./restore.sh"], obj=app)

@@ -34,6 +34,6 @@ def test_only_swarmlet_gets_the_machines_own_engine(tmp_path, monkeypatch, line,
     folder = tmp_path / "stand ins"
     folder.mkdir()
     outer = {"PATH": str(tmp_path), "DOCKER_CONTEXT": "desktop"}
-    inner = docker_stand_ins.install(folder, Path("/relay"), outer)
+    inner = docker_stand_ins.install(folder, Path("/relay"), outer, "id")
     output = subprocess.check_output(["/bin/sh", "-c", line], env=inner, cwd=tmp_path, text=True)
     assert output.strip() == called

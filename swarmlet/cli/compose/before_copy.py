@@ -1,0 +1,72 @@
+"""Under ``as-docker``, fetches the data folders that a script is about to copy or archive.
+
+Otherwise the script's backup would be empty, or have the state of an earlier fetch.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from swarmlet.cli.copy_sources import sources_of
+from swarmlet.cli.stacks.data_marks import stored_above
+from swarmlet.model.system_paths import is_within
+from swarmlet.runtime import console
+
+
+def fetch_sources(cluster: str, typed: Sequence[str], run: Callable[[list[str]], int]) -> str:
+    """Fetch with ``run``, which runs swarmlet. Returns why the copy must not go on, or ""."""
+    sources = {Path(path).absolute() for path in typed if path}
+    # The shell has expanded a * before the fetch, and so may have missed files.
+    parents = {source.parent for source in sources}
+    starred = [folder for folder in parents if set() < _visible_in(folder) <= sources]
+    for stack, folder, path in _data_among(cluster, [*sources, *starred]):
+        status = run(["compose", "-p", stack, "--project-directory", folder, "fetch", path])
+        if status != 0:
+            return f"the data of {path} could not be fetched"
+    for folder_of_star in starred:
+        if not _visible_in(folder_of_star) <= sources:
+            return f"{folder_of_star}/* has more files since its fetch; run the script again"
+    return ""
+
+
+def _data_among(cluster: str, sources: Sequence[Path]) -> list[tuple[str, str, str]]:
+    """The stack, the project's folder and the path of all data that these paths have."""
+    real = {os.path.realpath(source) for source in sources}
+    found = set()
+    for file, mark in (each for path in (*real, ".") for each in stored_above(path)):
+        # A backup of a whole project has marks too, and must not get today's data.
+        if mark.cluster != cluster or mark.is_copied:
+            continue
+        has_all = any(is_within(mark.path, source) for source in real)
+        has_part = any(is_within(source, mark.path) for source in real)
+        if has_all or (has_part and not mark.has_own_files):
+            found.add((mark.stack, str(file.parent.parent), mark.path))
+    return sorted(found)
+
+
+def _visible_in(folder: Path) -> set[Path]:
+    with suppress(OSError):
+        return {child for child in folder.iterdir() if not child.name.startswith(".")}
+    return set()
+
+
+def _run_swarmlet(words: list[str]) -> int:
+    """Standard input and output belong to the copy, which may be a part of a pipe."""
+    command = [sys.executable, "-P", "-m", "swarmlet", *words]
+    return subprocess.call(command, stdin=subprocess.DEVNULL, stdout=sys.stderr)  # noqa: S603
+
+
+def main(cluster: str, refusals: str, program: str, *words: str) -> int:
+    """A refusal also goes into the file ``refusals``, since scripts hide errors."""
+    if reason := fetch_sources(cluster, sources_of(program, words), _run_swarmlet):
+        console.echo(f"error: {program} did not run: {reason}", err=True)
+        with Path(refusals).open("ab") as file:
+            file.write(os.fsencode(f"{program}: {reason}\n"))
+    return int(bool(reason))
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

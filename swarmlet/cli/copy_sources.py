@@ -1,0 +1,74 @@
+"""Which paths a command line of ``tar``, ``cp``, ``rsync`` or ``zip`` reads. Pure."""
+
+import posixpath
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+#: By program, the common options that take a value. Any other value passes for a path.
+_WITH_VALUE: Final = {
+    "tar": {"f", "C", "T", "X", "I", "b", "g", "N", "file", "directory", "exclude", "transform"},
+    "cp": {"t", "S", "target-directory", "suffix"},
+    "rsync": {"e", "f", "T", "rsh", "exclude", "include", "filter", "link-dest"},
+    "zip": {"P", "b", "n", "t"},
+}
+
+PROGRAMS: Final = tuple(_WITH_VALUE)
+
+_TAR_READS_FILES: Final = frozenset({"c", "r", "u", "create", "append", "update"})
+
+
+def sources_of(program: str, words: Sequence[str]) -> list[str]:
+    """The paths as they are typed. Neither a destination nor an archive is among them."""
+    if program == "tar":
+        return _sources_of_tar(words)
+    parsed = list(_parse(program, words))
+    paths = [value for option, value in parsed if not option]
+    if program == "zip":
+        return paths[1:]
+    names_target = any(option in {"t", "target-directory"} for option, _ in parsed)
+    return paths if program == "cp" and names_target else paths[:-1]
+
+
+def _sources_of_tar(words: Sequence[str]) -> list[str]:
+    parsed = list(_parse("tar", list(_with_dashes(words))))
+    if _TAR_READS_FILES.isdisjoint(option for option, _ in parsed):
+        return []
+    folder = ""
+    paths = []
+    for option, value in parsed:
+        if option in {"C", "directory"}:
+            folder = posixpath.join(folder, value)
+        elif not option:
+            paths.append(posixpath.join(folder, value))
+    return paths
+
+
+def _with_dashes(words: Sequence[str]) -> Iterator[str]:
+    """Turn tar's ``cfz FILE`` into ``-c -f FILE -z``."""
+    rest = iter(words)
+    if words and not words[0].startswith("-"):
+        for letter in next(rest, ""):
+            yield f"-{letter}"
+            if letter in _WITH_VALUE["tar"]:
+                yield next(rest, "")
+    yield from rest
+
+
+def _parse(program: str, words: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Each option with its value, and each other word as the value of the option ""."""
+    with_value = _WITH_VALUE[program]
+    rest = iter(words)
+    for word in rest:
+        if word == "--":
+            yield from (("", path) for path in rest)
+        elif word.startswith("--"):
+            name, equals, value = word[2:].partition("=")
+            yield name, next(rest, "") if name in with_value and not equals else value
+        elif word.startswith("-") and word != "-":
+            for end, letter in enumerate(word[1:], 2):
+                if letter in with_value:
+                    yield letter, word[end:] or next(rest, "")
+                    break
+                yield letter, ""
+        else:
+            yield "", word

@@ -1,0 +1,26 @@
+"""Which paths the programs that copy files read."""
+
+import pytest
+from swarmlet.cli.copy_sources import sources_of
+
+
+@pytest.mark.parametrize(
+    ("line", "sources"),
+    [
+        ("tar czf out.tgz data conf", "data conf"),
+        ("tar cfz out.tgz data", "data"),
+        ("tar -czf - -C /srv app -C logs .", "/srv/app /srv/logs/."),
+        ("tar --create --file=out.tar --exclude logs --directory=app data", "app/data"),
+        ("tar -xzf copy.tgz data", ""),
+        ("tar -xfcopy.tar data", ""),
+        ("tar", ""),
+        ("cp -a data backup", "data"),
+        ("cp -rt backup data conf", "data conf"),
+        ("cp -- -x data", "-x"),
+        ("rsync -rt -e ssh data/ host:backup --exclude logs", "data/"),
+        ("zip -r - data", "data"),
+    ],
+)
+def test_only_what_a_command_reads_is_a_source(line, sources):
+    program, *words = line.split()
+    assert sources_of(program, words) == sources.split()
