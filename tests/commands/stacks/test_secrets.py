@@ -175,15 +175,16 @@ def test_a_stack_remembers_which_mounted_folders_are_data_until_its_volumes_are_
     assert [name.partition(".")[0] for name in files(shop)] == ["shop_swarmlet-paths"]
     (shop.folder / "data").mkdir()
     (shop.folder / "data/rows").touch()
-    assert "./data is data" in deploy()
+    assert "restore ./data" in deploy(status=7)
     assert "give one of ./data" in deploy("--send", "./dat", status=2)
 
     # The first record comes back, and must then be the one that counts.
     for option in ("--send", "--no-send"):
-        shop.run("stack rm --yes shop")
         deploy(option, "./data")
-    shop.run("stack rm --yes shop")
-    assert "./data is data" in deploy()
+        assert bool(shop.container("web").get("Secrets")) == (option == "--send")
+        shop.run("stack rm --yes shop")
+    deploy()
+    assert not shop.container("web").get("Secrets")
 
     shop.run("stack rm --yes --volumes shop")
     assert files(shop) == []
