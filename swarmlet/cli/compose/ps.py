@@ -118,7 +118,7 @@ def _rows(
 
 
 def _in_own_forms(row: dict[str, Json], container: ComposeContainer) -> dict[str, Json]:
-    """Scripts that were written for swarmlet read these forms, and pass the name to ``exec``."""
+    """A row as swarmlet 0.5 printed it. Scripts parse that, and pass its name to ``exec``."""
     service = container.service
     place = row["Node"] if service.spec.is_global else container.task.slot
     ports = (services.format_ports(service), services.format_routes(service))

@@ -96,7 +96,7 @@ class DataCheck:
         return None if mark is None or mark.is_copied else mark
 
     def _other_marks(self, data: DataPath) -> list[Mark]:
-        """The marks that give this very folder another volume."""
+        """This machine's records that the data of the same folder is in another volume."""
         real = os.path.realpath(data.path)
         marks = self._marks.around(data.path)
         return [mark for mark in marks if mark.path == real and mark.volume != data.volume]

@@ -70,7 +70,7 @@ def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Ve
 
 
 def _steps_to_prepare(plan: Plan) -> list[PlanStep]:
-    """Until a plan begins: the steps of the services that will stop, and of their jobs."""
+    """The steps of migrations and of the services that stop for them; none after any is taken."""
     if plan.taken:
         return []
     jobs = {name for step in plan.steps for name in step.stops_for}

@@ -195,7 +195,7 @@ def test_an_unpacked_backup_replaces_the_data_and_is_never_mixed_into_it(shop, c
     assert seen(shop) == MONDAY
 
 
-def test_an_upload_by_the_volumes_name_is_not_asked_for_again(shop, compose, install):
+def test_up_advises_no_restore_of_files_that_were_already_uploaded(shop, compose, install):
     install()
     put("data", MONDAY)
     shop.run(f"volume restore --yes --upload data {VOLUME}")
