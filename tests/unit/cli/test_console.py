@@ -33,6 +33,8 @@ ALLOWED = {
     # They connect the user to another program.
     "cli/task/cp.py": {"swarmlet.runtime.console.write_raw"},
     "cli/task/streams.py": {"swarmlet.runtime.console.write_raw"},
+    # It hands the stream to another swarmlet command, which prints through the console module.
+    "cli/compose/before_copy.py": {"sys.stderr"},
     # They move the cursor, or have made each value harmless.
     "cli/common/table.py": {"swarmlet.runtime.console.TrustedText"},
     "cli/common/template.py": {"swarmlet.runtime.console.TrustedText"},
