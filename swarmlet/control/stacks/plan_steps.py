@@ -96,9 +96,14 @@ def _update(view: StoreView, plan: Plan, step: PlanStep, old: Service, now: Inst
     new = replace(updater.with_new_spec(old, spec, view, now), scaling=scaling)
     if step.registry_auth:
         new = logins.with_login(new, step.registry_auth)
-    elif plan.by_deployer and not logins.is_same_registry(old.spec, spec):
-        new = replace(new, registry_auth="")  # a deployer must not have it sent elsewhere
+    elif not keeps_login(plan, old, spec):
+        new = replace(new, registry_auth="")
     return StepWrites(StepEffect.UPDATED, (_put(view, plan, new, old),))
+
+
+def keeps_login(plan: Plan, old: Service, spec: ServiceSpec) -> bool:
+    """Whether the stored login stays. A deployer must not have it sent to another registry."""
+    return not plan.by_deployer or logins.is_same_registry(old.spec, spec)
 
 
 def _next_spec(view: StoreView, plan: Plan, step: PlanStep, old: Service) -> ServiceSpec | None:

@@ -10,15 +10,13 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control import one_offs
-from swarmlet.control.filters import is_eligible
-from swarmlet.control.images.logins import is_same_registry
-from swarmlet.control.nodeset import NodeInfo
+from swarmlet.control.stacks.plan_steps import keeps_login
+from swarmlet.control.stacks.suitable_nodes import why_no_node_suits
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.objects import Node, Service
-from swarmlet.model.placement import placement_policy
-from swarmlet.model.specs import Availability, ServiceSpec, decode_spec
-from swarmlet.model.stack_plans import Plan, PlanStep, StepAction
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import decode_spec
+from swarmlet.model.stack_plans import Plan, PlanStep
 from swarmlet.state.plans import running_plan
 from swarmlet.state.store import StoreView
 
@@ -58,7 +56,7 @@ def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Ve
     """A verdict on each pull that is under way, has failed on all its nodes, or can have none."""
     optional = {need.service for step in plan.steps for need in step.after if not need.required}
     for step in _steps_to_prepare(plan):
-        if step.service not in optional and (reason := _why_no_node_suits(view, plan, step)):
+        if step.service not in optional and (reason := why_no_node_suits(view, plan, step)):
             yield Verdict(Readiness.FAILED, reason).of(step.service)
     for pull in pulls_of(view, plan):
         name = pull.service.spec.name
@@ -77,43 +75,6 @@ def _steps_to_prepare(plan: Plan) -> list[PlanStep]:
     return [step for step in plan.steps if step.stops_for or step.service in jobs]
 
 
-def _why_no_node_suits(view: StoreView, plan: Plan, step: PlanStep) -> str:
-    """Why the new version of a service would find no node; "" if it may find one."""
-    spec = decode_spec(step.spec)
-    if spec is None:
-        return ""
-    live = (node for node in view.nodes() if node.id not in view.down_nodes())
-    active = (node for node in live if node.spec.availability is Availability.ACTIVE)
-    eligible = [node for node in active if is_eligible(spec.template, node)]
-    if not eligible:
-        return "no active node meets its constraints and its platform"
-    loads = (_lasting_load(view, plan, node, spec) for node in eligible)
-    if not any(load.has_capacity(spec.task_template.reservations) for load in loads):
-        return "no node has room for its reservations"
-    return ""
-
-
-def _lasting_load(view: StoreView, plan: Plan, node: Node, newcomer: ServiceSpec) -> NodeInfo:
-    """A node's load without the tasks that end by themselves, by the plan or by a preemption."""
-
-    def priority_of(spec: ServiceSpec) -> int:
-        return placement_policy(spec.labels, view.cluster_labels).priority
-
-    changed = {
-        step.service_id
-        for step in plan.steps
-        if step.writes or step.stops_for or step.action is StepAction.REMOVE
-    }
-    load = NodeInfo(node)
-    for task in view.tasks_on_node(node.id):
-        service = view.service(task.service_id)
-        if service is None or service.id in changed or not task.is_active or task.main_task:
-            continue
-        if not service.spec.is_job and priority_of(service.spec) >= priority_of(newcomer):
-            load.add_task(task)
-    return load
-
-
 def _with_new_image(view: StoreView, plan: Plan, step: PlanStep) -> Service | None:
     """The service as a step leaves it; None if it keeps its image."""
     spec = decode_spec(step.spec)
@@ -124,9 +85,7 @@ def _with_new_image(view: StoreView, plan: Plan, step: PlanStep) -> Service | No
         return Service(id="", spec=spec, registry_auth=step.registry_auth)
     if old.spec.task_template.container.image == spec.task_template.container.image:
         return None
-    # A deployer must not have the stored login sent to another registry.
-    keeps_login = not plan.by_deployer or is_same_registry(old.spec, spec)
-    login = step.registry_auth or (old.registry_auth if keeps_login else "")
+    login = step.registry_auth or (old.registry_auth if keeps_login(plan, old, spec) else "")
     return replace(one_offs.with_spec(view, old, spec), registry_auth=login)
 
 
