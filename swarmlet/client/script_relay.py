@@ -5,11 +5,21 @@ import socket
 import threading
 from contextlib import suppress
 from select import select
+from typing import Final
+
+import msgspec
 
 from swarmlet.client.api import Client
 from swarmlet.client.duplex import CHUNK, DuplexStream
 from swarmlet.errors import DataOutOfReach, SwarmletError
 from swarmlet.model.scripts import BEGIN_SCRIPT
+
+_REFUSED: Final = b"HTTP/1.1 %d " % DataOutOfReach.http_status
+
+
+class _ErrorBody(msgspec.Struct):
+    code: str = ""
+    message: str = ""
 
 
 def serve(listener: socket.socket, client: Client, refusals: list[str]) -> None:
@@ -39,6 +49,7 @@ def _serve_one(local: socket.socket, client: Client, refusals: list[str]) -> Non
 def _relay(local: DuplexStream, remote: DuplexStream, refusals: list[str]) -> None:
     """Copy both ways until the daemon has ended. The end of the input is passed on."""
     takes_input = True
+    reader = RefusalReader()
     while local.unsent or not remote.at_eof:
         # A side is read only when the other has taken all, or a dump would pile up in memory.
         sources = [] if local.unsent else [remote]
@@ -48,7 +59,7 @@ def _relay(local: DuplexStream, remote: DuplexStream, refusals: list[str]) -> No
         if remote in readable:
             remote.receive()
             received = remote.read_buffered()
-            if refusal := _refusal_in(received):
+            if refusal := reader.feed(received):
                 refusals.append(refusal)
             local.write(received)
         if local in readable:
@@ -63,11 +74,24 @@ def _relay(local: DuplexStream, remote: DuplexStream, refusals: list[str]) -> No
             return
 
 
-def _refusal_in(received: bytes) -> str:
-    """The message, if these bytes refuse a step on data. The daemon writes an error at once."""
-    if received.startswith(b"HTTP/1.1 %d " % DataOutOfReach.http_status):
-        with suppress(ValueError, LookupError, TypeError):
-            body = json.loads(received.partition(b"\r\n\r\n")[2])
-            if body["code"] == DataOutOfReach.code:
-                return str(body["message"])
-    return ""
+class RefusalReader:
+    """Finds refused steps on data in the daemon's answers, which the network may split anywhere.
+
+    Docker's client waits for each answer before it asks again, so an answer begins with a read.
+    """
+
+    def __init__(self) -> None:
+        self._unfinished = b""
+
+    def feed(self, received: bytes) -> str:
+        """The message of the refusal that these bytes complete, or ""."""
+        answer = received if received.startswith(b"HTTP/") else self._unfinished + received
+        self._unfinished = b""
+        if not _REFUSED.startswith(answer[: len(_REFUSED)]) or len(answer) > CHUNK:
+            return ""
+        try:
+            body = msgspec.json.decode(answer.partition(b"\r\n\r\n")[2], type=_ErrorBody)
+        except (ValueError, msgspec.MsgspecError):
+            self._unfinished = answer
+            return ""
+        return body.message if body.code == DataOutOfReach.code else ""

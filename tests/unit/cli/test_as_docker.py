@@ -10,7 +10,13 @@ from swarmlet.api.handler import error_response
 from swarmlet.cli.app import App
 from swarmlet.cli.compose import as_docker
 from swarmlet.client.duplex import DuplexStream
+from swarmlet.client.script_relay import RefusalReader
 from swarmlet.errors import DataOutOfReach, FailedPrecondition
+
+
+def answer_with(error):
+    response = error_response(error("the reason"))
+    return b"HTTP/1.1 %d \r\n\r\n%s" % (response.status, response.encode_body())
 
 
 def script_that_ignores_errors(_command, environment):
@@ -24,10 +30,9 @@ def script_that_ignores_errors(_command, environment):
 def test_a_script_cannot_hide_that_a_step_on_data_was_refused(monkeypatch, error, fails):
     @contextmanager
     def connection_after(_path):
-        response = error_response(error("the reason"))
         near, daemon = socket.socketpair()
         with daemon:
-            daemon.sendall(b"HTTP/1.1 %d \r\n\r\n%s" % (response.status, response.encode_body()))
+            daemon.sendall(answer_with(error))
         with near:
             yield DuplexStream(near)
 
@@ -37,3 +42,11 @@ def test_a_script_cannot_hide_that_a_step_on_data_was_refused(monkeypatch, error
     result = CliRunner().invoke(as_docker.as_docker, ["./restore.sh"], obj=app)
     assert result.exit_code == int(fails)
     assert ("the reason" in str(app.warn.call_args)) == fails
+
+
+def test_a_refusal_is_found_wherever_the_network_splits_it():
+    answer = answer_with(DataOutOfReach).rstrip()
+    reader = RefusalReader()
+    for cut in range(1, len(answer)):
+        pieces = [answer_with(FailedPrecondition), answer[:cut], answer[cut:]]
+        assert [reader.feed(piece) for piece in pieces] == ["", "", "the reason"]
