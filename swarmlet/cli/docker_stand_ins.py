@@ -22,7 +22,20 @@ _ENGINE_VARIABLES: Final = (
 REFUSALS: Final = "refused-copies"
 
 _DOCKER: Final = """\
-if [ "$1" = compose ]; then shift; exec {folder}/docker-compose "$@"; fi
+run_if_compose() {{
+  while [ $# -gt 0 ]; do
+    case "$1" in
+      compose) shift; exec {folder}/docker-compose "$@" ;;
+      -l|--log-level) [ $# = 1 ] || shift ;;
+      -l*|--log-level=*|-D|--debug|--debug=*) ;;
+      --config) [ $# = 1 ] || shift; export DOCKER_CONFIG="$1" ;;
+      --config=*) export DOCKER_CONFIG="${{1#*=}}" ;;
+      *) return ;;
+    esac
+    shift
+  done
+}}
+run_if_compose "$@"
 unset {variables}
 export DOCKER_HOST={host}
 {run_client}

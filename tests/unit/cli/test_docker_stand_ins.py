@@ -16,6 +16,8 @@ AT_CLUSTER = "docker [unix:///relay] run -v data:/d"
     ("line", "called"),
     [
         ("docker compose build", BY_SWARMLET),
+        ("docker -l error --config=c -D compose build", BY_SWARMLET),
+        ("docker -l error run compose", "docker [unix:///relay] -l error run compose"),
         ("docker-compose build", BY_SWARMLET),
         ("sudo -E A=1 docker compose build", BY_SWARMLET),
         ("docker run -v data:/d", AT_CLUSTER),
