@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import IO, Final, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -41,6 +41,8 @@ class SentFile(NamedTuple):
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
     """A path of this machine, and the volume that stands for it."""
 
+    #: A mark of a later format does not decode, so it is never misread.
+    format: Literal[1] = 1
     cluster: str
     stack: str
     volume: str
