@@ -61,21 +61,3 @@ def oci_archive(*blobs):
     return tar_of(
         files | {"index.json": json.dumps({"schemaVersion": 2, "manifests": [top]}).encode()}
     )
-
-
-def listed_image(node_id, **fields):
-    """An entry of ``GET /swarmlet/images``."""
-    return {
-        "Repository": "app",
-        "Digest": digest_of(b""),
-        "Tags": ["2"],
-        "Size": 4096,
-        "UniqueSize": 2048,
-        "Platforms": [],
-        "PushedAt": "2026-01-01T00:00:00Z",
-        "Cached": False,
-        "WantedCopies": 1,
-        "Nodes": [{"ID": node_id, "Hostname": "mgr-1", "Up": True}],
-        "Services": [],
-        **fields,
-    }

@@ -6,6 +6,7 @@ from swarmlet.cli.machines import restore_ending
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
 from swarmlet.security import backups
 
+from tests.cases import few_of
 from tests.commands.https.routes import create_site
 from tests.commands.outages import crash_for, take_down
 from tests.commands.service.helpers import create, start, update
@@ -36,6 +37,11 @@ class Disaster:
         line = f"setup --skip-traffic-check --name prod --restore {options} {on}"
         return self.logins.run(*line.split(), on=on)
 
+    def refusal(self, options=FROM_FILE, on="n2"):
+        result = self.restore(options, on)
+        assert result.status == 1, result.err
+        return result.err
+
 
 @pytest.fixture
 def make_disaster(make_logins, tmp_path, monkeypatch):
@@ -58,15 +64,15 @@ def cluster(disaster):
 
 def test_a_second_run_goes_on_only_with_the_cluster_of_the_first(disaster, cluster, tmp_path):
     disaster.save()
-    assert "is a node of a cluster that runs" in disaster.restore(on="n1").err
+    assert "is a node of a cluster that runs" in disaster.refusal(on="n1")
     cluster.machines["n1"].power_off()
     for _ in range(2):
         assert disaster.restore().status == 0
-    assert "is a node of a real cluster" in disaster.restore(f"{FROM_FILE} --rehearse").err
-    assert "restored from another backup: prod.swarm" in disaster.restore(FROM_PLACE).err
+    assert "is a node of a real cluster" in disaster.refusal(f"{FROM_FILE} --rehearse")
+    assert "restored from another backup: prod.swarm" in disaster.refusal(FROM_PLACE)
     other = backups.seal(b"state", "RESTIC_PASSWORD=words", taken_at="2020-01-01T00:00:00Z")
     (tmp_path / "prod.swarm").write_bytes(other)
-    assert "restored from another backup" in disaster.restore().err
+    assert "restored from another backup" in disaster.refusal()
 
 
 def test_a_second_run_from_a_place_goes_on_unless_it_names_another_state(disaster, cluster):
@@ -76,7 +82,7 @@ def test_a_second_run_from_a_place_goes_on_unless_it_names_another_state(disaste
     assert disaster.restore(FROM_PLACE).status == 0
     for option in ("", f"--backup {ident[:8]}"):
         assert "Their recovery goes on" in disaster.restore(f"{FROM_PLACE} {option}").err
-    assert "from another backup" in disaster.restore(f"{FROM_PLACE} --backup ffffffff").err
+    assert "from another backup" in disaster.refusal(f"{FROM_PLACE} --backup ffffffff")
 
 
 def test_a_whole_recovery_leaves_dns_and_the_pipelines_to_a_person(disaster, cluster):
@@ -96,7 +102,7 @@ def test_a_rehearsal_advises_to_move_nothing_and_does_not_become_a_real_cluster(
     result = disaster.restore(f"{FROM_FILE} --rehearse")
     assert "This cluster is a rehearsal" in result.err
     assert (result.status, "Left to you" in result.err) == (0, False)
-    assert "is a node of a rehearsal" in disaster.restore().err
+    assert "is a node of a rehearsal" in disaster.refusal()
 
 
 def test_each_service_that_fails_is_named(disaster, cluster):
@@ -104,22 +110,25 @@ def test_each_service_that_fails_is_named(disaster, cluster):
         create(cluster, name=name, image="crashes:1")
     disaster.strike()
     result = disaster.restore()
-    assert "is back in part" in result.err
+    assert (result.status, "is back in part" in result.err) == (9, True)
     assert "service web does not run as asked: web.1 on n2: task: non-zero exit (1)" in result.err
     assert "error: the recovery is not complete; not serving: db, web\n" in result.err
 
 
+@pytest.mark.parametrize("seconds", few_of([80, 600], always=[80]))
 def test_a_service_that_fails_only_until_its_slow_database_runs_is_back(
-    disaster, cluster, monkeypatch
+    disaster, cluster, monkeypatch, seconds
 ):
-    monkeypatch.setitem(LISTENS_AFTER, "slow", 80)
-    check = "--health-cmd true --health-interval 10s --health-start-period 1h"
+    monkeypatch.setitem(LISTENS_AFTER, "slow", seconds)
+    # With a longer interval, the agent also checks by exec, which always passes in the simulation.
+    check = "--health-cmd true --health-interval 5s --health-start-period 1h"
     create(cluster, check, name="db", image="slow:1")
     create(cluster)
     disaster.strike()
-    crash_for(cluster, "serves:1", 80)
+    crash_for(cluster, "serves:1", seconds)
     result = disaster.restore()
-    assert (result.status, "non-zero exit" in result.err) == (0, True)
+    assert (result.status, "non-zero exit" in result.err) == (0, True), result.err
+    assert "unhealthy" not in result.err
 
 
 def test_a_service_whose_update_was_paused_is_back_once_its_tasks_run(

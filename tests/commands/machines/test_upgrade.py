@@ -147,7 +147,10 @@ def test_upgrade_repairs_silent_nodes_except_skipped_ones(make_logins, save_cont
         cluster.machines[name].kill()
     if silent != "n1":
         cluster.until(lambda: len(cluster.world.view.down_nodes()) == 2)
-    logins.run("upgrade", "--skip", "n3", "root@off")
+    result = logins.run("upgrade", "--skip", "n3", "root@off")
+    assert (
+        "No node was upgraded." in result.err
+    )  # a machine that is off fails only the later checks
     assert activated(logins) == [silent]
 
 

@@ -37,6 +37,7 @@ class Move:
         journal = self.cluster.machines["n1"].engine.journal
         before = list(journal)
         printed = self.run(options, 1)
+        self.cluster.sleep(5)  # a removed service's containers stop only after the command's end
         assert journal == before
         return printed
 

@@ -202,6 +202,14 @@ def test_undo_restarts_a_service_on_the_node_of_its_data(move, option, expected)
     assert (move.docker.candidates, move.docker.services["db"]["Spec"]) == ([expected], spec)
 
 
+def test_undo_restarts_a_service_at_its_data_even_if_it_had_no_running_task(move):
+    add_database(move, VOLUME)
+    move.docker.tasks.clear()
+    move.run()
+    move.run("--undo")
+    assert move.docker.candidates == ["a"]
+
+
 def test_undo_schedules_each_slot_at_its_volume_and_resumes_what_a_killed_run_has_paused(move):
     def paused():
         return [n["ID"] for n in swarm.nodes.values() if n["Spec"]["Availability"] != "active"]
@@ -270,8 +278,12 @@ def test_finish_that_was_killed_as_the_manager_left_can_only_be_completed(move, 
     assert (move.services(), cluster.get("/configs")) == ([], [])
 
 
-def test_import_on_the_same_machines_warns_of_deployments_to_the_swarm(move):
+def test_import_on_the_same_machines_warns_of_the_swarm_and_its_undo_copies_nothing(move):
     move.old["a"] = move.new
     move.new.swarm_node_id = "a"
-    add_database(move, VOLUME)
+    rows = add_database(move, VOLUME)
     assert "still reaches the Swarm" in move.run()
+    rows.write_text("new")
+    move.run("--undo")
+    assert (rows.read_text(), list(move.new.volumes)) == ("new", ["data"])
+    assert (move.services(), move.docker.running()) == ([], ["db"])

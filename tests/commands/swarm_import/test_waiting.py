@@ -85,16 +85,16 @@ def test_services_stay_if_the_timeout_is_too_short_to_watch_them_run(move):
 
 
 @pytest.mark.parametrize(
-    ("trouble", "seconds"),
-    [("crashes", 1000), ("has no node", 1000), ("crashes", 11)],
+    ("trouble", "seconds", "swarm_needs"),
+    [("crashes", 1000, 10 * MINUTE), ("has no node", 1000, 0), ("crashes", 11, 0)],
     ids=["crashes", "has no node", "has not run for long since its crashes"],
 )
 def test_a_failing_service_takes_all_back_with_more_time_than_a_short_timeout(
-    move, add, trouble, seconds
+    move, add, trouble, seconds, swarm_needs
 ):
     add("db", "loads", 5)
     add("web", trouble, seconds, UpdateConfig={"Monitor": MINUTE * SECOND})
-    move.docker.crashes_until = trio.current_time() + 90
+    move.docker.crashes_until = trio.current_time() + swarm_needs
     printed = move.run("--timeout 25s", 9)
     assert "web did not" in printed
     assert "services that run in the Swarm again: 2" in printed
