@@ -5,6 +5,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.control import running_jobs
+from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import grouping, operations, planner, protection, settings, sources
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.errors import FailedPrecondition, InvalidInput
@@ -280,7 +282,19 @@ def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeG
     if target.id != group.primary:
         _require_suitable(view, group, target)
     _require_no_writer(view, {*group.names, *op.names}, target.id)
+    _require_no_job(view, group)
     return replace(group, requested=replace(op, target=target.id))
+
+
+def _require_no_job(view: StoreView, group: VolumeGroup) -> None:
+    """A migration would write its second half into the restored data, and report success."""
+    gate = Gate(view, Instant(0))
+    for task in tasks_of(view, *group.names):
+        if job := gate.awaited_job(task):
+            raise FailedPrecondition(
+                f"the job {job} is at work on {group.title}; nothing was restored",
+                advice=f"wait for {running_jobs.describe_wait(job)}",
+            )
 
 
 def _require_no_writer(view: StoreView, names: Collection[str], *node_ids: str) -> None:

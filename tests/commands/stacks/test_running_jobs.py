@@ -106,6 +106,16 @@ def test_the_move_of_a_databases_volume_waits_for_its_migration(make_cluster):
     assert shop.cluster.finish(move).status == 0, move.err
 
 
+def test_a_databases_volume_is_not_restored_under_its_migration(cluster):
+    shop = start_migration(cluster, db={"volumes": ["./rows:/rows"]})
+    cluster.until(lambda: shop.containers("migrate"))
+    (shop.folder / "dump").write_text("rows")
+    volume = shop.run("volume ls -q").out.strip()
+    restore = cluster.start("volume", "restore", "--yes", "--upload", "dump", volume)
+    assert cluster.finish(restore).status != 0
+    assert WAY_OUT in " ".join(restore.err.split())
+
+
 def test_a_deployment_spares_the_database_that_a_job_reaches_through_a_pool(cluster):
     shop = Shop(cluster)
     services = {
