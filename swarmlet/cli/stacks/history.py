@@ -23,6 +23,7 @@ from swarmlet.display.changes import (
 )
 from swarmlet.model.json_types import Json
 from swarmlet.model.origins import Origin
+from swarmlet.model.stack_reports import HistoryEntry
 from swarmlet.runtime.plain_text import one_line
 
 COLUMNS: Final = (
@@ -40,6 +41,11 @@ _UNRECORDED: Final = "the stack before its history began"
 
 def stack_path(stack: str, rest: str) -> str:
     return f"/swarmlet/stacks/{quote_segment(stack)}/{rest}"
+
+
+def read_history(app: App, stack: str) -> list[HistoryEntry]:
+    """The versions of a stack, newest first. A manager that keeps no history has none."""
+    return decode(app.client.find(stack_path(stack, "deployments")) or [], list[HistoryEntry])
 
 
 def no_history() -> UnsupportedCommand:

@@ -23,6 +23,7 @@ from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.endings import describe_endings
+from swarmlet.cli.stacks.history import read_history
 from swarmlet.cli.stacks.image_volumes import with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.cli.stacks.origins import OriginCheck
@@ -30,7 +31,12 @@ from swarmlet.cli.stacks.ports import port_holders, with_port_dependencies
 from swarmlet.cli.stacks.privileges import drop_forbidden_privileges
 from swarmlet.cli.stacks.reruns import with_reruns
 from swarmlet.cli.stacks.steps import StackChange
-from swarmlet.cli.stacks.treatments import treated_services, unsent_route_secrets
+from swarmlet.cli.stacks.treatments import (
+    has_files_of_rollback,
+    treated_services,
+    unsent_route_secrets,
+    with_new_files,
+)
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.client.api import quote_segment
 from swarmlet.model.dependencies import DEPENDS_ON, Dependency, label_text
@@ -154,6 +160,13 @@ class Planner:
         app, options = self._app, self._options
         for text in unsent_route_secrets(asked, options.treatments):
             app.warn(text)
+        for name in with_new_files(desired, options.treatments):
+            # A rollback leaves the undone release in the folder.
+            if has_files_of_rollback(name, read_history(app, self._name)):
+                app.warn(
+                    f"{name} gets this folder's files in place of those that a rollback has "
+                    "brought back; if you want those, check out their version and restart it"
+                )
         changes.require_platforms(app, desired, detach=options.goal is Goal.WRITTEN)
         # Managers that take plans know all settings, and the check costs a request per service.
         if options.turns is None:

@@ -12,19 +12,18 @@ from itertools import pairwise
 import msgspec
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import EditableService, decode
+from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.secret import create_body
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks import changes, idempotent, secrets
-from swarmlet.cli.stacks.history import stack_path
+from swarmlet.cli.stacks.history import read_history
 from swarmlet.client.api import quote_segment
 from swarmlet.display.changes import parse_fields
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.stack_reports import HistoryEntry
 from swarmlet.model.stacks import DeploymentState
 from swarmlet.stack.references import CONFIG
 
@@ -147,8 +146,7 @@ def _would_change(service: EditableService, pulled: PulledTags) -> bool:
 
 
 def _undone_images(app: App, stack: str, since: datetime) -> Iterator[str]:
-    history = decode(app.client.find(stack_path(stack, "deployments")) or [], list[HistoryEntry])
-    for entry, before in pairwise(history):
+    for entry, before in pairwise(read_history(app, stack)):
         if not entry.started_at or datetime.fromisoformat(entry.started_at) < since:
             return
         # Who corrects a failed atomic deployment still expects the image that was pulled.

@@ -1,14 +1,16 @@
 """What a deployment can do to a service at its caller's wish."""
 
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum, auto
 
 from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.display.changes import parse_fields
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.secret_files import UNPACK
+from swarmlet.model.stack_reports import HistoryEntry
 from swarmlet.stack.references import SECRET
 
 
@@ -52,6 +54,28 @@ def unsent_route_secrets(
             for label, secret in route_secrets(service.spec.labels).items():
                 if stored.get(label, secret) != secret:
                     yield f"{name} keeps its earlier {label}; swarmlet compose up changes it"
+
+
+def with_new_files(
+    treated: Mapping[str, DesiredService], treatments: Mapping[str, Treatment]
+) -> list[str]:
+    """The services that keep their settings, and get other contents of their mounted files."""
+    return [
+        name
+        for name, service in treated.items()
+        if service.existing and treatments.get(name) in {Treatment.RELOAD, Treatment.RESTART}
+        if service.spec_json["TaskTemplate"] != service.existing.spec_json["TaskTemplate"]
+    ]
+
+
+def has_files_of_rollback(name: str, history: Sequence[HistoryEntry]) -> bool:
+    """Whether the last change of a service's mounted files was made by a rollback."""
+    for entry in history:
+        changes = (each for each in entry.changes if each.service == name)
+        fields = (field for each in changes for field in parse_fields(each.differences))
+        if any(f"ContainerSpec.{SECRET.field}" in field.path for field in fields):
+            return entry.returns_to is not None
+    return False
 
 
 def _treated(service: DesiredService, treatment: Treatment | None) -> DesiredService:
