@@ -15,6 +15,7 @@ from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import SwarmletError
+from swarmlet.model.dependencies import dependencies_in
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.service_health import SlotProblemCause
@@ -154,17 +155,38 @@ class PlanRunner:
     def _due_steps(self) -> Iterator[PlanStep]:
         for position, step in enumerate(self._judge.pending.values()):
             # The old versions of the services before it may still need the one that is pruned.
-            is_pruning = step.action is StepAction.REMOVE and self._plan.kind is PlanKind.DEPLOYMENT
-            if not (is_pruning and position) and not any(self._unmet_dependencies(step)):
+            if not (self._is_pruning(step) and position) and not any(
+                self._unmet_dependencies(step)
+            ):
                 yield step
 
+    def _is_pruning(self, step: PlanStep) -> bool:
+        return step.action is StepAction.REMOVE and self._plan.kind is PlanKind.DEPLOYMENT
+
     def _unmet_dependencies(self, step: PlanStep) -> Iterator[Verdict]:
+        if self._is_pruning(step) and self._plan.goal is not Goal.WRITTEN:
+            yield from self._former_clients(step.service)
         for need in step.after:
             verdict = self._judge.of_dependency(need)
             may_fail = not need.required and not self._judge.is_atomic
             is_given_up = may_fail and verdict.progress is Readiness.FAILED
             if verdict.progress is not Readiness.RUNNING and not is_given_up:
                 yield verdict.of(need.service)
+
+    def _former_clients(self, obsolete: str) -> Iterator[Verdict]:
+        """The services whose old version needs an obsolete one, and may yet go on serving."""
+        for service in self._judge.services():
+            specs = filter(None, (service.spec, service.previous_spec))
+            if all(need.service != obsolete for s in specs for need in dependencies_in(s.labels)):
+                continue
+            health = self._judge.health(service)
+            if any(reason.cause is SlotProblemCause.NO_PLACE for reason in health.reasons):
+                continue  # it may need the room of the obsolete service
+            verdict = self._judge.of_step(service.spec.name).of(service.spec.name)
+            if self._plan.goal is Goal.STARTED and self._has_had_its_time(service, verdict):
+                continue
+            if verdict.progress > Readiness.IN_RELEASE:
+                yield verdict
 
     def _bystanders(self, job: PlanStep) -> list[Service]:
         """The services whose old version must not run while this job changes their data."""

@@ -14,9 +14,10 @@ from swarmlet.control.stacks.plan_steps import keeps_login
 from swarmlet.control.stacks.suitable_nodes import why_no_node_suits
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.dependencies import reachable
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import decode_spec
-from swarmlet.model.stack_plans import Plan, PlanStep
+from swarmlet.model.stack_plans import Plan, PlanStep, StepAction
 from swarmlet.state.plans import running_plan
 from swarmlet.state.store import StoreView
 
@@ -37,7 +38,7 @@ class Pull(NamedTuple):
 
 
 def pulls_of(view: StoreView, plan: Plan) -> Iterator[Pull]:
-    """The new images of the jobs that services stop for, and of those services."""
+    """The new images of the services that stop for a job, and of all that they wait for."""
     held = [step for step in plan.steps if step.stops_for]
     freed = {task.node_id for step in held for task in view.active_tasks(step.service_id)}
     for step in _steps_to_prepare(plan):
@@ -68,11 +69,18 @@ def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Ve
 
 
 def _steps_to_prepare(plan: Plan) -> list[PlanStep]:
-    """The steps of migrations and of the services that stop for them; none after any is taken."""
+    """The steps of services that stop for a job, and all that they wait for; none after a step."""
     if plan.taken:
         return []
-    jobs = {name for step in plan.steps for name in step.stops_for}
-    return [step for step in plan.steps if step.stops_for or step.service in jobs]
+    steps = {step.service: step for step in plan.steps}
+    to_run = {name for name in steps if steps[name].action is StepAction.RUN}
+
+    def awaited_by(name: str) -> list[str]:
+        needed = (need.service for need in steps[name].after if need.required)
+        return [other for other in (*steps[name].stops_for, *needed) if other in to_run]
+
+    names = reachable((name for name in steps if steps[name].stops_for), awaited_by)
+    return [step for step in plan.steps if step.service in names]
 
 
 def _with_new_image(view: StoreView, plan: Plan, step: PlanStep) -> Service | None:

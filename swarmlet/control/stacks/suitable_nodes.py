@@ -12,7 +12,7 @@ from swarmlet.state.store import StoreView
 def why_no_node_suits(view: StoreView, plan: Plan, step: PlanStep) -> str:
     """Why the new version of a service would find no node; "" if it may find one."""
     spec = decode_spec(step.spec)
-    if spec is None:
+    if spec is None or (spec.mode.replicated and not spec.replicas):
         return ""
     live = (node for node in view.nodes() if node.id not in view.down_nodes())
     active = (node for node in live if node.spec.availability is Availability.ACTIVE)

@@ -483,6 +483,40 @@ def test_a_service_behind_the_one_that_waits_for_a_migration_stops_if_it_changes
     assert site.running() == ["web", "worker"]
 
 
+def test_nothing_stops_for_a_migration_if_another_dependency_can_find_no_node(site):
+    cache = "  cache: {<<: *app, deploy: {placement: {constraints: [node.labels.a==b]}}}\n"
+    text = FILE.replace("depends_on: {", "depends_on: {cache: {condition: service_started}, ")
+    site.write(text.replace("  worker:", f"{cache}  worker:"))
+    command = site.up(2, "--wait-timeout=5")
+    assert site.status_of(command) == 9
+    assert "shop_cache: no active node" in error_of(command)
+    assert "stop web" not in site.take_events()
+
+
+def test_a_service_is_pruned_only_when_no_old_version_depends_on_it(cluster):
+    shop = Shop(cluster)
+    app = {"image": "app:1", "pull_policy": "never"}
+    shop.deploy({"services": {"db": app, "web": app | {"depends_on": ["db"]}}}, "--as-compose")
+    broken = shop.start_deploying({"services": {"web": app | {"image": "missing:1"}}}, "--prune")
+    assert cluster.finish(broken).status == 9
+    assert shop.running() == ["db", "web"]
+    shop.deploy({"services": {"web": app | {"image": "app:3"}}}, "--prune")
+    assert shop.images() == {"web": "app:3"}
+
+
+def test_a_restart_warns_that_it_replaces_the_files_of_a_rollback(cluster):
+    shop = Shop(cluster)
+    cluster.env["COMPOSE_PROJECT_NAME"] = "shop"
+    shop.write("services: {web: {image: 'app:1', volumes: ['./site:/site:ro']}}")
+    for content in ("one", "two"):
+        (shop.folder / "site").write_text(content)
+        shop.run("compose up -d --wait")
+    shop.run("compose rollback")
+    assert "that a rollback has brought back" in shop.run("compose restart").err
+    (shop.folder / "site").write_text("three")
+    assert "rollback" not in shop.run("compose restart").err
+
+
 def test_replicas_serve_throughout_a_migration(site):
     command = site.migrating(2, env={"REPLICAS": "2"})
     assert site.versions()["web"] == 1
