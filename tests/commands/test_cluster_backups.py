@@ -10,6 +10,7 @@ from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
 
 from tests.commands.outages import take_down
+from tests.commands.service.helpers import run, writes
 from tests.sim.cluster.archivist import PATH, PLACE, misbehaving
 from tests.sim.cluster.keeper import BACKUPS, writer_spec
 from tests.sim.cluster.laptop.blocking import wait
@@ -188,7 +189,8 @@ def test_check_finds_damaged_backups_and_forgets_them_only_with_consent(cli, clu
     assert result.status == 1
     assert "damaged" in result.err
     assert f"; {repository['Advice']}" in result.err
-    assert cli("backup", "check", "--forget-damaged").status == 7
+    refused = run(cluster, "backup check --forget-damaged")
+    assert (refused.status, writes(refused)) == (7, [])
     assert damaged in store.files["snapshots"]
     cli("backup", "check", "--forget-damaged", "--yes")
     assert damaged not in store.files["snapshots"]

@@ -97,6 +97,7 @@ def test_a_day_before_all_backups_restores_nothing(cluster, cli):
     back_up(cluster, {"file": "old"})
     result = cli(*RESTORE, "--backup", "2029-12-30", "shop_data")
     assert (result.status, files_of(cluster)) == (3, {"file": "spoiled"})
+    assert not cluster.sent(f"POST {DATA}/restore"), "it would change the files only later"
     assert "the oldest backup of volume shop_data is of 2030-01-01" in result.err
 
 
@@ -174,6 +175,7 @@ def test_a_restore_into_another_volume_asks_about_that_one(cluster, cli):
     (folder_of(cluster, "staging_data") / "test").write_text("row")
     assert "Give staging_data a backup of shop_data" in cli(*words).err
     assert files_of(cluster, "staging_data") == {"test": "row"}
+    assert not cluster.sent(f"POST {DATA}/restore"), "it would change the files only later"
     assert cluster.ok(*words, "--yes").out.startswith("staging_data: restored")
     held = {name: files_of(cluster, name) for name in cluster.machines["n1"].engine.volumes}
     assert held == {"shop_data": {"file": "spoiled"}, "staging_data": {"file": "saved"}}

@@ -19,6 +19,9 @@ from swarmlet.client.api import Client
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.stack.compose.paths import PathPlan, volume_name
 
+from tests.commands.outages import take_down
+from tests.commands.stacks.shop import Shop
+
 STOPPED = 7
 TUESDAY = {"table": "tuesday", "log-2": "tuesday"}
 MONDAY = {"table": "monday", "log-1": "monday"}
@@ -84,17 +87,23 @@ def test_a_renamed_project_takes_its_data_along_and_is_asked_before_it_returns(
     assert "its data is in store_" in compose("-p shop up -d", STOPPED).err
 
 
-def test_a_folder_of_settings_is_renamed_freely_if_its_volume_can_be_compared(shop, compose):
+def test_a_folder_of_settings_is_renamed_freely_if_its_volume_can_be_compared(make_cluster):
+    cluster = make_cluster(workers=1)
+    cluster.world.registry.push("db:17")
+    shop = Shop(cluster)
+    up = "compose -p shop up -d"
+    shop.run("node update --availability=pause n1")
     put("conf", {"settings": "mine"})
     mount("./conf:/conf")
-    compose("up -d")
+    shop.run(up)
     Path("conf").rename("config")
     mount("./config:/conf")
-    export = f"GET /swarmlet/volumes/{volume_name('shop', './conf')}/export"
-    shop.cluster.script(export, (500, {"message": "its node is down"}))
-    compose("up -d", STOPPED)
-    shop.cluster.script(export, None)
-    assert "its data is in" not in compose("up -d").err
+    take_down(cluster, "n2")
+    with shop.unchanged():
+        assert "its data is in" in shop.run(up, STOPPED).err
+    cluster.machines["n2"].power_on()
+    cluster.until(shop.running)
+    assert "its data is in" not in shop.run(up).err
 
 
 def test_staging_and_previews_deploy_beside_production_without_a_question(shop, compose, install):

@@ -2,7 +2,10 @@
 
 import pytest
 
-ROUTE = "GET /swarmlet/images/volumes"
+from tests.commands.outages import refusing
+
+PATH = "/swarmlet/images/volumes"
+ROUTE = f"GET {PATH}"
 
 
 @pytest.fixture
@@ -36,15 +39,25 @@ def test_an_image_that_only_an_engine_can_read_is_pulled_for_its_volumes(shop, c
         assert targets(shop) == ["/data"]
 
 
-def test_a_look_up_that_fails_is_repeated_with_a_pull_only_for_a_new_image(shop, compose):
+def test_an_unchanged_image_that_nobody_can_read_keeps_its_volumes_without_a_pull(
+    shop, compose, registry
+):
+    registry.throttled = {"daemon"}
+    compose("up -d")
+    with refusing(shop.engine, "/images/.*/json", "it hangs"):
+        assert shop.cluster.get(f"{PATH}?image={shop.images()['db']}")["Volumes"] is None
+        assert "gets no volume" not in compose("up -d").err
+    assert targets(shop) == ["/data"]
+    assert len(pulls_for_volumes(shop)) == 1, "only that of the first deployment"
+
+
+def test_a_look_up_that_a_broken_manager_fails_is_repeated_with_a_pull(shop, compose):
     def fail_without_pull(request):
-        return None if "pull" in request.query else (503, {"message": "no leader"})
+        return None if "pull" in request.query else (500, {"message": "internal error"})
 
     shop.cluster.script(ROUTE, fail_without_pull)
-    for _ in range(2):
-        compose("up -d")
-        assert targets(shop) == ["/data"]
-    assert len(pulls_for_volumes(shop)) == 1
+    compose("up -d")
+    assert targets(shop) == ["/data"]
 
 
 def test_an_image_that_exists_and_cannot_be_read_is_refused(shop, compose, registry):

@@ -86,6 +86,26 @@ def test_a_lost_node_with_the_only_data_needs_force(make_encrypted, words):
         assert data in warning
 
 
+@pytest.mark.parametrize("data", ["volume data", "app:1"])
+def test_a_volume_alone_or_an_image_alone_keeps_a_lost_node_in_the_cluster(make_encrypted, data):
+    cluster, logins = make_encrypted(workers=1, spare=1)
+    lost = cluster.machines["n2"]
+    if data == "app:1":
+        cluster.ok("update", "--image-copies=1", "--image-worker-push=true")
+        wait(push_to_store, lost, data)
+    else:
+        add_database(cluster, "n2")
+    cluster.machines["n3"].hostname = "n2"
+    with cluster.world.isolated(lost):
+        cluster.until(cluster.world.view.down_nodes)
+        for words in ("rm n2", "rm --uninstall --yes n2", "add --replace n2 root@n3"):
+            refused = logins.run("node", *words.split())
+            assert (refused.status, names(cluster)) == (1, ["n1", "n2"])
+            assert data in refused.err
+    assert "uninstall n2" not in logins.steps
+    assert "n3" not in logins.copies
+
+
 def test_forced_removal_does_not_warn_of_images_that_the_node_hands_over(make_logins):
     cluster, _ = make_logins(workers=1)
     cluster.ok("update", "--image-copies=1", "--image-worker-push=true")
@@ -198,13 +218,17 @@ def test_uninstall_first_repairs_a_daemon_that_cannot_start(make_logins, monkeyp
 def test_uninstall_shows_what_would_be_lost_and_asks_first(make_logins):
     cluster, logins = make_logins(managers=3)
     add_database(cluster, "n3")
-    for name, volume in (("n3", "old"), ("n3", "a" * 64), ("n2", "cache")):
+    for name, volume in (("n3", "old"), ("n3", "a" * 64), ("n2", "cache"), ("n2", "mail")):
         cluster.machines[name].engine.create_volume(volume, {})
+    cluster.create(writer_spec("mail", "mail", {"swarmlet.volumes.copies": "3"}))
+    cluster.until(lambda: len(cluster.world.view.volumes.get("mail").copies) == 2)
     for answer in (None, NO_ROUTE):
         cluster.script(node_route(cluster, "n3", "reboot"), answer)
         result = logins.run("node", "rm", "--uninstall", "n3")
         assert (result.status, logins.steps) == (7, [])
-        for text in ("the drain has copied it", "2 managers, of which none", "it: old (local)\n"):
+        left_behind = result.err.partition("with it: ")[2].splitlines()[0]
+        assert sorted(left_behind.split(", ")) == ["mail (copy)", "old (local)"]
+        for text in ("the drain has copied it", "2 managers, of which none"):
             assert text in result.err
 
 
@@ -230,6 +254,7 @@ def test_uninstall_does_not_wait_for_ever_for_a_volume_that_no_node_takes(
     assert "or add --force" in logins.run(*UNINSTALL, "n2").err
     assert logins.steps == ["drain n2"]
     assert "or add --force" not in logins.run(*UNINSTALL, "--force", "n2").err
+    assert logins.steps[-2:] == ["uninstall n2", "delete n2"]
     assert names(cluster) == ["n1"]
 
 

@@ -1,11 +1,13 @@
 """``service history``, and the rollback to one of its versions."""
 
 import json
+import random
 import re
 
 import pytest
 from swarmlet import __version__
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.state.history import SPEC_BYTES
 
 from tests.commands.service.helpers import container_spec, create, run, start, update
 from tests.sim.cluster.edges import returning
@@ -84,15 +86,19 @@ def test_inspect_pretty_lists_no_changes_if_an_older_manager_has_no_history(clus
     assert "Changed:" not in cluster.ok("service", "inspect", "--pretty", "web").out
 
 
-def test_history_shows_a_change_by_dockers_client_whose_fields_were_not_stored(cluster, cli):
-    create(cluster)
-    [change] = changes(cluster)
-    change |= {"Action": "update", "Differences": None}
-    change["Author"]["Program"] = "Docker-Client/28.3.0 (linux)"
-    cluster.script("GET /swarmlet/services/web/history", (200, [change]))
+def test_history_shows_a_change_by_dockers_client_whose_fields_were_not_stored(
+    cluster, cli, monkeypatch
+):
+    monkeypatch.setattr("swarmlet.client.api._PROGRAM", "Docker-Client/28.3.0 (linux)")
+    too_large = random.Random(0).randbytes(SPEC_BYTES).hex()
+    create(cluster, f"--replicas 0 --env A={too_large}")
+    for value in "12":
+        update(cluster, f"--env-add A={value}")
+    version = changes(cluster)[1]["Version"]["Index"]
     note = "the changed fields are not stored"
-    assert cli("service", "history", "web").out.endswith(f"Docker-Client/28.3.0   {note}\n")
-    assert cli("service", "history", "web", "--diff").out.splitlines()[1:] == [f"  {note}"]
+    row = cli("service", "history", "web").out.splitlines()[2]
+    assert row.endswith(f"Docker-Client/28.3.0   {note}")
+    assert cli("service", "history", "web", "--diff", version).out.splitlines()[1:] == [f"  {note}"]
 
 
 def test_rollback_returns_to_the_previous_or_the_given_version(cluster):

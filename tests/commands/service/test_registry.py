@@ -301,7 +301,8 @@ def test_one_image_for_another_processor_stops_the_whole_deployment(cluster, reg
     result = run(cluster, "stack deploy -c stack.yml shop")
     assert result.status != 0
     assert "linux/arm64" in result.err
-    assert not cluster.sent("POST /services/create")
+    cluster.sleep(1)  # the leader may act after the command has ended
+    assert images(cluster) == {}
 
 
 def test_a_deployment_goes_on_if_an_older_manager_checks_no_platforms(cluster, published):
@@ -340,7 +341,7 @@ def test_with_registry_auth_renews_the_login_of_an_unchanged_service(cluster, de
     log_in(cluster, "second")
     cluster.ok("service", "update", "--with-registry-auth", "shop_db")
     assert stored_password(cluster, "shop_db") == "second"
-    assert not cluster.sent(f"POST /services/{cluster.get('/services/shop_db')['ID']}/update")
+    assert "PreviousSpec" not in cluster.get("/services/shop_db")
     Path("config.json").unlink()
     assert "no login for" in run(cluster, "service update --with-registry-auth shop_db").err
 

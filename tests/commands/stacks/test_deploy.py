@@ -214,6 +214,18 @@ def test_a_service_that_somebody_else_has_just_removed_counts_as_pruned(shop):
     assert shop.services() == ["db", "web"]
 
 
+def test_with_older_managers_a_service_that_goes_just_before_its_pruning_is_no_error(shop):
+    def remove_first(request):
+        shop.cluster.delete(request.path)
+
+    shop.refuse_plans()
+    shop.deploy(WITH_OLD)
+    route = f"DELETE /services/{shop.service('old')['ID']}"
+    shop.cluster.script(route, remove_first)
+    shop.deploy(SHOP, "--prune", "-d")
+    assert (shop.services(), len(shop.cluster.sent(route))) == (["db", "web"], 1)
+
+
 @pytest.mark.parametrize(("image", "is_refused"), [("app:2", True), ("serves:2", False)])
 def test_a_renamed_service_never_writes_beside_its_old_self(shop, image, is_refused):
     text = "{services: {%s: {image: '%s', volumes: ['data:%s']}}, volumes: {data: }}"

@@ -16,12 +16,31 @@ def shop(make_cluster):
     return shop
 
 
-def test_a_writable_folder_is_sent_only_on_request_while_a_silent_node_may_have_its_data(shop):
+@pytest.mark.parametrize("option", ["--send", "--no-send"])
+def test_a_writable_folder_is_sent_only_on_request_while_a_silent_node_may_have_its_data(
+    shop, option
+):
     silence(shop.cluster, "n2")
     with shop.unchanged():
         refusal = shop.deploy(STACK, "--as-compose", status=8)
     assert "node n2 does not say whether it has data for ./data" in refusal.err
-    shop.deploy(STACK, "--as-compose", "--detach", "--send", "./data")
+    shop.run("compose -p shop config")
+    shop.deploy(STACK, "--as-compose", "--detach", option, "./data")
+    assert bool(shop.container("web").get("Secrets")) == (option == "--send")
+
+
+def test_a_stack_that_remembers_its_folders_is_deployed_beside_a_silent_node(shop):
+    without_a_volume_yet = STACK.replace("volumes:", "scale: 0, volumes:")
+    shop.deploy(without_a_volume_yet, "--as-compose")
+    silence(shop.cluster, "n2")
+    assert "n2" not in shop.deploy(STACK, "--detach").err
+
+
+def test_a_folder_without_files_is_deployed_beside_a_silent_node(shop):
+    (shop.folder / "data/rows").unlink()
+    silence(shop.cluster, "n2")
+    shop.deploy(STACK, "--as-compose", "--detach")
+    assert shop.services() == ["web"]
 
 
 def test_a_node_that_is_down_does_not_hold_up_a_new_project(shop):

@@ -61,11 +61,14 @@ def test_only_the_last_stage_lets_machines_join_over_a_public_address():
 
 
 @pytest.mark.parametrize("is_older", [False, True])
-def test_encryption_stays_off_if_a_firewall_blocks_the_tunnels(cli, cluster, is_older):
+def test_encryption_stays_off_if_a_firewall_blocks_the_tunnels(cluster, is_older):
     if is_older:
         cluster.script("POST /swarmlet/encryption/change", (501, {"message": "an older manager"}))
     cluster.machines["n2"].host.blocked_devices.add(ENCRYPTED_DEVICE)
-    result = cli("update", "--encrypt")
+    command = cluster.start("update", "--encrypt")
+    cluster.until(lambda: command.has_ended or stage(cluster) == "send")
+    assert stage(cluster) != "send", "the nodes would send into tunnels that do not work"
+    result = command.result
     assert (result.status, stage(cluster)) == (1, "false")
     assert "4793" in result.err
 
@@ -89,6 +92,7 @@ def test_an_older_daemon_is_not_asked_to_encrypt(cli, cluster):
     for command in ("init", "update"):
         assert "older release" in cli(command, "--encrypt").err
         assert not cluster.sent(f"POST /swarm/{command}")
+    assert not cluster.sent("POST /swarmlet/encryption/change")
 
 
 def test_with_older_managers_the_command_goes_on_from_the_stage_of_a_killed_one(cluster):

@@ -2,6 +2,7 @@
 
 import pytest
 from swarmlet.cli.common import polling
+from swarmlet.model.specs import Role
 
 from tests.commands.outages import silence, take_down
 from tests.sim.cluster.image_store import push_to_store
@@ -67,12 +68,23 @@ def test_draining_a_drained_node_sends_no_update(cluster, update_route):
     assert len(cluster.sent(update_route)) == 1
 
 
-def test_demoting_a_worker_still_lets_the_daemon_finish_a_demotion(cli, cluster, update_route):
+def test_a_repeated_demotion_fails_until_the_first_is_complete(make_cluster):
+    cluster = make_cluster(managers=3)
+    node_id = cluster.machines["n2"].node_id
+    first = cluster.start("node", "demote", "n2")
+    while cluster.world.view.node(node_id).spec.role is Role.MANAGER:
+        assert not first.has_ended, first.err
+        cluster.sleep(0.001)
+    cluster.machines["n3"].power_off()  # the demotion is accepted, but now the quorum needs n2
+    for unfinished in (cluster.finish(first), cluster.run("node", "demote", "n2")):
+        assert unfinished[:2] == (6, ""), unfinished.err
+        assert "has not become a worker" in unfinished.err
+    cluster.machines["n3"].power_on()
+    cluster.ok("node", "demote", "n2")
+
+
+def test_a_node_is_called_a_worker_already_only_if_the_daemon_answers(cli, cluster, update_route):
     assert "already a worker" in cli("node", "demote", "n2").out
-    cluster.script(update_route, (503, {"message": "node n2 has not become a worker"}))
-    unfinished = cli("node", "demote", "n2")
-    assert unfinished.status
-    assert "has not become a worker" in unfinished.err
     cluster.script(update_route, LOST)
     assert cli("node", "demote", "n2")[:2] == (6, "")
 

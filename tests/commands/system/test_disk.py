@@ -10,6 +10,7 @@ from swarmlet.model.disks import DiskSpace
 from swarmlet.model.volumes.requests import ASIDE_LABEL, SNAPSHOTS
 
 from tests.commands.outages import refusing, silence, take_down
+from tests.commands.service.helpers import run, writes
 from tests.sim.cluster.host.storage import ANONYMOUS
 from tests.sim.cluster.image_store import push_to_store
 from tests.sim.cluster.laptop.blocking import wait
@@ -63,10 +64,10 @@ def test_df_on_a_worker_shows_only_that_node(cluster):
     assert row.startswith("n2     2 (20B)")
 
 
-def test_prune_on_a_pipe_shows_a_preview_and_removes_nothing(cluster, cli):
+def test_prune_on_a_pipe_shows_a_preview_and_removes_nothing(cluster):
     before = contents(cluster)
-    done = cli("system", "prune")
-    assert done.status == 7
+    done = run(cluster, "system prune")
+    assert (done.status, writes(done)) == (7, [])
     assert "n2     1 (10B)      1 (100B)   0         1 (8B)        118B" in done.err
     assert "This removes all of the above (236B), and unused networks." in done.err
     assert "add --yes" in done.err
