@@ -83,7 +83,7 @@ def test_network_doctor_reports_an_unresponsive_node_as_a_problem(cluster, cli):
     [row] = (row for row in rows_of(result) if row["Where"] == "n2")
     assert (result.status, row["Check"], row["Result"]) == (1, "control port", "problem")
     assert "timed out" in row["Detail"]
-    assert row["Fix"]
+    assert "n2 runs, because the leader receives its heartbeats" in row["Fix"]
 
 
 def test_network_doctor_does_not_query_a_node_that_is_down(cluster, cli):

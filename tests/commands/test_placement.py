@@ -27,7 +27,7 @@ def test_rebalance_dry_run_shows_moves_and_skipped_services(uneven):
     result = uneven.ok("rebalance", "--dry-run", "web", "db")
     assert uneven.sent("POST /swarmlet/rebalance")[0].body["Services"] == ["web", "db"]
     assert re.fullmatch(r".*\n(web\.\d +n1 +n2 +start-first\n){2}", result.out)
-    assert re.fullmatch(r"db stays: .+\n2 tasks would move.\n", result.err)
+    assert re.fullmatch(r"db stays: its data is local\n2 tasks would move.\n", result.err)
     uneven.sleep(10)
     assert nodes_of_web(uneven) == ["n1"] * 4
 

@@ -2,7 +2,7 @@
 
 from swarmlet.cli.tree import COMPLETING
 
-from tests.commands.service.helpers import create, deploy, skip_time
+from tests.commands.service.helpers import create, deploy, skip_time, tasks
 
 
 def press_tab(cluster, line):
@@ -69,6 +69,13 @@ def test_completion_offers_matching_candidates_with_descriptions(make_cluster):
         cluster.ok(noun, "create", f"site.{noun}", "-", stdin="x")
     skip_time(cluster, 7200)
     assert {line: candidates(cluster, press_tab(cluster, line)) for line, _ in CASES} == dict(CASES)
+
+
+def test_completion_also_offers_a_task_that_does_not_run_yet(cluster):
+    create(cluster, "--health-cmd true --health-interval 1h", image="deaf:1")
+    cluster.until(lambda: tasks(cluster, state="starting"))
+    assert candidates(cluster, press_tab(cluster, "exec web.")) == "web.1|starting on n1"
+    assert candidates(cluster, press_tab(cluster, "service scale ")) == "web=|0/1"
 
 
 def test_a_projects_services_are_completed_from_its_file(cluster, tmp_path):

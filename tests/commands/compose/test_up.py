@@ -137,6 +137,19 @@ def test_even_without_wait_a_service_must_start(compose, shop):
     assert "no suitable node" in compose("up -d --wait-timeout 25", 9).err
 
 
+@pytest.mark.parametrize("takes_plans", [True, False])
+def test_a_service_whose_image_is_still_being_pulled_has_not_started(compose, shop, takes_plans):
+    def slow_down_after_the_lookup(_request):
+        shop.cluster.world.registry.delays["reg.test"] = 100
+
+    if not takes_plans:
+        shop.refuse_plans()
+    shop.cluster.world.registry.push("reg.test/app:1")
+    shop.cluster.script("POST /networks/create", slow_down_after_the_lookup)
+    shop.write("services: {web: {image: 'reg.test/app:1', restart: always}}")
+    assert "1 preparing" in compose("up -d --wait-timeout 25", 9).err
+
+
 def test_a_service_that_runs_only_between_its_crashes_has_not_converged(compose, shop):
     shop.write("services: {web: {image: 'crashes:1', restart: always}}")
     assert "shop_web was started, but does not serve yet" in compose("up -d").err

@@ -70,7 +70,7 @@ def test_a_job_survives_a_lost_leader_and_a_power_cut_reruns_none_of_its_tasks(m
     boot(cluster, *cluster.machines)
     wait_ready(cluster)
     create(cluster, "after", "--mode=global-job", image="completes:1")
-    assert "6/6 completed" in progress(cluster, "sums")
+    assert progress(cluster, "sums") == "0/3 (6/6 completed)\n"
     assert start_times() == before
 
 
@@ -83,7 +83,7 @@ def test_deploying_a_stack_of_jobs_waits_until_they_complete(make_cluster):
     assert "service once_migrate: 3/3 job complete" in again.err
     assert "service once_prepare  unchanged" in again.err
     assert cluster.world.completions == {"once_migrate": 6, "once_prepare": 2}
-    assert "2/2 completed" in progress(cluster, "once_prepare")
+    assert progress(cluster, "once_prepare") == "0/0 (2/2 completed)\n"
 
 
 def test_a_run_that_hangs_blocks_the_next_until_it_is_stopped(make_cluster):

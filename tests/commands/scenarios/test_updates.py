@@ -6,6 +6,7 @@ import pytest
 
 from tests.commands.scenarios.nodes import ask, daemon_stopped, wait_new_leader
 from tests.commands.scenarios.services import containers, create, running, starts, tasks
+from tests.sim.cluster.edges import returning
 
 UPDATE = ("service", "update", "--no-resolve-image")
 
@@ -87,7 +88,13 @@ def test_a_failing_update_rolls_back_by_itself_and_touches_no_container(cluster)
     assert "does not have a previous spec" in ask(cluster, "n1", "POST", path, service["Spec"]).body
 
 
-def test_service_update_reports_an_automatic_rollback_and_the_history_lists_it(make_cluster):
+def test_service_update_reports_an_automatic_rollback_and_the_history_lists_it(
+    make_cluster, monkeypatch
+):
+    # Only a real socket tells who is at its other end.
+    monkeypatch.setattr(
+        "swarmlet.api.routes.service_history.identify_local_user", returning(("root", "", 0))
+    )
     cluster = make_cluster(managers=2)
     create(cluster, "web", "--update-failure-action=rollback")
     result = cluster.run(*UPDATE, "--image=crashes:1", "web", on="n2")
@@ -97,8 +104,8 @@ def test_service_update_reports_an_automatic_rollback_and_the_history_lists_it(m
     history = cluster.ok("service", "history", "web", "--format={{.Who}}|{{.From}}|{{.Change}}")
     rollback, update, creation = history.out.splitlines()
     assert rollback.startswith("the cluster||rolled back: ")
-    assert "|n2|" in update
-    assert creation.endswith("|n1|created")
+    assert update.startswith("root|n2|")
+    assert creation == "root|n1|created"
 
 
 def test_labels_update_settings_and_scaling_restart_no_task(cluster):

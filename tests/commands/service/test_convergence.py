@@ -69,13 +69,13 @@ def test_waiting_for_a_task_that_never_listens_fails(cluster):
     result = run(cluster, f"{CREATE} --route shop.test,port=80 --ready-timeout 30s deaf:1")
     assert result.status == 9
     assert "web made no progress" in result.err
-    assert "port 80" in result.err
+    assert "it does not listen at port 80" in result.err
 
 
 def test_a_command_waits_until_the_update_itself_gives_up_on_tasks_that_never_listen(cluster):
     options = "--replicas 3 --ready-timeout 30s --update-failure-action continue"
     start(cluster, f"--route shop.test,port=80 --update-order start-first {options}")
     result = run(cluster, "service update --image deaf:1 web")
-    assert "port 80" in result.err
+    assert "it does not listen at port 80" in result.err
     assert "web did not converge: " in result.err
     assert "made no progress" not in result.err

@@ -49,7 +49,9 @@ def test_why_shows_a_failing_health_check_before_the_task_is_stopped(cluster):
 def test_the_failing_check_of_a_scheduled_job_is_shown(cluster):
     create(cluster, f"{PATIENT} --mode replicated-job --schedule '* * * * *'", image="deaf:1")
     until_a_check_fails(cluster)
-    assert why(cluster)[1] == f"  web.0 on n1: {CHECK}"
+    _, check, schedule, *_ = why(cluster)
+    assert check == f"  web.0 on n1: {CHECK}"
+    assert schedule.startswith("Schedule: ")
 
 
 def test_why_prints_a_health_check_error_once_if_it_also_ended_the_previous_task(cluster):

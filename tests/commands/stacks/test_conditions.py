@@ -51,13 +51,27 @@ def needs_db(condition, more="", name="web"):
     ],
 )
 def test_a_service_starts_when_its_condition_holds(shop, up, condition, db, error):
-    assert error in up(db, needs_db(condition), status=9 if error else 0).err
+    said = up(db, needs_db(condition), status=9 if error else 0).err
+    assert error in said
+    assert ("error: shop_db" in said) == bool(error)
     assert shop.services() == (["db"] if error else ["db", "web"])
     assert ("web" in shop.running()) == (not error)
 
 
 @pytest.mark.parametrize("db", ["unhealthy", "failing", "ending"])
 def test_a_dependency_counts_as_started_whatever_has_become_of_it_since(shop, db):
+    """The slow pull of another dependency keeps web waiting until db has failed or ended."""
+    shop.cluster.world.registry.push("reg.test/db:1")
+    shop.cluster.world.registry.delays["reg.test"] = 7
+    web = "web: {image: 'app:1', depends_on: [db, slow]}"
+    text = f"services: {{db: {{{DB[db]}}}, slow: {{{DB['pulling']}}}, {web}}}"
+    shop.deploy(text, "--as-compose", "--detach", "--timeout=20s")
+    shop.cluster.until(lambda: "web" in shop.running())
+
+
+@pytest.mark.parametrize("db", ["unhealthy", "failing", "ending"])
+def test_with_older_managers_a_command_that_missed_the_start_of_a_dependency_goes_on(shop, db):
+    shop.refuse_plans()
     text = f"services: {{db: {{{DB[db]}}}, {needs_db('started')}}}"
     command = shop.start_deploying(text, "--as-compose", "--detach")
     shop.engine.on_create = command.suspend

@@ -85,10 +85,15 @@ def test_a_timeout_waits_for_all_replicas_of_a_service_that_was_once_rolled_back
     assert "shop_web did not converge within 20 s: 1 of 2 tasks run" in result.err
 
 
+@pytest.mark.parametrize("manager_warns", [True, False])
 @pytest.mark.parametrize("options", [("-d",), ("-d", "--quiet"), ("--dry-run",)])
-def test_deploy_warns_once_if_a_mount_changes_to_another_volume(shop, options):
+def test_deploy_warns_once_if_a_mount_changes_to_another_volume(shop, options, manager_warns):
     text = "services: {db: {image: 'app:1', volumes: ['data:/data']}}\nvolumes: {data: {%s}}"
     shop.deploy(text % "name: app_data")
+    if not manager_warns:
+        shop.refuse_plans()
+        route = f"POST /services/{shop.service('db')['ID']}/update"
+        shop.cluster.script(route, (200, {"Warnings": None}))
     warning = (
         "warning: service shop_db: /data changes from volume app_data to volume shop_data; "
         "the data is not copied: if you still need it, mount it again"
@@ -519,6 +524,24 @@ def test_a_restart_limit_that_is_never_reached_is_warned_of_once(shop):
         "the limit of 3 restarts is never reached: "
     )
     assert shop.run("stack validate compose.yml").err.startswith(warning)
+
+
+@pytest.mark.parametrize("sends_only_texts", [False, True])
+def test_another_warning_of_the_manager_is_printed_beside_that_of_the_restart_limit(
+    shop, sends_only_texts
+):
+    def answer_as_0_4(request):
+        answer = shop.cluster.post("/services/create", request.body)
+        return 201, {"ID": answer["ID"], "Warnings": answer["Warnings"]}
+
+    if sends_only_texts:
+        shop.refuse_plans()
+        shop.cluster.script("POST /services/create", answer_as_0_4)
+    text = NEVER_REACHED.replace("deploy: {", "deploy: {update_config: {order: start-first}, ")
+    text += "    ports: [{target: 80, published: 8080, mode: host}]"
+    said = shop.deploy(text, "-d").err
+    assert said.count("is never reached") == 1
+    assert said.count("warning: UpdateConfig.Order: start-first needs a node") == 1
 
 
 SCHEDULED = """

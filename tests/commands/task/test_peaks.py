@@ -106,7 +106,7 @@ def test_a_node_that_does_not_answer_is_named_and_fails_the_command(make_cluster
     cluster.sleep(30)
     done = cluster.run("stats", "--since", "1h")
     assert (done.status, len(done.out.splitlines())) == (1, 2)
-    assert "n2 is not included: " in done.err
+    assert f"n2 is not included: node {cluster.get('/nodes/n2')['ID']} is down" in done.err
     assert "n2 did not answer" in cluster.run("stats", "--since", "1h", "n2").err
 
 

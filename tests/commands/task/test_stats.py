@@ -52,7 +52,7 @@ def test_stats_warns_when_the_managers_lose_their_quorum(make_cluster):
     cluster.until(lambda: command.out)
     assert "may be old" not in command.err
     lose_quorum(cluster)
-    cluster.until(lambda: "warning: this may be old: " in command.err)
+    cluster.until(lambda: "warning: this may be old: the swarm has no leader" in command.err)
 
 
 def test_stats_filters_by_service_stack_or_task(cluster, cli, busy):

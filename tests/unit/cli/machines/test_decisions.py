@@ -5,7 +5,7 @@ from swarmlet.cli.machines.core import network, plan
 from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts, parse_system_facts
 from swarmlet.cli.machines.core.network import FailedProbe
 from swarmlet.cli.machines.core.plan import ClusterNode, ClusterPorts
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
 
 
@@ -137,3 +137,10 @@ def test_manager_is_not_restarted_if_the_quorum_needs_it(count, down, is_refused
 def test_an_upgrade_stops_for_new_problems_and_for_failed_essential_checks():
     problems = plan.upgrade_problems(_failing("peers", "firewall", "engine"), {"peers", "engine"})
     assert [problem.check for problem in problems] == ["firewall", "engine"]
+
+
+def test_the_start_of_an_id_names_the_node_to_replace_only_if_no_other_id_starts_so():
+    lost = [ClusterNode(f"id-{name}-0", name, is_ready=False) for name in ("w1", "w2")]
+    assert plan.find_replaced("id-w2", NodeFacts(), lost) == lost[1]
+    with pytest.raises(NotFound, match="2 nodes have the name id-w"):
+        plan.find_replaced("id-w", NodeFacts(), lost)

@@ -29,6 +29,11 @@ def test_events_that_are_split_across_chunks_get_one_line_each(api, cli):
     assert (second, result.status) == (first, 0)
 
 
+def test_json_has_each_event_as_the_daemon_has_sent_it(api, cli):
+    api.on("GET /events", Pieces([json.dumps(EVENT).encode() + b"\n"]))
+    assert json.loads(cli("events", "--format", "json").out) == EVENT
+
+
 def test_interrupted_event_stream_is_an_error(api, cli):
     """A script must not mistake it for a lack of events."""
     api.on("GET /events", Pieces([], cut=True))
