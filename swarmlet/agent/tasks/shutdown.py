@@ -11,7 +11,7 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.agent.core.lifecycle import ShutdownPhase
+from swarmlet.agent.core.lifecycle import ShutdownPhase, runs_once
 from swarmlet.agent.networks import drain
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles, TaskPersister
@@ -112,6 +112,9 @@ class TaskShutdown:
         if _takes_clients(main):
             await self._await_successor(main.task)
         await self._withdraw(main)
+        # A process is seen to end before the engine tells its exit code. From the next phase on,
+        # 0 counts as obeying the signal, and a finished migration would run again after the boot.
+        await _wait_for(lambda: not _may_have_completed(main), ENGINE_MARGIN)
         members = [main, *self._handles.sidecars_of(main)]
         for member in members:
             member.observe(shutdown=ShutdownPhase.STOPPING)
@@ -170,6 +173,14 @@ def _is_underway(handle: TaskHandle) -> bool:
 
 def _has_ended(handle: TaskHandle) -> bool:
     return handle.halted or not handle.has_process
+
+
+def _may_have_completed(handle: TaskHandle) -> bool:
+    """Whether a task that runs once has lost its process, and its success is yet to be recorded."""
+    container = handle.observed.container
+    if container is None or not (handle.halted and runs_once(handle.task) and _is_underway(handle)):
+        return False
+    return container.running or container.exit_code == 0
 
 
 def _takes_clients(handle: TaskHandle) -> bool:

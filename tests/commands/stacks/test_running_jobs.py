@@ -1,8 +1,11 @@
 """Drains, reboots and Docker's client let the job of a deployment end."""
 
+from unittest import mock
+
 import pytest
 from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.objects import HostShutdown
+from swarmlet.runtime.polling import poll_until
 
 from tests.commands.stacks.shop import Shop
 from tests.commands.stacks.test_start_order import on
@@ -154,10 +157,21 @@ def begin_shutdown(cluster, kind):
 
 
 def test_a_plain_reboot_lets_a_migration_end_and_does_not_run_it_again(cluster):
-    shop = begin_shutdown(cluster, HostShutdown.REBOOT)
-    cluster.sleep(30)
+    exited = set()
+
+    async def wait_process_exit(_pid, container_id):
+        await poll_until(lambda: container_id in exited, period=1)
+        return True
+
+    with mock.patch("swarmlet.agent.tasks.monitor.wait_process_exit", wait_process_exit):
+        shop = begin_shutdown(cluster, HostShutdown.REBOOT)
+        cluster.sleep(30)
     assert shop.running() == ["db", "mail", "migrate"]
-    end_migration(shop, "n1")
+    # The kernel reports the end of the process before the engine reports its exit code.
+    job = shop.containers("migrate")[0]["Id"]
+    exited.add(job)
+    cluster.sleep(2)
+    cluster.machines["n1"].engine.end(job, 0)
     cluster.until(lambda: cluster.machines["n1"].shutdown is None)
     cluster.machines["n1"].power_on()
     cluster.until(lambda: shop.running() == ["db", "mail", "web"], within=60)
