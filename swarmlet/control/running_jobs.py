@@ -46,7 +46,7 @@ def runs_already(view: StoreView, job: Service, spec: ServiceSpec) -> bool:
     if view.format < formats.V0_3 or not is_deployed_job(view, job):
         return False
     if job.is_stopped:
-        return False  # a rollback has given it another spec than its tasks have
+        return False  # a rollback may have given it another spec than its tasks have
     is_running = any(task.is_active for task in tasks_at_work(view, job))
     return is_running and is_sent_again(view, job.spec, spec)
 

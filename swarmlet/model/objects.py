@@ -491,7 +491,7 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """The current run of a job, counted from 0, and when it began.
 
-    ``is_stopped``: the job starts no further task, after a rollback of its stack or an import.
+    ``is_stopped``: the job starts no further task, after a rollback, a failed plan or an import.
     """
 
     iteration: int = 0

@@ -3,18 +3,22 @@
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.stacks import turns
 from swarmlet.control.stacks.conditions import running_migrations
 from swarmlet.control.stacks.plan_runner import PlanRunner, PlanTimers
 from swarmlet.control.stacks.pulls import PullResults
+from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service
 from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanState
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state.commands import AnyCommand, EndPlan, SetStopped
+from swarmlet.state.commands import AnyCommand, EndPlan, PutService, SetStopped
 from swarmlet.state.plans import open_plans, running_plan
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import ChangeSet, StoreView
+from swarmlet.state.task_claims import has_completed
 
 #: The interval at which an open plan is checked. Each level of ``depends_on`` may wait this long.
 CHECK_INTERVAL: Final = SECOND // 5
@@ -49,7 +53,8 @@ class PlanSupervisor:
         for stack in sorted(stacks):
             held = held_for_job(view, stack)
             if held and _may_start_again(view, stack):
-                commands += (SetStopped(id=s.id, is_stopped=False, for_job=True) for s in held)
+                starts = [SetStopped(id=s.id, is_stopped=False, for_job=True) for s in held]
+                commands += list(_end_further_tries(view, stack, held)) or starts
             line = open_plans(view, stack)
             if line or held:
                 wakeups[stack] = Instant(now + CHECK_INTERVAL)
@@ -88,6 +93,19 @@ def _may_start_again(view: StoreView, stack: str) -> bool:
     if running_plan(view, stack) or turns.unfinished_version(view, stack):
         return False
     return not running_migrations(view, stack)
+
+
+def _end_further_tries(view: StoreView, stack: str, held: list[Service]) -> Iterator[PutService]:
+    """A migration that waits for a node or a restart must not run beside the old programs."""
+    ids = {service.id for service in held}
+    steps = (step for plan in view.plans.get(stack, ()) for step in plan.steps)
+    names = {name for step in steps if step.service_id in ids for name in step.stops_for}
+    for job in filter(None, map(view.service_by_name, sorted(names))):
+        if job.job_status is None or job.is_stopped or has_completed(view, job):
+            continue
+        if view.active_tasks(job.id) or restart_policy(job.spec.task_template).condition != "none":
+            stopped = replace(job, job_status=replace(job.job_status, is_stopped=True))
+            yield PutService(service=stopped, expect=job.version, keeps_execution=True)
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:

@@ -120,7 +120,7 @@ class PlanJudge:
         if health.state is ServiceState.SCHEDULED:
             return None
         if service.is_stopped and not health.converged and not health.counts.running:
-            return Verdict(Readiness.FAILED, "a rollback has kept the job from completing")
+            return Verdict(Readiness.FAILED, "a rollback or a failure has ended the job's tries")
         for problem in health.reasons:
             # An update decides by its own settings, and may be about to roll back.
             if self._can_never_start(problem) and not service.is_updating:

@@ -231,9 +231,12 @@ def _job_step(
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
-    """The line of ``service why`` about a job that a stack rollback has stopped."""
+    """The line of ``service why`` about a job that a rollback or a failed plan has stopped."""
     if service.is_stopped and not has_completed(view, service):
-        yield "its stack was rolled back, so it starts no task until it is deployed or updated"
+        yield (
+            "its deployment failed or its stack was rolled back, "
+            "so it starts no task until it is deployed or updated"
+        )
 
 
 def _with_adjustments(

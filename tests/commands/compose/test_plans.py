@@ -517,6 +517,24 @@ def test_a_restart_warns_that_it_replaces_the_files_of_a_rollback(cluster):
     assert "rollback" not in shop.run("compose restart").err
 
 
+def test_a_migration_is_not_tried_again_once_the_old_program_is_back(site):
+    policy = "deploy: {restart_policy: {condition: on-failure, delay: 15s}}"
+    text = FILE.replace('image: "app:2"', f'image: "app:2", {policy}')
+    site.write(text.replace("worker: {", "worker: {labels: {v: '1'}, "))
+    command = site.up(2, "--wait-timeout=8")
+    site.end_migration(1)
+    assert site.status_of(command) == 9
+    site.until_runs(web=1)
+    site.cluster.sleep(15)
+    assert site.running() == ["web", "worker"]
+    assert "shop_migrate" in site.run("status", 9).out
+    command = site.up(2)
+    site.until_runs(migrate=2)
+    assert "web" not in site.running()
+    site.end_migration()
+    assert site.status_of(command) == 0, command.err
+
+
 def test_replicas_serve_throughout_a_migration(site):
     command = site.migrating(2, env={"REPLICAS": "2"})
     assert site.versions()["web"] == 1
