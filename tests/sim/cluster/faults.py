@@ -337,6 +337,11 @@ class Faults:
                 await trio.sleep(1.0)
         manager = machine.manager
         if not is_total and world.leader() and manager and machine in world.checks.doubted:
+            is_removed = world.leader().manager.replica.view.node(machine.node_id) is None
+            if is_removed and len(manager.replica.view.nodes()) == 1:
+                # It has nobody to ask, and no node calls it. Only its admin can end that.
+                await machine.call("POST", "/swarm/leave?force=true")
+                return
             leads = manager.member.leadership.is_leader
             world.checks.require(not leads, 2, f"{machine} leads a second cluster from an old disk")
 
