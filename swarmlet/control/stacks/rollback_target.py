@@ -38,7 +38,13 @@ def default_target(view: StoreView, stack: str) -> int:
     if rollback and rollback.returns_to and _has_crossed(last, rollback):
         return rollback.returns_to  # the newest version that has succeeded may be the undone one
     worked = [d.number for d in reversed(earlier) if d.state in _WORKED]
-    undecided = [d.number for d in reversed(earlier) if d.state is DeploymentState.SUPERSEDED]
+    superseded = (d for d in reversed(earlier) if d.state is DeploymentState.SUPERSEDED)
+    # What was cut short is a mix of two versions, which nobody has asked for.
+    undecided = [
+        d.number
+        for d in superseded
+        if d.returns_to is None and not _has_unwritten_changes(view, stack, d)
+    ]
     candidates = worked + undecided
     if not candidates:
         raise FailedPrecondition(
