@@ -631,5 +631,5 @@ def timeout_error(
         name,
         message,
         why=describe_obstacle(culprit, problem) or culprit.line,
-        advice=f"swarmlet service why {name}; the cluster keeps trying",
+        advice=f"swarmlet service why {name}{'' if culprit.job else '; the cluster keeps trying'}",
     )

@@ -64,8 +64,13 @@ def with_new_files(
         name
         for name, service in treated.items()
         if service.existing and treatments.get(name) in {Treatment.RELOAD, Treatment.RESTART}
-        if service.spec_json["TaskTemplate"] != service.existing.spec_json["TaskTemplate"]
+        if _file_versions(service.spec_json) != _file_versions(service.existing.spec_json)
     ]
+
+
+def _file_versions(spec: Json) -> set[str]:
+    references = spec["TaskTemplate"]["ContainerSpec"].get(SECRET.field) or ()
+    return {reference[SECRET.name] for reference in references}
 
 
 def has_files_of_rollback(name: str, history: Sequence[HistoryEntry]) -> bool:
