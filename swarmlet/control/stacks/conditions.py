@@ -1,5 +1,7 @@
 """Judges the conditions of ``depends_on`` by the health of the service that is waited for."""
 
+from collections.abc import Container
+
 from swarmlet.control.health import ServiceHealth, SlotProblem, total_completions
 from swarmlet.control.releases.status import awaits_promotion
 from swarmlet.control.running_jobs import tasks_at_work
@@ -10,6 +12,7 @@ from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, TaskCause, TaskState
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
+from swarmlet.model.stack_plans import PlanKind, StepAction
 from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.store import StoreView
 
@@ -108,3 +111,21 @@ def running_migrations(view: StoreView, stack: str) -> list[str]:
     needs = (need for step in steps for need in step.after)
     awaited.update(n.service for n in needs if n.condition is DependencyCondition.COMPLETED)
     return [job for job in jobs if job in awaited]
+
+
+def abandoned_migrations(view: StoreView, stack: str, services: Container[str]) -> set[str]:
+    """The jobs behind which failed deployments have left these services on their old version."""
+    jobs: dict[str, tuple[str, ...]] = {}
+    for plan in view.plans.get(stack, ()):
+        if plan.kind is not PlanKind.DEPLOYMENT:
+            continue
+        pending = {step.service for step in plan.pending()}
+        for step in plan.steps:
+            if step.service not in services or step.action is not StepAction.RUN:
+                continue
+            if step.service not in pending:
+                jobs.pop(step.service, None)
+            elif step.stops_for:
+                jobs[step.service] = step.stops_for
+    # A start must still wait for one that runs on after a cancellation.
+    return {job for names in jobs.values() for job in names} - set(running_migrations(view, stack))

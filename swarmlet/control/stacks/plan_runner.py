@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.control.releases.status import awaits_promotion
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.control.stacks import cleanup, conditions, pulls, turns
@@ -15,10 +17,12 @@ from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import SwarmletError
-from swarmlet.model.dependencies import dependencies_in
+from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in, reachable
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.service_health import SlotProblemCause
+from swarmlet.model.sidecars import main_name
+from swarmlet.model.specs import Resources
 from swarmlet.model.stack_plans import (
     FailureCause,
     Goal,
@@ -34,6 +38,7 @@ from swarmlet.model.stack_plans import (
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, EndPlan, ServiceWrite, SetStopped, TakeSteps
+from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.plans import open_plans
 from swarmlet.state.store import StoreView
 
@@ -89,6 +94,10 @@ class PlanRunner:
             return self._wait([Verdict(Readiness.STARTING, "its last run goes on").of(jobs[0])])
         if jobs := turns.awaited_one_offs(self._view, self._plan):
             return self._wait([Verdict(Readiness.STARTING, "a one-off of it runs").of(jobs[0])])
+        if names := turns.awaited_restores(self._view, self._plan):
+            return self._wait(
+                [Verdict(Readiness.STARTING, "its data is being restored").of(names[0])]
+            )
         if awaited := list(pulls.unfinished(self._view, self._plan, pulled)):
             return self._wait(awaited)
         return self._take_steps(new_id) or self._await_dependencies()
@@ -166,7 +175,7 @@ class PlanRunner:
     def _unmet_dependencies(self, step: PlanStep) -> Iterator[Verdict]:
         if self._is_pruning(step) and self._plan.goal is not Goal.WRITTEN:
             yield from self._former_clients(step.service)
-        for need in step.after:
+        for need in (*step.after, *self._needs_of_bystanders(step)):
             verdict = self._judge.of_dependency(need)
             may_fail = not need.required and not self._judge.is_atomic
             is_given_up = may_fail and verdict.progress is Readiness.FAILED
@@ -177,16 +186,37 @@ class PlanRunner:
         """The services whose old version needs an obsolete one, and may yet go on serving."""
         for service in self._judge.services():
             specs = filter(None, (service.spec, service.previous_spec))
-            if all(need.service != obsolete for s in specs for need in dependencies_in(s.labels)):
+            direct = {need.service for spec in specs for need in dependencies_in(spec.labels)}
+            needed = filter(None, map(self._view.service_by_name, direct))
+            if all(obsolete not in with_all_needed(self._view, each) for each in needed):
                 continue
-            health = self._judge.health(service)
-            if any(reason.cause is SlotProblemCause.NO_PLACE for reason in health.reasons):
+            causes = {reason.cause for reason in self._judge.health(service).reasons}
+            has_reservations = service.spec.task_template.reservations != Resources()
+            if has_reservations and SlotProblemCause.NO_PLACE in causes:
                 continue  # it may need the room of the obsolete service
             verdict = self._judge.of_step(service.spec.name).of(service.spec.name)
             if self._plan.goal is Goal.STARTED and self._has_had_its_time(service, verdict):
                 continue
             if verdict.progress > Readiness.IN_RELEASE:
                 yield verdict
+
+    def _needs_of_bystanders(self, job: PlanStep) -> Iterator[Dependency]:
+        """What must start before services stop for a job, or they could not return after it."""
+        steps = self._judge.steps
+        held = [step for step in steps.values() if step.stops_for]
+        around_jobs = {name for step in held for name in (step.service, *step.stops_for)}
+
+        def awaited_by(name: str) -> Iterator[str]:
+            if name in steps:
+                yield from (need.service for need in steps[name].after)
+            if (service := self._view.service_by_name(name)) and (main := main_name(service.spec)):
+                yield main
+
+        for step in held:
+            for need in step.after if job.service in step.stops_for else ():
+                if need.required and around_jobs.isdisjoint(reachable([need.service], awaited_by)):
+                    # Not its health, which may come only with the new schema.
+                    yield replace(need, condition=DependencyCondition.STARTED)
 
     def _bystanders(self, job: PlanStep) -> list[Service]:
         """The services whose old version must not run while this job changes their data."""

@@ -14,6 +14,9 @@ def why_no_node_suits(view: StoreView, plan: Plan, step: PlanStep) -> str:
     spec = decode_spec(step.spec)
     if spec is None or (spec.mode.replicated and not spec.replicas):
         return ""
+    old = view.service(step.service_id)
+    if old and old.spec.template == spec.template and not (spec.is_job or step.stops_for):
+        return ""  # its tasks stay where they are
     live = (node for node in view.nodes() if node.id not in view.down_nodes())
     active = (node for node in live if node.spec.availability is Availability.ACTIVE)
     eligible = [node for node in active if is_eligible(spec.template, node)]

@@ -8,10 +8,12 @@ from msgspec.structs import replace
 from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
+from swarmlet.model.dependencies import reachable
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.plans import open_plans
@@ -21,6 +23,7 @@ from swarmlet.state.stacks.deployments import (
     stack_services,
 )
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import groups_of
 
 #: Commands that began within this time of each other may take their turns in either order.
 AT_ONCE: Final = 5 * SECOND
@@ -117,3 +120,18 @@ def awaited_one_offs(view: StoreView, plan: Plan) -> list[str]:
     containers = (each for node in live for each in view.containers_on_node(node.id))
     by_hand = {each.one_off.service_id for each in containers if each.one_off}
     return sorted(jobs[ident] for ident in by_hand & jobs.keys())
+
+
+def awaited_restores(view: StoreView, plan: Plan) -> list[str]:
+    """The services whose data a restore would replace under a job that the plan has yet to run."""
+    after = {step.service: [need.service for need in step.after] for step in plan.steps}
+    restored = set()
+    for service in filter(None, map(view.service_by_name, after)):
+        groups = (each for task in view.active_tasks(service.id) for each in groups_of(view, task))
+        if any(g.requested and g.requested.kind is OperationKind.RESTORE for g in groups):
+            restored.add(service.spec.name)
+    if not restored:
+        return []
+    specs = filter(None, (decode_spec(step.spec) for step in plan.pending()))
+    jobs = (spec.name for spec in specs if is_unscheduled_job(spec))
+    return sorted(restored.intersection(reachable(jobs, lambda name: after.get(name, ()))))

@@ -13,6 +13,7 @@ from swarmlet.api.routes import admission, service_history
 from swarmlet.control import updater
 from swarmlet.control.access import client_rights
 from swarmlet.control.sidecars.admission import Planned
+from swarmlet.control.stacks.conditions import abandoned_migrations
 from swarmlet.control.stacks.turns import brings_version
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.dependencies import deployment_stages
@@ -40,6 +41,7 @@ async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
     _require_order(request)
     if request.service_origins.keys() - {step.service for step in request.steps}:
         raise InvalidInput("ServiceOrigins: a service has no step")
+    request = _without_abandoned_migrations(call, request)
     planned: dict[str, ServiceSpec | None] = {}
     for step in request.steps:
         if step.action is StepAction.REMOVE:
@@ -81,6 +83,21 @@ def _require_order(request: PlanRequest) -> None:
     except CycleError as error:
         names = " → ".join(error.args[1])
         raise InvalidInput(f"Steps: these services wait for each other: {names}") from error
+
+
+def _without_abandoned_migrations(call: ApiCall, request: PlanRequest) -> PlanRequest:
+    """A start or a restart keeps the old programs, so it must not give them the new schema."""
+    if request.kind not in {PlanKind.START, PlanKind.RESTART}:
+        return request
+    started = {step.service for step in request.steps if step.action is StepAction.RUN}
+    jobs = abandoned_migrations(call.backend.view(), call.params["name"], started)
+    steps = (
+        StepRequest(service=step.service, action=StepAction.IDLE, after=step.after)
+        if step.service in jobs
+        else step
+        for step in request.steps
+    )
+    return replace(request, steps=tuple(steps))
 
 
 def _member(call: ApiCall, name: str) -> Service | None:

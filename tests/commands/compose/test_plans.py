@@ -8,6 +8,7 @@ from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.objects import AttachedContainer, OneOff
 
 from tests.commands.stacks.shop import Shop, error_of
+from tests.commands.stacks.test_start_order import on
 from tests.sim.cluster.laptop.connection import LOST
 
 FILE = """
@@ -493,13 +494,15 @@ def test_nothing_stops_for_a_migration_if_another_dependency_can_find_no_node(si
     assert "stop web" not in site.take_events()
 
 
-def test_a_service_is_pruned_only_when_no_old_version_depends_on_it(cluster):
+@pytest.mark.parametrize("fault", [{"image": "missing:1"}, on("nowhere")])
+def test_a_service_is_pruned_only_when_no_old_version_depends_on_it(cluster, fault):
     shop = Shop(cluster)
     app = {"image": "app:1", "pull_policy": "never"}
-    shop.deploy({"services": {"db": app, "web": app | {"depends_on": ["db"]}}}, "--as-compose")
-    broken = shop.start_deploying({"services": {"web": app | {"image": "missing:1"}}}, "--prune")
+    clients = {"pool": app | {"depends_on": ["db"]}, "web": app | {"depends_on": ["pool"]}}
+    shop.deploy({"services": {"db": app} | clients}, "--as-compose")
+    broken = shop.start_deploying({"services": {"web": app | fault}}, "--prune", "--timeout=10s")
     assert cluster.finish(broken).status == 9
-    assert shop.running() == ["db", "web"]
+    assert shop.running() == ["db", "pool", "web"]
     shop.deploy({"services": {"web": app | {"image": "app:3"}}}, "--prune")
     assert shop.images() == {"web": "app:3"}
 
@@ -512,6 +515,9 @@ def test_a_restart_warns_that_it_replaces_the_files_of_a_rollback(cluster):
         (shop.folder / "site").write_text(content)
         shop.run("compose up -d --wait")
     shop.run("compose rollback")
+    (shop.folder / "site").write_text("one")
+    assert "rollback" not in shop.run("compose restart").err
+    (shop.folder / "site").write_text("two")
     assert "that a rollback has brought back" in shop.run("compose restart").err
     (shop.folder / "site").write_text("three")
     assert "rollback" not in shop.run("compose restart").err
@@ -533,6 +539,35 @@ def test_a_migration_is_not_tried_again_once_the_old_program_is_back(site):
     assert "web" not in site.running()
     site.end_migration()
     assert site.status_of(command) == 0, command.err
+
+
+@pytest.mark.parametrize("verbs", [["restart"], ["stop", "start"]])
+def test_a_start_of_the_old_program_does_not_run_the_migration_that_has_failed(site, verbs):
+    command = site.migrating(2)
+    site.end_migration(1)
+    assert site.status_of(command) == 9
+    site.until_runs(web=1)
+    site.take_events()
+    for verb in verbs:
+        site.run(f"compose {verb}")
+    assert sorted(site.take_starts()) == ["web", "worker"]
+
+
+def test_nothing_stops_for_a_migration_if_another_dependency_cannot_start(site):
+    text = FILE.replace("depends_on: {", "depends_on: {cache: {condition: service_started}, ")
+    site.write(text.replace("  worker:", "  cache: {image: 'unstartable:1'}\n  worker:"))
+    assert site.status_of(site.up(2)) == 9
+    assert {"stop web", "start migrate"}.isdisjoint(site.take_events())
+
+
+def test_a_second_rollback_does_not_return_to_half_a_deployment(site):
+    site.migrating(2)
+    rollback = site.cluster.start("compose", "rollback")
+    site.until_runs(worker=1)
+    site.end_migration()
+    assert site.status_of(rollback) == 0, rollback.err
+    site.cluster.run("compose", "rollback")
+    assert site.versions() == {"web": 1, "worker": 1}
 
 
 def test_replicas_serve_throughout_a_migration(site):

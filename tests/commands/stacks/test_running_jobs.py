@@ -119,6 +119,23 @@ def test_a_databases_volume_is_not_restored_under_its_migration(cluster):
     assert WAY_OUT in " ".join(restore.err.split())
 
 
+def test_a_migration_waits_for_a_restore_of_its_database(cluster):
+    shop = Shop(cluster)
+    db = {"image": "app:1", "volumes": ["./rows:/rows"]}
+    migrate = {"image": "app:2", "depends_on": ["db"], "deploy": {"mode": "replicated-job"}}
+    shop.deploy({"services": {"db": db}}, "--as-compose")
+    (shop.folder / "dump").write_text("rows")
+    volume = shop.run("volume ls -q").out.strip()
+    with mock.patch("swarmlet.control.volumes.planner._Planner._is_runnable", return_value=False):
+        cluster.start("volume", "restore", "--yes", "--upload", "dump", volume)
+        cluster.until(lambda: cluster.world.view.volumes.get(volume).requested)
+        shop.start_deploying({"services": {"db": db, "migrate": migrate}})
+        cluster.sleep(5)
+        assert count_runs(shop) == 0
+    shop.run("node update --label-add wakes=planner n1")
+    cluster.until(lambda: count_runs(shop) == 1)
+
+
 def test_a_deployment_spares_the_database_that_a_job_reaches_through_a_pool(cluster):
     shop = Shop(cluster)
     services = {
