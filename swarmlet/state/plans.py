@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.model.specs import ServiceSpec, decode_spec
-from swarmlet.model.stack_plans import Plan, PlanFailure, PlanState
+from swarmlet.model.stack_plans import Plan, PlanFailure, PlanKind, PlanState
 from swarmlet.state.store import Store, StoreView
 
 #: So many ended plans of a stack are kept, for commands that wake up and ask for their outcome.
@@ -38,7 +38,10 @@ def store_plan(store: Store, stack: str, plan: Plan) -> None:
     by_id = {each.id: each for each in (*store.plans.get(stack, ()), plan)}
     ended = [each for each in by_id.values() if not each.is_open]
     still_open = [each for each in by_id.values() if each.is_open]
-    store.put(store.plans, stack, (*ended[-KEPT:], *still_open))
+    # The last deployment tells what is left half done, however many restarts have followed it.
+    last = [each for each in ended if each.kind is PlanKind.DEPLOYMENT and each.taken][-1:]
+    unfinished = [each for each in ended[:-KEPT] if each in last and any(each.pending())]
+    store.put(store.plans, stack, (*unfinished, *ended[-KEPT:], *still_open))
 
 
 def close_plan(store: Store, stack: str, plan: Plan, failure: PlanFailure | None) -> None:

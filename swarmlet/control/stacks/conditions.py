@@ -115,17 +115,24 @@ def running_migrations(view: StoreView, stack: str) -> list[str]:
 
 def abandoned_migrations(view: StoreView, stack: str, services: Container[str]) -> set[str]:
     """The jobs behind which failed deployments have left these services on their old version."""
-    jobs: dict[str, tuple[str, ...]] = {}
+    rollbacks = (d for d in view.deployments.get(stack, ()) if d.returns_to is not None)
+    undone_at = max((rollback.started_at for rollback in rollbacks), default=0)
+    jobs: dict[str, set[str]] = {}
     for plan in view.plans.get(stack, ()):
-        if plan.kind is not PlanKind.DEPLOYMENT:
+        if plan.kind is not PlanKind.DEPLOYMENT or plan.began_at < undone_at:
             continue
         pending = {step.service for step in plan.pending()}
+        written = {step.service for step in plan.steps if step.writes} - pending
         for step in plan.steps:
             if step.service not in services or step.action is not StepAction.RUN:
                 continue
             if step.service not in pending:
                 jobs.pop(step.service, None)
-            elif step.stops_for:
-                jobs[step.service] = step.stops_for
+                continue
+            awaited = set(step.stops_for)
+            if step.writes:  # a service that was stopped already has not had to stop for its job
+                completed = DependencyCondition.COMPLETED
+                awaited.update(need.service for need in step.after if need.condition is completed)
+            jobs.setdefault(step.service, set()).update(awaited & written)
     # A start must still wait for one that runs on after a cancellation.
     return {job for names in jobs.values() for job in names} - set(running_migrations(view, stack))

@@ -22,7 +22,6 @@ from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.specs import Resources
 from swarmlet.model.stack_plans import (
     FailureCause,
     Goal,
@@ -190,9 +189,7 @@ class PlanRunner:
             needed = filter(None, map(self._view.service_by_name, direct))
             if all(obsolete not in with_all_needed(self._view, each) for each in needed):
                 continue
-            causes = {reason.cause for reason in self._judge.health(service).reasons}
-            has_reservations = service.spec.task_template.reservations != Resources()
-            if has_reservations and SlotProblemCause.NO_PLACE in causes:
+            if self._judge.lacks_room(service.spec.name):
                 continue  # it may need the room of the obsolete service
             verdict = self._judge.of_step(service.spec.name).of(service.spec.name)
             if self._plan.goal is Goal.STARTED and self._has_had_its_time(service, verdict):
@@ -214,7 +211,10 @@ class PlanRunner:
 
         for step in held:
             for need in step.after if job.service in step.stops_for else ():
-                if need.required and around_jobs.isdisjoint(reachable([need.service], awaited_by)):
+                before = reachable([need.service], awaited_by)
+                if any(map(self._judge.lacks_room, before)):
+                    continue  # it may need the room of the services that stop
+                if need.required and around_jobs.isdisjoint(before):
                     # Not its health, which may come only with the new schema.
                     yield replace(need, condition=DependencyCondition.STARTED)
 

@@ -2,12 +2,14 @@
 
 from typing import Final
 
+from swarmlet.control.filters import is_eligible
 from swarmlet.control.health import ServiceHealth, SlotProblem
 from swarmlet.control.stacks import conditions, verdict
 from swarmlet.control.stacks.verdict import MONITOR, Readiness, Verdict
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.service_health import CRASH_LOOP, ServiceState, SlotProblemCause
+from swarmlet.model.specs import Resources
 from swarmlet.model.stack_plans import Goal, Plan, PlanKind, StepAction
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.sidecars import main_of
@@ -144,6 +146,16 @@ class PlanJudge:
         if conditions.never_started(problem):
             return problem.times > 1
         return problem.task.status.state is TaskState.REJECTED and problem.times >= CRASH_LOOP
+
+    def lacks_room(self, name: str) -> bool:
+        """Whether a service with reservations finds no node, although one meets its constraints."""
+        service = self._view.service_by_name(name)
+        if service is None or service.spec.task_template.reservations == Resources():
+            return False
+        causes = {reason.cause for reason in self.health(service).reasons}
+        nodes = (node for node in self._view.nodes() if node.schedulable)
+        has_suitable = any(is_eligible(service.spec.template, node) for node in nodes)
+        return has_suitable and SlotProblemCause.NO_PLACE in causes
 
     def has_run_for(self, service: Service, period: int) -> bool:
         """Whether a service that runs has no task which started within this time."""

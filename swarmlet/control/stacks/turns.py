@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
-from swarmlet.model.dependencies import reachable
+from swarmlet.model.dependencies import dependencies_in
+from swarmlet.model.objects import Service
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
@@ -124,14 +125,16 @@ def awaited_one_offs(view: StoreView, plan: Plan) -> list[str]:
 
 def awaited_restores(view: StoreView, plan: Plan) -> list[str]:
     """The services whose data a restore would replace under a job that the plan has yet to run."""
-    after = {step.service: [need.service for need in step.after] for step in plan.steps}
-    restored = set()
-    for service in filter(None, map(view.service_by_name, after)):
-        groups = (each for task in view.active_tasks(service.id) for each in groups_of(view, task))
-        if any(g.requested and g.requested.kind is OperationKind.RESTORE for g in groups):
-            restored.add(service.spec.name)
-    if not restored:
-        return []
-    specs = filter(None, (decode_spec(step.spec) for step in plan.pending()))
-    jobs = (spec.name for spec in specs if is_unscheduled_job(spec))
-    return sorted(restored.intersection(reachable(jobs, lambda name: after.get(name, ()))))
+    needed: set[str] = set()
+    for spec in filter(None, (decode_spec(step.spec) for step in plan.pending())):
+        if is_unscheduled_job(spec):
+            names = (spec.name, *(need.service for need in dependencies_in(spec.labels)))
+            for service in filter(None, map(view.service_by_name, names)):
+                needed.update(with_all_needed(view, service))
+    services = filter(None, map(view.service_by_name, sorted(needed)))
+    return [service.spec.name for service in services if _is_being_restored(view, service)]
+
+
+def _is_being_restored(view: StoreView, service: Service) -> bool:
+    groups = (group for task in view.active_tasks(service.id) for group in groups_of(view, task))
+    return any(each.requested and each.requested.kind is OperationKind.RESTORE for each in groups)

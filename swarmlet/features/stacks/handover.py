@@ -1,5 +1,6 @@
 """Admits a plan as a whole, so that what the cluster refuses changes nothing."""
 
+from collections.abc import Container
 from graphlib import CycleError
 from typing import NamedTuple
 
@@ -41,7 +42,8 @@ async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
     _require_order(request)
     if request.service_origins.keys() - {step.service for step in request.steps}:
         raise InvalidInput("ServiceOrigins: a service has no step")
-    request = _without_abandoned_migrations(call, request)
+    left_out = _jobs_to_leave_out(call, request)
+    request = _with_idle(request, left_out)
     planned: dict[str, ServiceSpec | None] = {}
     for step in request.steps:
         if step.action is StepAction.REMOVE:
@@ -49,7 +51,10 @@ async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
         elif step.spec is not None and step.action is not StepAction.STOP:
             planned[step.service] = await call.step(bodies.convert, step.spec, ServiceSpec)
     steps = []
-    warnings: list[SpecNotice] = []
+    warnings = [
+        SpecNotice(f"{job} is left out, since its deployment has failed; deploy again to run it")
+        for job in sorted(left_out)
+    ]
     for asked in request.steps:
         admitted = _admit_step(call, request, asked)
         if spec := planned.get(asked.service):
@@ -85,15 +90,18 @@ def _require_order(request: PlanRequest) -> None:
         raise InvalidInput(f"Steps: these services wait for each other: {names}") from error
 
 
-def _without_abandoned_migrations(call: ApiCall, request: PlanRequest) -> PlanRequest:
+def _jobs_to_leave_out(call: ApiCall, request: PlanRequest) -> set[str]:
     """A start or a restart keeps the old programs, so it must not give them the new schema."""
     if request.kind not in {PlanKind.START, PlanKind.RESTART}:
-        return request
+        return set()
     started = {step.service for step in request.steps if step.action is StepAction.RUN}
-    jobs = abandoned_migrations(call.backend.view(), call.params["name"], started)
+    return started & abandoned_migrations(call.backend.view(), call.params["name"], started)
+
+
+def _with_idle(request: PlanRequest, names: Container[str]) -> PlanRequest:
     steps = (
         StepRequest(service=step.service, action=StepAction.IDLE, after=step.after)
-        if step.service in jobs
+        if step.service in names
         else step
         for step in request.steps
     )

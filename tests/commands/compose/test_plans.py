@@ -25,6 +25,7 @@ services:
   worker: {<<: *app, restart: always}
 configs: {site: {content: "site ${V:-0}"}}
 """
+RESERVES = {"resources": {"reservations": {"memory": "16M"}}}
 
 
 class Site(Shop):
@@ -494,7 +495,9 @@ def test_nothing_stops_for_a_migration_if_another_dependency_can_find_no_node(si
     assert "stop web" not in site.take_events()
 
 
-@pytest.mark.parametrize("fault", [{"image": "missing:1"}, on("nowhere")])
+@pytest.mark.parametrize(
+    "fault", [{"image": "missing:1"}, {"deploy": on("nowhere")["deploy"] | RESERVES}]
+)
 def test_a_service_is_pruned_only_when_no_old_version_depends_on_it(cluster, fault):
     shop = Shop(cluster)
     app = {"image": "app:1", "pull_policy": "never"}
@@ -541,16 +544,27 @@ def test_a_migration_is_not_tried_again_once_the_old_program_is_back(site):
     assert site.status_of(command) == 0, command.err
 
 
-@pytest.mark.parametrize("verbs", [["restart"], ["stop", "start"]])
-def test_a_start_of_the_old_program_does_not_run_the_migration_that_has_failed(site, verbs):
+@pytest.mark.parametrize("verb", ["restart", "start"])
+def test_a_start_of_the_old_program_leaves_out_the_failed_migration(site, monkeypatch, verb):
+    monkeypatch.setattr("swarmlet.state.plans.KEPT", 1)
+    if verb == "start":
+        site.run("compose stop")
     command = site.migrating(2)
     site.end_migration(1)
     assert site.status_of(command) == 9
-    site.until_runs(web=1)
+    site.run("compose restart worker")
     site.take_events()
-    for verb in verbs:
-        site.run(f"compose {verb}")
-    assert sorted(site.take_starts()) == ["web", "worker"]
+    assert "shop_migrate is left out" in site.run(f"compose {verb}").err
+    assert "migrate" not in site.take_starts()
+    assert site.versions()["web"] == 1
+
+
+def test_a_restart_runs_a_job_that_a_failed_deployment_has_not_changed(site):
+    site.write(FILE.replace("app:2", "missing:1"))
+    assert site.status_of(site.up(2)) == 9
+    site.write(FILE)
+    site.cluster.start("compose", "restart")
+    site.until_runs(migrate=1)
 
 
 def test_nothing_stops_for_a_migration_if_another_dependency_cannot_start(site):
