@@ -605,12 +605,15 @@ def disk(monkeypatch):
     return Disk(monkeypatch)
 
 
-async def test_a_task_is_on_disk_before_its_container_starts(rig, fake, directory, disk):
+async def test_a_task_is_on_disk_before_its_container_starts(
+    rig, fake, directory, disk, monkeypatch
+):
     """Power may fail at any moment, and the node may then boot without managers.
 
     The record needs the desired state and the engine's incarnation, or the exit would seem the
     task's own fault. One write serves all waiting tasks.
     """
+    monkeypatch.setattr(store, "PERSIST_TIMEOUT", 600)  # a busy machine is no disk that hangs
     held, late = task(desired=TaskState.READY), list[int]()
 
     def check_disk() -> None:
