@@ -94,9 +94,8 @@ class PlanRunner:
         if jobs := turns.awaited_one_offs(self._view, self._plan):
             return self._wait([Verdict(Readiness.STARTING, "a one-off of it runs").of(jobs[0])])
         if names := turns.awaited_restores(self._view, self._plan):
-            return self._wait(
-                [Verdict(Readiness.STARTING, "its data is being restored").of(names[0])]
-            )
+            restoring = Verdict(Readiness.STARTING, "its data is being restored")
+            return self._wait([restoring.of(names[0])])
         if awaited := list(pulls.unfinished(self._view, self._plan, pulled)):
             return self._wait(awaited)
         return self._take_steps(new_id) or self._await_dependencies()
@@ -163,9 +162,9 @@ class PlanRunner:
     def _due_steps(self) -> Iterator[PlanStep]:
         for position, step in enumerate(self._judge.pending.values()):
             # The old versions of the services before it may still need the one that is pruned.
-            if not (self._is_pruning(step) and position) and not any(
-                self._unmet_dependencies(step)
-            ):
+            if self._is_pruning(step) and position:
+                continue
+            if not any(self._unmet_dependencies(step)):
                 yield step
 
     def _is_pruning(self, step: PlanStep) -> bool:
