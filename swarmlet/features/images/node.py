@@ -157,6 +157,8 @@ class NodeImages(NodePart):
         service = await trio.to_thread.run_sync(
             lambda: image_service.ImageService(self._root, self._context, nursery)
         )
+        if self._nursery is not nursery:
+            raise Unavailable("this node has stopped while its image store was opened")
         await nursery.start(service.run)
         return service
 
