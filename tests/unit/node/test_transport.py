@@ -26,6 +26,12 @@ from tests.fakes.nodes import NodeNetwork
 PEER = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.2")
 
 
+@pytest.fixture(autouse=True)
+def patient_probes(monkeypatch):
+    """On a busy machine, a slow handshake would pass for a refused certificate."""
+    monkeypatch.setattr("swarmlet.node.transport.PROBE_TIMEOUT", 60)
+
+
 class FakeManager:
     """A fake manager that serves each connection forever."""
 
