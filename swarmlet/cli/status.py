@@ -96,7 +96,7 @@ def _stopped_note(app: App, report: ProblemReport) -> list[str]:
     lines = []
     if names := [service.spec.name for service in stopped if service.waits_for_job]:
         lines.append(
-            f"Stopped by a deployment, for a job: {name_first(names, _NAMED)} (swarmlet work ls)"
+            f"Stopped until a job ends: {name_first(names, _NAMED)} (swarmlet work ls)"
         )
     if names := [service.spec.name for service in stopped if not service.waits_for_job]:
         lines.append(f"Stopped on purpose: {name_first(names, _NAMED)} (swarmlet start NAME)")

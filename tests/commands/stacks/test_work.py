@@ -55,7 +55,7 @@ def test_a_deployment_is_followed_to_its_end_and_its_held_service_is_not_stopped
     assert (row["Name"], row["Kind"], row["State"]) == ("shop", "deployment", "running")
     for line in ("status", "service why shop_web"):
         out = shop.run(line).out
-        assert "by a deployment, for a job" in out
+        assert "until a job ends" in out
         assert "on purpose" not in out
     assert "goes on" in shop.run("work follow --timeout 1s shop", 9).err
     follower = shop.cluster.start("work", "follow", "shop")
