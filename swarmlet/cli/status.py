@@ -95,9 +95,7 @@ def _stopped_note(app: App, report: ProblemReport) -> list[str]:
         return []
     lines = []
     if names := [service.spec.name for service in stopped if service.waits_for_job]:
-        lines.append(
-            f"Stopped until a job ends: {name_first(names, _NAMED)} (swarmlet work ls)"
-        )
+        lines.append(f"Stopped until a job ends: {name_first(names, _NAMED)} (swarmlet work ls)")
     if names := [service.spec.name for service in stopped if not service.waits_for_job]:
         lines.append(f"Stopped on purpose: {name_first(names, _NAMED)} (swarmlet start NAME)")
     return lines
