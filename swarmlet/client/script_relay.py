@@ -84,7 +84,7 @@ class RefusalReader:
         self._unfinished = b""
 
     def feed(self, received: bytes) -> str:
-        """The message of the refusal that these bytes complete, or ""."""
+        """Take the daemon's next bytes. Returns a refusal's message once it is whole, else ""."""
         answer = received if received.startswith(b"HTTP/") else self._unfinished + received
         self._unfinished = b""
         if not _REFUSED.startswith(answer[: len(_REFUSED)]) or len(answer) > CHUNK:

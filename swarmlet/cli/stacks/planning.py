@@ -160,9 +160,11 @@ class Planner:
         app, options = self._app, self._options
         for text in unsent_route_secrets(asked, options.treatments):
             app.warn(text)
-        for name in with_new_files(desired, options.treatments):
+        reloaded = with_new_files(desired, options.treatments)
+        history = read_history(app, self._name) if reloaded else []
+        for name in reloaded:
             # A rollback leaves the undone release in the folder.
-            if has_files_of_rollback(name, read_history(app, self._name)):
+            if has_files_of_rollback(name, history):
                 app.warn(
                     f"{name} gets this folder's files in place of those that a rollback has "
                     "brought back; if you want those, check out their version and restart it"

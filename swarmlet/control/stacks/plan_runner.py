@@ -205,11 +205,15 @@ class PlanRunner:
         def awaited_by(name: str) -> Iterator[str]:
             if name in steps:
                 yield from (need.service for need in steps[name].after)
-            if (service := self._view.service_by_name(name)) and (main := main_name(service.spec)):
-                yield main
+            service = self._view.service_by_name(name)
+            main = main_name(service.spec) if service else ""
+            if main:
+                yield main  # a sidecar starts only with its main service
 
         for step in held:
-            for need in step.after if job.service in step.stops_for else ():
+            if job.service not in step.stops_for:
+                continue
+            for need in step.after:
                 before = reachable([need.service], awaited_by)
                 if any(map(self._judge.lacks_room, before)):
                     continue  # it may need the room of the services that stop

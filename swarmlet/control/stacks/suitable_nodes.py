@@ -1,4 +1,4 @@
-"""Predicts whether any node can run a service as a step of a plan will write it."""
+"""Checks, before a deployment changes a service, that some node can run its new version."""
 
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.nodeset import NodeInfo
