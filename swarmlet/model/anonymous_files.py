@@ -3,7 +3,7 @@
 from typing import Final
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, TypedRoute
 
 
 class AnonymousFiles(ApiBody, frozen=True):
@@ -19,12 +19,18 @@ class AnonymousFiles(ApiBody, frozen=True):
         return f"swarmlet as-docker docker cp {self.container[:12]}:{self.path} FOLDER"
 
 
+class AnonymousQuery(ApiBody, frozen=True):
+    #: The names of the services to look at, separated by commas; "" for all.
+    services: str = ""
+
+
 class AnonymousReport(ApiBody, frozen=True):
-    """What the nodes that answer have found."""
+    """What the nodes that answer have found, and the names of the live nodes that do not."""
 
     found: tuple[AnonymousFiles, ...] = ()
+    silent_nodes: tuple[str, ...] = ()
 
 
 LIST_ANONYMOUS: Final = TypedRoute(
-    "GET", "/swarmlet/anonymous-files", Permission.VIEW, Nothing, AnonymousReport
+    "GET", "/swarmlet/anonymous-files", Permission.VIEW, AnonymousQuery, AnonymousReport
 )

@@ -6,8 +6,7 @@ from swarmlet.cli.app import App
 from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.anonymous_files import LIST_ANONYMOUS
-from swarmlet.model.api_routes import Nothing
+from swarmlet.model.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
 
 
 def require_none(app: App, services: Collection[str]) -> None:
@@ -15,16 +14,21 @@ def require_none(app: App, services: Collection[str]) -> None:
     if not services:
         return
     try:
-        report = ask(app.client, LIST_ANONYMOUS, Nothing())
+        report = ask(app.client, LIST_ANONYMOUS, AnonymousQuery(",".join(services)))
     except RemoteError as error:
         if is_unknown_route(error):
             return  # the check by the image's declaration remains
         raise
-    found = [each for each in report.found if each.service in services]
-    if not found:
+    if report.silent_nodes:
+        raise FailedPrecondition(
+            f"node {report.silent_nodes[0]} does not tell whether its containers have files that "
+            "their successors would not find; nothing was deployed",
+            advice="try again when it answers, or when swarmlet node ls shows it as down",
+        )
+    if not report.found:
         return
-    name = found[0].service
-    own = {each.path: each.saving_command for each in found if each.service == name}
+    name = report.found[0].service
+    own = {each.path: each.saving_command for each in report.found if each.service == name}
     raise FailedPrecondition(
         f"service {name} has files at {', '.join(own)} in no volume that the cluster keeps, and "
         "its next container would not find them; nothing was deployed",

@@ -11,11 +11,12 @@ from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.engine.core.volumes import anonymous_volumes
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.model.anonymous_files import AnonymousFiles, AnonymousReport
-from swarmlet.model.api_routes import Nothing
+from swarmlet.model.anonymous_files import AnonymousFiles, AnonymousQuery, AnonymousReport
 from swarmlet.model.objects import Task
+from swarmlet.rpc.channel import OlderPeer
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
 #: Each entry is the ID of a container, and a path in it.
@@ -23,8 +24,10 @@ FIND: Final = NodeMethod[None, list[tuple[str, str]]](
     "anonymous-files", None, list[tuple[str, str]]
 )
 
-#: Seconds in which nodes must answer, so that none holds up ``status``.
-_ASK_WITHIN: Final = 2.0
+#: Seconds in which nodes must answer. None may hold up ``status``, which asks about all services.
+#: A deployment is refused without an answer, so it waits for a node that is only busy.
+_ASK_ABOUT_ALL_WITHIN: Final = 2.0
+_ASK_ABOUT_SOME_WITHIN: Final = 30.0
 
 
 class AnonymousFileFinder(NodePart):
@@ -47,24 +50,39 @@ def _has_file(folder: str) -> bool:
     return any(files for _, _, files in os.walk(folder))
 
 
-async def list_anonymous_files(call: ApiCall, _request: Nothing) -> AnonymousReport:
+async def list_anonymous_files(call: ApiCall, query: AnonymousQuery) -> AnonymousReport:
     """``GET /swarmlet/anonymous-files``: where tasks have files in anonymous volumes."""
+    services = set(query.services.split(",")) - {""}
     found: list[AnonymousFiles] = []
 
+    def is_meant(task: Task) -> bool:
+        is_named = not services or task.service_name in services
+        return is_named and _is_latest(call.backend.view(), task)
+
+    def has_such_tasks(node: Peer) -> bool:
+        return any(map(is_meant, call.backend.view().tasks_on_node(node.id)))
+
     async def ask(node: Peer) -> None:
-        if not call.backend.view().tasks_on_node(node.id):
+        try:
+            mounts = await call.backend.nodes().call(node, FIND, None)
+        except OlderPeer:
+            mounts = []  # it can never tell, and its services must still restart
+        except SwarmletError:
             return
-        with suppress(SwarmletError):
-            for container, path in await call.backend.nodes().call(node, FIND, None):
-                view = call.backend.view()  # it has only the caller's tasks
-                task = view.task_by_container(container)
-                if task and task.node_id == node.id and _is_latest(view, task):
-                    found.append(AnonymousFiles(task.service_name, container, path, task.is_placed))
+        silent.remove(node.id)
+        for container, path in mounts:
+            task = call.backend.view().task_by_container(container)  # only one of the caller's
+            if task and task.node_id == node.id and is_meant(task):
+                found.append(AnonymousFiles(task.service_name, container, path, task.is_placed))
 
     call.backend.view()  # raises on a worker, which would find nothing
-    with trio.move_on_after(_ASK_WITHIN), suppress(SwarmletError):
-        await for_each_node(await call.backend.nodes().directory.live_nodes(), ask)
-    return AnonymousReport(tuple(sorted(found, key=lambda each: (each.service, each.path))))
+    nodes = list(filter(has_such_tasks, await call.backend.nodes().directory.live_nodes()))
+    silent = {node.id for node in nodes}
+    with trio.move_on_after(_ASK_ABOUT_SOME_WITHIN if services else _ASK_ABOUT_ALL_WITHIN):
+        await for_each_node(nodes, ask)
+    found.sort(key=lambda each: (each.service, each.path))
+    names = sorted(node_name(call.unfiltered.view(), node_id) for node_id in silent)
+    return AnonymousReport(tuple(found), tuple(names))
 
 
 def _is_latest(view: StoreView, task: Task) -> bool:

@@ -14,8 +14,7 @@ from swarmlet.features.problems.anonymous_files import AnonymousFileFinder, list
 from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model import causes
-from swarmlet.model.anonymous_files import LIST_ANONYMOUS
-from swarmlet.model.api_routes import Nothing
+from swarmlet.model.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause
 from swarmlet.model.problem_groups import group_problems
@@ -68,7 +67,7 @@ def _node_cause(view: StoreView, problem: ClusterProblem) -> NodeCause | None:
 async def list_risks(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/risks``: the protection that the cluster lacks, also if that is accepted."""
     await fresh_view(call)
-    anonymous = (await list_anonymous_files(call, Nothing())).found
+    anonymous = (await list_anonymous_files(call, AnonymousQuery())).found
     view = call.unfiltered.view()
     risks = await run_steps(find_risks(view, call.caller, call.backend.now(), anonymous))
     return ApiResponse(msgspec.to_builtins(risks))

@@ -5,10 +5,12 @@ import os
 from urllib.parse import quote
 
 import pytest
+import trio
 from msgspec.structs import replace
 from swarmlet.api import local_user
 from swarmlet.api.http.exchange import Exchange
 from swarmlet.control.volumes.whereabouts import Whereabouts
+from swarmlet.engine.client import Engine
 from swarmlet.features.volumes import locator
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
@@ -176,7 +178,7 @@ def test_files_in_an_anonymous_volume_are_named_and_never_replaced(script, shop,
     (shop.engine.folder(volume) / "rows").write_text("1")
     assert "/db of shop_web" in shop.run("status").err
     stranger = replace(DEPLOYER, stacks=("blog",))
-    assert script("GET /swarmlet/anonymous-files", caller=stranger).body == {"Found": []}
+    assert script("GET /swarmlet/anonymous-files", caller=stranger).body["Found"] == []
 
     with shop.unchanged():
         assert "anonymous volume" in script("POST /containers/front/restart").body
@@ -187,6 +189,31 @@ def test_files_in_an_anonymous_volume_are_named_and_never_replaced(script, shop,
     assert "as-docker docker cp" in compose("up -d", 1).err
     shop.run("service rm shop_web")
     compose("up -d")
+
+
+def test_a_restart_waits_for_a_busy_node_to_look_for_anonymous_files_and_never_guesses(
+    api, shop, compose, cluster, monkeypatch
+):
+    """Only db runs on the worker n2."""
+    volume = "a" * 64
+    engine = cluster.machines["n2"].engine
+    engine.create_volume(volume, {})
+    (engine.folder(volume) / "rows").write_text("1")
+    shop.containers("db")[0]["Mounts"].append({"Name": volume, "Destination": "/db", "RW": True})
+    look_up = Engine.volume
+    delay = 10
+
+    async def look_up_slowly(self, name):
+        if name == volume:
+            await trio.sleep(delay)
+        return await look_up(self, name)
+
+    monkeypatch.setattr(Engine, "volume", look_up_slowly)
+    with shop.unchanged():
+        assert "swarmlet cp shop_db:/db" in compose("restart db", 1).err
+        delay = 3600
+        assert "node n2 does not tell" in compose("restart db", 1).err
+    compose("restart web")
 
 
 def test_a_script_on_the_manager_archives_a_data_folder_only_after_a_fetch(
