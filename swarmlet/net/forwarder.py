@@ -34,6 +34,7 @@ from swarmlet.net.kernel import (
     stale_flows,
     traffic,
 )
+from swarmlet.net.kernel.abandoned_servers import AbandonedServers, reset_servers
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
 from swarmlet.net.kernel.host import Kernel, KernelState
@@ -135,6 +136,7 @@ class Forwarder:
         self.logger = ForwardingLogger()
         self._engine_rules = EngineRules(directory)
         self._repairs = Repairs()
+        self._abandoned = AbandonedServers()
         self._refused = Setbacks()
         self._omissions = Setbacks()
         self.seal_problem = ""
@@ -661,7 +663,10 @@ class Forwarder:
     async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:
         """Delete conntrack flows to removed backends. After a ``full_reload``, check all flows."""
         await stale_flows.redirect_attempts(self._commands, self._plan, new)
-        waiting = await stale_flows.stalled_connections(self._commands, self._plan, new)
+        waiting, servers = await stale_flows.stalled_connections(self._commands, self._plan, new)
+        self._abandoned.remember(self._plan, servers)
+        if ends := self._abandoned.take_returned(new):
+            self._nursery.start_soon(reset_servers, self._commands, ends, lambda: self._plan.live)
         if spared := await stale_flows.spared_connections(self._commands, self._plan, new):
             self._nursery.start_soon(stale_flows.probe_while_tasks_start, self._commands, spared)
         if full_reload or new.limits != self._plan.limits:

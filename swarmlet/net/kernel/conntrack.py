@@ -330,9 +330,12 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
 
 
 async def open_ends(
-    commands: CommandRunner, addresses: Container[str], ports: Container[int], local: Container[str]
+    commands: CommandRunner,
+    addresses: Container[str],
+    ports: Container[int],
+    servers: Container[str],
 ) -> list[ConnectionTuple]:
-    """The clients, and the ``local`` servers, of the TCP connections of these addresses and ports.
+    """The clients, and these ``servers``, of the TCP connections of these addresses and ports.
 
     Those that were just reset count too: a reset tells only one end. Raises ForwardingFailed.
     """
@@ -345,7 +348,7 @@ async def open_ends(
                 request, reply = _tuple(entry[_ORIGINAL]), _tuple(entry[_REPLY])
                 client, server = socket.inet_ntoa(request.client), socket.inet_ntoa(reply.client)
                 if client in addresses or server in addresses or request.server_port in ports:
-                    yield from (request, reply) if server in local else (request,)
+                    yield from (request, reply) if server in servers else (request,)
 
     return await trio.to_thread.run_sync(lambda: list(read()), limiter=commands.reading)
 

@@ -271,6 +271,7 @@ def _subnet_matcher(subnets: Iterable[str]) -> Callable[[str], bool]:
 _IP: Final = struct.Struct("!BBHHHBBH4s4s")
 _TCP: Final = struct.Struct("!HHIIBBHHH")
 _ACK: Final = 0x10
+SYN: Final = 0x02
 
 #: Seconds before each probe after a node's return. Its containers may take a while to start.
 PROBE_PAUSES: Final = (1, 1, 2, 4, 8, 16, 32, 64)
@@ -278,18 +279,21 @@ PROBE_PAUSES: Final = (1, 1, 2, 4, 8, 16, 32, 64)
 
 async def stalled_connections(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
-) -> list[ConnectionTuple]:
-    """The open TCP connections to tasks on newly lost nodes, with their addresses before NAT.
+) -> tuple[list[ConnectionTuple], list[ConnectionTuple]]:
+    """The open TCP connections to tasks on newly lost nodes, as clients and as servers see them.
 
     Tasks that merely stop close their own connections. Raises ForwardingFailed.
     """
     # A task of an awaited node may be given up at any time, not only when the node becomes lost.
-    if old.live is new.live or _lost_nodes(new) <= _lost_nodes(old) - _awaited_nodes(old):
-        return []
+    if old.live is new.live or lost_nodes(new) <= lost_nodes(old) - _awaited_nodes(old):
+        return [], []
     dead_addresses = await compute(
         lambda: newly_dead_addresses(old, new), is_long=is_large(old.tables, new.tables)
     )
-    return await open_ends(commands, set(dead_addresses), (), ()) if dead_addresses else []
+    ends = await open_ends(commands, dead_addresses, (), dead_addresses) if dead_addresses else []
+    clients = [end for end in ends if socket.inet_ntoa(end.client) not in dead_addresses]
+    servers = [end for end in ends if socket.inet_ntoa(end.client) in dead_addresses]
+    return clients, servers
 
 
 async def spared_connections(
@@ -302,7 +306,7 @@ async def spared_connections(
     if old.tables.peers is new.tables.peers:
         return []
     silent = {peer.number for peer in old.tables.peers.values() if peer.may_be_stalled}
-    back = silent - _lost_nodes(new)
+    back = silent - lost_nodes(new)
     back -= {peer.number for peer in new.tables.peers.values() if peer.may_be_stalled}
     if not back:
         return []
@@ -328,11 +332,18 @@ async def probe_while_tasks_start(
 
 async def probe_clients(commands: CommandRunner, connections: Collection[ConnectionTuple]) -> None:
     """Make idle TCP clients send an ACK, which the nft rules then answer with a reset."""
+    await send_probes(commands, connections, _ACK)
+
+
+async def send_probes(
+    commands: CommandRunner, connections: Collection[ConnectionTuple], flags: int
+) -> None:
+    """Send an empty segment with these TCP flags to each ``client``, in its server's name."""
     if connections:
-        await trio.to_thread.run_sync(_send_probes, connections, limiter=commands.reading)
+        await trio.to_thread.run_sync(_send_probes, connections, flags, limiter=commands.reading)
 
 
-def _lost_nodes(plan: ForwardingPlan) -> set[int]:
+def lost_nodes(plan: ForwardingPlan) -> set[int]:
     return {peer.number for peer in plan.tables.peers.values() if peer.reach is Reachability.LOST}
 
 
@@ -340,21 +351,22 @@ def _awaited_nodes(plan: ForwardingPlan) -> set[int]:
     return {peer.number for peer in plan.tables.peers.values() if peer.awaited}
 
 
-def _send_probes(connections: Iterable[ConnectionTuple]) -> None:
+def _send_probes(connections: Iterable[ConnectionTuple], flags: int) -> None:
     with (
         suppress(OSError),  # the clients keep waiting, but forwarding must continue
         socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock,
     ):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, CLIENT_PROBE)
         for connection in connections:
+            segment = probe_segment(connection, flags)
             with suppress(OSError):
-                sock.sendto(probe_segment(connection), (socket.inet_ntoa(connection.client), 0))
+                sock.sendto(segment, (socket.inet_ntoa(connection.client), 0))
 
 
-def probe_segment(ends: ConnectionTuple) -> bytes:
-    """An IP packet from the server to the client, with an ACK outside the window."""
+def probe_segment(ends: ConnectionTuple, flags: int = _ACK) -> bytes:
+    """An IP packet from the server to the client, with a segment outside the window."""
     ip = _IP.pack(0x45, 0, 0, 0, 0, 64, socket.IPPROTO_TCP, 0, ends.server, ends.client)
     pseudo = ends.server + ends.client + struct.pack("!HH", socket.IPPROTO_TCP, _TCP.size)
-    fields = (ends.server_port, ends.client_port, 0, 0, _TCP.size // 4 << 4, _ACK, 0)
+    fields = (ends.server_port, ends.client_port, 0, 0, _TCP.size // 4 << 4, flags, 0)
     total = checksum(pseudo + _TCP.pack(*fields, 0, 0))
     return ip + _TCP.pack(*fields, total, 0)

@@ -60,7 +60,7 @@ EXTERNAL: Final = 0x0100_0000
 EMPTY: Final = 0x4000_0000
 #: Packet: redirected inside a bridge (bridge-nf-call-iptables); connections use the bit for EMPTY.
 REDIRECTED: Final = 0x4000_0000
-#: Packet: a probe to a lost node's idle client; connections use the bit for PUBLISHED.
+#: Packet: a probe to one end of an idle connection; connections use the bit for PUBLISHED.
 CLIENT_PROBE: Final = 0x2000_0000
 #: A TCP packet of a readiness check, and its connection, which is not a client's.
 CHECK_PACKET: Final = 0x1000_0000
@@ -108,6 +108,9 @@ FLOW_TARGETS: Final = "targets"
 
 #: The set of this host's addresses and TCP ports from which connections were redirected to tasks.
 REDIRECTED_PORTS: Final = "redirected_ports"
+
+#: The set of the connections whose servers have just been probed, because their clients are gone.
+ABANDONED: Final = "abandoned"
 
 #: The seed of the hash for sticky balancing, so that every node gives a client the same backend.
 STICKY_SEED: Final = 0x5A5A

@@ -15,6 +15,7 @@ from swarmlet.model.publish_addresses import RELAY_TARGET
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.plan.client_limits import LIMIT_CLIENTS, LIMIT_SOURCE_PORTS
 from swarmlet.net.plan.constants import (
+    ABANDONED,
     ACCEPTED,
     BRIDGE_PREFIX,
     CLIENT_PROBE,
@@ -72,6 +73,9 @@ _OUT_OF_WINDOW: Final = "ct state invalid meta l4proto tcp"
 #: A server's segment after its connection's entry was lost. It would take the place of the entry
 #: that the client's next segment makes again.
 _ORPHAN: Final = "tcp flags and syn == 0 tcp sport < 32768"
+
+#: A server's answer to the probe for a connection whose client has been reset.
+_RESET_ABANDONED: Final = f"ip saddr . tcp sport . ip daddr . tcp dport @{ABANDONED} goto refuse"
 
 #: To this host, also by broadcast or multicast: the kernel's VXLAN socket takes those too.
 _TO_HOST: Final = "fib daddr type != unicast"
@@ -200,14 +204,16 @@ def _raw(data_port: int, *, encrypted: bool) -> NftChain:
 
 
 def _raw_out(data_port: int, *, encrypted: bool) -> NftChain:
-    """The chain that exempts outgoing VXLAN packets and probes of idle clients from tracking.
+    """The chain that exempts outgoing VXLAN packets and probes of idle ends from tracking.
 
     Each direction of VXLAN has its own source ports, so tracking would never match a reply.
     """
     vni_matches = (_VNI_MATCH, _ENCRYPTED_VNI_MATCH) if encrypted else (_VNI_MATCH,)
+    answer = "ip daddr . tcp dport . ip saddr . tcp sport"
     return NftChain(
         (
             *(f"udp dport {data_port} {vni_match} notrack" for vni_match in vni_matches),
+            f"meta mark {CLIENT_PROBE:#x} tcp flags syn update @{ABANDONED} {{ {answer} }}",
             f"meta mark {CLIENT_PROBE:#x} notrack",
         ),
         "type filter hook output priority raw - 5",
@@ -426,6 +432,7 @@ def _forward_of_node(*, encrypted: bool) -> NftChain:
     """The chain for new connections from a peer, which has already checked their isolation."""
     return NftChain(
         (
+            _RESET_ABANDONED,
             f"{_OUT_OF_WINDOW} drop",
             f"{_DEAD} goto refuse",
             f"{_foreign_output(encrypted=encrypted)} ct status and dnat == 0 drop",
@@ -488,6 +495,7 @@ def _input_new(vtep: str, encrypted_vtep: str, control_port: int) -> NftChain:
     return NftChain(
         (
             f'ip daddr @gateways iifname != @bridges iifname != {devices} iifname != "lo" drop',
+            _RESET_ABANDONED,
             f"{_ORPHAN} ip saddr @live drop",
             # Gateways serve DNS. The rest of this host, its resolvers too, counts as outside.
             f"ip saddr @overlay ip daddr @gateways {_DNS_QUERIES} goto let",

@@ -6,6 +6,7 @@ from typing import Final
 
 from swarmlet.model.encryption import Encryption
 from swarmlet.net.plan.constants import (
+    ABANDONED,
     DEVICE,
     ENCRYPTED_DEVICE,
     FLOW_TARGETS,
@@ -26,6 +27,7 @@ LocalAddresses = Mapping[str, Mapping[str, str]]
 
 _ADDRESS: Final = (NftType.ADDRESS,)
 _ADDRESS_PAIR: Final = (NftType.ADDRESS, NftType.ADDRESS)
+_ADDRESS_AND_PORT: Final = (NftType.ADDRESS, NftType.PORT)
 _INTERFACE: Final = (NftType.INTERFACE,)
 _PORT: Final = (NftType.PROTOCOL, NftType.PORT)
 
@@ -67,7 +69,8 @@ def ip_sets(
         # with a stated size it would allocate all buckets at once, and scan them every second.
         UDP_TARGETS: NftSet(_ADDRESS, {}, option=SetOption.DYNAMIC),
         FLOW_TARGETS: NftSet(_ADDRESS, {}, option=SetOption.DYNAMIC),
-        REDIRECTED_PORTS: NftSet((NftType.ADDRESS, NftType.PORT), {}, option=SetOption.DYNAMIC),
+        REDIRECTED_PORTS: NftSet(_ADDRESS_AND_PORT, {}, option=SetOption.DYNAMIC),
+        ABANDONED: NftSet(2 * _ADDRESS_AND_PORT, {}, option=SetOption.CACHE),
         "sources": _set((NftType.INTERFACE, NftType.ADDRESS), _sources(local)),
         "egress": _set(_ADDRESS, _egress(topology, local)),
     }
