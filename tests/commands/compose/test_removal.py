@@ -150,6 +150,15 @@ def test_a_removal_in_a_restored_or_old_state_takes_no_volumes():
 
 
 @pytest.mark.usefixtures("deployed")
+def test_the_leader_spares_the_volumes_of_a_removal_that_was_confirmed_too_long_ago(
+    shop, compose, monkeypatch
+):
+    monkeypatch.setattr("swarmlet.control.stacks.cleanup.CONSENT", 1)
+    assert "the volumes stay" in compose("down -v --yes", 1).err
+    assert "shop_data" in shop.engine.volumes
+
+
+@pytest.mark.usefixtures("deployed")
 def test_with_older_managers_the_command_removes_everything_itself(shop, compose):
     shop.refuse_plans()
     compose("down -v --yes")

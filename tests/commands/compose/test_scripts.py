@@ -8,7 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.api import local_user
-from swarmlet.api.http.exchange import Exchange
+from swarmlet.api.http.exchange import Exchange, HttpRequest
 from swarmlet.control.volumes.whereabouts import Whereabouts
 from swarmlet.engine.client import Engine
 from swarmlet.features.volumes import locator
@@ -111,6 +111,17 @@ def test_outside_a_script_the_socket_shows_its_node_and_warns_the_real_compose(a
     assert api("GET /containers/shop-db-1/json").status == 404
     [warning] = create(api, labels={CREATED_LABEL: "1"}).body["Warnings"]
     assert "not the cluster's" in warning
+
+
+def test_the_real_compose_is_refused_in_a_script(script, monkeypatch):
+    """Its stop would find no container, and report success before a backup."""
+    header = HttpRequest.header
+
+    def as_compose(request, name):
+        return "compose/v2.40.0" if name == b"user-agent" else header(request, name)
+
+    monkeypatch.setattr(HttpRequest, "header", as_compose)
+    assert "not the cluster's" in script("GET /containers/json").body
 
 
 def test_a_script_finds_containers_by_composes_names_on_any_node(script, shop):

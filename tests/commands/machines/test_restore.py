@@ -188,7 +188,7 @@ def test_other_problems_of_the_cluster_are_named(make_disaster):
     assert f"  - {problem['Title']}: " in disaster.restore().err
 
 
-def test_a_survey_has_the_age_of_a_survivors_backup_and_one_earlier_cluster(make_disaster):
+def test_a_restore_shows_the_age_of_a_survivors_backup_and_offers_one_other_cluster(make_disaster):
     disaster = make_disaster(workers=1)
     cluster = disaster.cluster
     start(cluster, "--mount src=data,dst=/data --constraint node.role==worker")

@@ -150,6 +150,9 @@ class Team:
         line = "compose up -d --replace" if replaces else "compose up -d"
         result = await person.run(line, on_request=on_request, VERSION=version, TAG=version % 2 + 1)
         self._check()
+        has_run = any(version == migrated for _, migrated in self._executions)
+        is_true = has_run or result.status != 0
+        self.world.checks.require(is_true, 29, f"version {version} is reported, but has never run")
         if result.status == 0 and self.versions() == dict.fromkeys(SERVICES, version):
             number = max((deployment.number for deployment in self._history()), default=0)
             self._last = _Replacement(version, earlier, number, self.world.era)

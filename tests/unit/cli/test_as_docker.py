@@ -1,4 +1,4 @@
-"""The exit status of ``swarmlet as-docker``."""
+"""The cluster and the exit status of ``swarmlet as-docker``."""
 
 import socket
 from contextlib import contextmanager
@@ -42,6 +42,17 @@ def test_a_script_cannot_hide_that_a_step_on_data_was_refused(monkeypatch, error
     result = CliRunner().invoke(as_docker.as_docker, ["./restore.sh"], obj=app)
     assert result.exit_code == int(fails)
     assert ("the reason" in str(app.warn.call_args)) == fails
+
+
+def test_a_script_stays_with_its_cluster_when_somebody_switches_the_context(monkeypatch):
+    choice = mock.Mock(host="ssh://root@a", context="production")
+    app = mock.Mock(App, client=mock.MagicMock(), connection_flags=mock.Mock(certs=None))
+    app.context_selection.return_value = choice
+    monkeypatch.setattr(as_docker, "_run", run := mock.Mock(return_value=0))
+    assert CliRunner().invoke(as_docker.as_docker, ["./restore.sh"], obj=app).exit_code == 0
+    _, environment = run.call_args.args
+    assert environment["SWARMLET_HOST"] == "ssh://root@a"
+    assert environment["SWARMLET_CONTEXT"] == "production"
 
 
 def test_a_refusal_is_found_wherever_the_network_splits_it():

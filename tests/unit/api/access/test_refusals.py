@@ -216,6 +216,35 @@ async def test_a_deploy_only_client_cannot_roll_back_to_keeping_fewer_backups(ap
     assert (await ask_as(api, DEPLOYER, "POST", path, body)).status == 200
 
 
+async def test_a_deploy_only_client_cannot_keep_fewer_backups_by_a_plan(api, backend, ids):
+    spec = backed_up(backend)
+    manage(backend, (await ask(api, "POST", "/services/create", spec)).json["ID"])
+    spec["Labels"]["swarmlet.backup.keep"] = "1"
+    plan = {"Kind": "deployment", "Steps": [{"Service": "shop_db", "Spec": spec}], "Replaces": True}
+    assert "delete backups" in (await ask_as(api, DEPLOY_ONLY, "POST", PLAN, plan)).message
+    assert (await ask_as(api, DEPLOYER, "POST", PLAN, plan)).status == 200
+
+
+@pytest.mark.parametrize(
+    "beyond",
+    [
+        {"Steps": [{"Service": "bank_web", "Action": "stop"}]},
+        {"Steps": [{"Service": "bank_web", "Action": "remove"}]},
+        {"Steps": [{"Service": "bank_web", "Restarts": True}]},
+        {"Steps": [{"Service": "bank_new", "Spec": service_body("bank", "new")}]},
+        {"Steps": [{"Service": "shop_new", "Spec": service_body("bank", "new")}]},
+        {"Steps": [], "Obsolete": ["bank_web"]},
+    ],
+)
+async def test_a_deployers_plan_cannot_reach_into_another_stack(api, backend, ids, beyond):
+    plan = {"Kind": "deployment", "Replaces": True}
+    index = backend.store.index
+    assert 400 <= (await ask_as(api, DEPLOYER, "POST", PLAN, plan | beyond)).status < 500
+    assert backend.store.index == index
+    own = {"Steps": [{"Service": "shop_web", "Action": "stop"}]}
+    assert (await ask_as(api, DEPLOYER, "POST", PLAN, plan | own)).status == 200
+
+
 async def test_a_templated_volume_name_does_not_let_a_deploy_only_client_delete_backups(
     api, backend, ids
 ):

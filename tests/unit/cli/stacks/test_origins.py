@@ -52,7 +52,7 @@ def test_renamed_file_is_not_missing_but_an_override_replaces_no_other_kind_of_f
 
 
 @pytest.mark.parametrize("at_hand", [[], ["production.yml"]])
-def test_file_that_is_left_out_without_f_counts_as_missing_while_it_is_in_the_folder(at_hand):
+def test_without_the_option_f_an_unread_file_is_missing_only_if_the_folder_has_it(at_hand):
     choice = FileChoice(["compose.yml"], is_default=True, at_hand=at_hand)
     assert missing_files(Origin(files=("production.yml",)), choice) == at_hand
 
