@@ -186,6 +186,14 @@ class Plan(_Record, frozen=True, kw_only=True):
         taken = {each.service for each in self.taken if each.effect is not StepEffect.HELD}
         return (step for step in self.steps if step.service not in taken)
 
+    def deployed(self) -> set[str]:
+        """The services that it has made what the files say, if they were not so already."""
+        if self.kind is not PlanKind.DEPLOYMENT:
+            return set()
+        # An idle service only gets a one-off, and keeps its version.
+        steps = (step for step in self.steps if step.action is not StepAction.IDLE)
+        return {step.service for step in steps} - {step.service for step in self.pending()}
+
     def without_specs(self) -> "Plan":
         """The plan without what is large or secret."""
         steps = tuple(replace(step, spec=b"", registry_auth="") for step in self.steps)

@@ -42,6 +42,8 @@ class DeploymentReport(_Report, frozen=True, kw_only=True):
 class HistoryEntry(DeploymentReport, frozen=True, kw_only=True):
     changes: tuple[ServiceStep, ...] = ()
     origin: Origin | None = None
+    #: It is a mix of two releases, even if its own changes have succeeded.
+    is_halfway: bool = False
 
 
 class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service.wait import print_failure_log
 from swarmlet.cli.stacks import rollback
+from swarmlet.cli.stacks.history import read_history
 from swarmlet.client.api import encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.display.changes import OPEN_STATES
@@ -70,8 +71,9 @@ class Aftermath:
         return f"see swarmlet stack history {self._stack}"
 
     def _explain_leftovers(self, error: SwarmletError, version: int) -> None:
-        history = rollback.list_deployments(self._app, self._stack)
-        good = (entry.version for entry in history if entry.state in _GOOD_STATES)
+        history = read_history(self._app, self._stack)
+        whole = (entry for entry in history if not entry.is_halfway)
+        good = (entry.version for entry in whole if entry.state in _GOOD_STATES)
         target = next((number for number in good if number < version), version - 1)
         plan = rollback.request(self._app, self._stack, target, dry_run=True)
         changed = plan.services(Action.UPDATE, Action.CREATE, Action.REMOVE)

@@ -1,6 +1,6 @@
 """Chooses the version to which a stack returns if its user names none."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -45,7 +45,8 @@ def default_target(view: StoreView, stack: str) -> int:
         for d in superseded
         if d.returns_to is None and not _has_unwritten_changes(view, stack, d)
     ]
-    candidates = worked + undecided
+    halfway = halfway_versions(view, stack)
+    candidates = [number for number in worked + undecided if number not in halfway]
     if not candidates:
         raise FailedPrecondition(
             f"stack {stack} has no earlier version that succeeded",
@@ -69,7 +70,50 @@ def _has_crossed(change: Deployment, rollback: Deployment) -> bool:
 def last_good_before(view: StoreView, stack: str, number: int) -> int | None:
     """The newest version before this one that has worked, if the history has any."""
     worked = (d.number for d in history_as_reported(view, stack) if d.state in _WORKED)
-    return max((each for each in worked if each < number), default=None)
+    whole = set(worked) - halfway_versions(view, stack)
+    return max((each for each in whole if each < number), default=None)
+
+
+def halfway_versions(view: StoreView, stack: str) -> set[int]:
+    """The versions that are a mix of two releases, which a later deployment was to complete.
+
+    A ``compose run`` or an ``up`` of one service succeeds after a deployment has stopped halfway.
+    """
+    halfway: set[int] = set()
+    left: set[str] = set()
+    left_at: dict[int, set[str]] = {}
+    for version in view.deployments.get(stack, ()):
+        plan = find_plan(view, stack, version.id)
+        unwritten: set[str] = set()
+        if plan is not None and plan.kind is PlanKind.DEPLOYMENT:
+            unwritten = {step.service for step in plan.pending() if step.writes and step.service_id}
+        if left:
+            deployed = plan.deployed() if plan else {*version.services, *released_in(version)}
+            tried = deployed | unwritten
+            halfway.update(number for number, names in left_at.items() if names & tried)
+            left = left - deployed if version.returns_to is None else set()
+        if version.changes:
+            left = left | unwritten
+        left_at[version.number] = left
+    return halfway
+
+
+def released_in(version: Deployment) -> Iterator[str]:
+    """The changed services, except those that were only adjusted by hand, and so are still old.
+
+    A deployment by Docker's client differs from that in that it drops the label of ``depends_on``.
+    """
+    for name, change in version.changes.items():
+        before = decode_spec(change.before)
+        after = decode_spec(change.after)
+        is_adjusted = (
+            before is not None
+            and after is not None
+            and DEPENDS_ON.name in after.labels
+            and before.task_template.container.image == after.task_template.container.image
+        )
+        if not is_adjusted:
+            yield name
 
 
 def history_as_reported(view: StoreView, stack: str) -> list[Deployment]:

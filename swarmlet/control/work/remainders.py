@@ -7,8 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from swarmlet.control.stacks import cleanup, rollback, verdict
-from swarmlet.control.stacks.rollback_target import last_good_before
-from swarmlet.model.dependencies import DEPENDS_ON
+from swarmlet.control.stacks.rollback_target import last_good_before, released_in
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import decode_spec
@@ -110,7 +109,7 @@ def _of_deployment(
     reached, completed = _deployed_since(view, stack, version)
     # A version also records what others have written to the services of its remaining steps.
     unwritten = {step.service for step in steps}
-    reached.update(_released_in(version))
+    reached.update(released_in(version))
     steps = [step for step in steps if step.service not in reached]
     written = (name for name in version.changes if name not in unwritten)
     done = [name for name in written if _is_changed(view, version, name)] if steps else []
@@ -132,33 +131,15 @@ def _deployed_since(view: StoreView, stack: str, version: Deployment) -> tuple[s
     for plan in plans.values():
         is_later = plan.id != version.id and plan.began_at >= version.started_at
         if is_later and plan.kind is PlanKind.DEPLOYMENT:
-            reached |= _services_reached(plan)
+            reached |= plan.deployed()
             if not any(plan.pending()):
-                completed |= _services_reached(plan)
+                completed |= plan.deployed()
     for later in view.deployments[stack]:
         if later.number > version.number and later.id not in plans and later.returns_to is None:
-            reached.update(_released_in(later) if later.inferred else later.changes)
+            reached.update(released_in(later) if later.inferred else later.changes)
             if later.state is DeploymentState.SUCCEEDED:
                 completed.update(later.services)
     return reached | completed, completed
-
-
-def _released_in(version: Deployment) -> Iterator[str]:
-    """The changed services, except those that were only adjusted by hand, and so are still old.
-
-    A deployment by Docker's client differs from that in that it drops the label of ``depends_on``.
-    """
-    for name, change in version.changes.items():
-        before = decode_spec(change.before)
-        after = decode_spec(change.after)
-        is_adjusted = (
-            before is not None
-            and after is not None
-            and DEPENDS_ON.name in after.labels
-            and before.task_template.container.image == after.task_template.container.image
-        )
-        if not is_adjusted:
-            yield name
 
 
 def _is_changed(view: StoreView, version: Deployment, name: str) -> bool:

@@ -19,7 +19,7 @@ from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.files import needed_files
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_order import RollbackOrder
-from swarmlet.control.stacks.rollback_target import default_target
+from swarmlet.control.stacks.rollback_target import default_target, halfway_versions
 from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import (
     Readiness,
@@ -96,7 +96,8 @@ class RollbackBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 async def list_deployments(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/stacks/{name}/deployments``: a stack's history, the newest first."""
     view = await fresh_view(call)
-    return await streaming.respond_json(call, json_array(_entries(view, _history(view, call))))
+    entries = _entries(view, call.params["name"], _history(view, call))
+    return await streaming.respond_json(call, json_array(entries))
 
 
 def _history(view: StoreView, call: ApiCall) -> tuple[Deployment, ...]:
@@ -118,14 +119,20 @@ def _require_supported(view: StoreView) -> None:
         )
 
 
-def _entries(view: StoreView, history: Sequence[Deployment]) -> Iterator[HistoryEntry | None]:
+def _entries(
+    view: StoreView, stack: str, history: Sequence[Deployment]
+) -> Iterator[HistoryEntry | None]:
+    halfway = halfway_versions(view, stack)
     for deployment in reversed(history):
         changes = []
         for name, change in deployment.changes.items():
             changes.append(_describe_change(name, change))
             yield None
         yield HistoryEntry(
-            **asdict(_describe(view, deployment)), changes=tuple(changes), origin=deployment.origin
+            **asdict(_describe(view, deployment)),
+            changes=tuple(changes),
+            origin=deployment.origin,
+            is_halfway=deployment.number in halfway,
         )
 
 

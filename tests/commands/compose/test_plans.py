@@ -584,6 +584,29 @@ def test_a_second_rollback_does_not_return_to_half_a_deployment(site):
     assert site.versions() == {"web": 1, "worker": 1}
 
 
+@pytest.mark.parametrize("exit_code", [0, 1], ids=["mended", "failed again"])
+def test_a_rollback_passes_over_what_succeeded_between_two_tries_of_a_release(site, exit_code):
+    command = site.migrating(2)
+    site.end_migration(1)
+    assert site.status_of(command) == 9
+    site.run("compose up -d --wait --scale worker=2 worker", env={"V": "2"})
+    command = site.up(2)
+    site.end_migration(exit_code)
+    assert site.status_of(command) == 9 * exit_code
+    assert ("rollback --to 1 " in command.err) == bool(exit_code)
+    site.run("compose rollback")
+    assert site.versions() == {"web": 1, "worker": 1}
+
+
+def test_a_rollback_returns_to_the_try_that_has_completed_a_release(site):
+    for version, exit_code in ((2, 1), (2, 0), (3, 0)):
+        command = site.up(version)
+        site.end_migration(exit_code)
+        assert site.status_of(command) == 9 * exit_code
+    site.run("compose rollback")
+    assert site.versions() == {"web": 2, "worker": 2}
+
+
 def test_replicas_serve_throughout_a_migration(site):
     command = site.migrating(2, env={"REPLICAS": "2"})
     assert site.versions()["web"] == 1
