@@ -53,6 +53,7 @@ class StepRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     #: Without a spec: the service gets new tasks.
     restarts: bool = False
     reruns_if_ended: bool = False
+    keeps_settings: bool = False
     registry_auth: str = ""
 
 

@@ -108,6 +108,8 @@ class PlanStep(_Record, frozen=True, kw_only=True):
     starts: bool = False
     #: That start runs it again if it had ended before its stop, as in Compose.
     reruns_if_ended: bool = False
+    #: The service keeps its version whatever the files say, as with ``up --no-recreate``.
+    keeps_settings: bool = False
 
 
 class TakenStep(_Record, frozen=True):
@@ -192,7 +194,8 @@ class Plan(_Record, frozen=True, kw_only=True):
             return set()
         # An idle service only gets a one-off, and keeps its version.
         steps = (step for step in self.steps if step.action is not StepAction.IDLE)
-        return {step.service for step in steps} - {step.service for step in self.pending()}
+        from_files = {step.service for step in steps if not step.keeps_settings}
+        return from_files - {step.service for step in self.pending()}
 
     def without_specs(self) -> "Plan":
         """The plan without what is large or secret."""

@@ -7,6 +7,7 @@ from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks.changes import DesiredService, replaces_tasks
 from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.dependencies import Dependency, DependencyCondition, reachable
@@ -75,6 +76,7 @@ def _step(change: StackChange, name: str, options: DeployOptions) -> StepRequest
     if service.existing is None:
         registry.pin_image(service.spec_json, service.digest)
     jobs = migrations_of(change, name) if options.kind is PlanKind.DEPLOYMENT else []
+    treatment = options.treatments.get(name, Treatment.UPDATE)
     return StepRequest(
         service=name,
         action=StepAction.IDLE if service.is_idle else StepAction.RUN,
@@ -82,6 +84,7 @@ def _step(change: StackChange, name: str, options: DeployOptions) -> StepRequest
         stops_for=tuple(jobs) if jobs and not reason_to_serve(service.spec) else (),
         spec=service.spec_json if service.existing is None else service.changed,
         reruns_if_ended=service.is_as_compose,
+        keeps_settings=service.existing is not None and treatment.keeps_settings,
         registry_auth=next(iter(service.headers.values()), ""),
     )
 

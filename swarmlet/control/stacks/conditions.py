@@ -126,6 +126,8 @@ def abandoned_migrations(view: StoreView, stack: str, services: Container[str]) 
         for step in plan.steps:
             if step.service not in services or step.action is not StepAction.RUN:
                 continue
+            if step.keeps_settings:
+                continue
             if step.service not in pending:
                 jobs.pop(step.service, None)
                 continue

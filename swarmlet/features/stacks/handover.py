@@ -91,11 +91,11 @@ def _require_order(request: PlanRequest) -> None:
 
 
 def _jobs_to_leave_out(call: ApiCall, request: PlanRequest) -> set[str]:
-    """A start or a restart keeps the old programs, so it must not give them the new schema."""
-    if request.kind not in {PlanKind.START, PlanKind.RESTART}:
-        return set()
-    started = {step.service for step in request.steps if step.action is StepAction.RUN}
-    return started & abandoned_migrations(call.backend.view(), call.params["name"], started)
+    """A command that keeps the old programs must not give them the new schema."""
+    keeps_all = request.kind in {PlanKind.START, PlanKind.RESTART}
+    started = (step for step in request.steps if step.action is StepAction.RUN)
+    kept = {step.service for step in started if keeps_all or step.keeps_settings}
+    return kept & abandoned_migrations(call.backend.view(), call.params["name"], kept)
 
 
 def _with_idle(request: PlanRequest, names: Container[str]) -> PlanRequest:
@@ -129,6 +129,7 @@ def _admit_step(call: ApiCall, request: PlanRequest, asked: StepRequest) -> Plan
         stops_for=asked.stops_for,
         writes=asked.restarts,
         reruns_if_ended=asked.reruns_if_ended,
+        keeps_settings=asked.keeps_settings,
         registry_auth=asked.registry_auth,
     )
     old = _member(call, asked.service)

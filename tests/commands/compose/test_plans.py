@@ -559,6 +559,19 @@ def test_a_start_of_the_old_program_leaves_out_the_failed_migration(site, monkey
     assert site.versions()["web"] == 1
 
 
+def test_an_up_that_recreates_nothing_does_not_complete_a_failed_deployment(site):
+    command = site.migrating(2)
+    site.end_migration(1)
+    assert site.status_of(command) == 9
+    site.until_runs(web=1)
+    site.take_events()
+    for _ in range(2):
+        told = site.run("compose up -d --no-recreate", env={"V": "2"}).err
+        assert "shop_migrate is left out" in told
+    assert "migrate" not in site.take_starts()
+    assert "but not shop_web" in site.run("status", 9).out
+
+
 def test_a_restart_runs_a_job_that_a_failed_deployment_has_not_changed(site):
     site.write(FILE.replace("app:2", "missing:1"))
     assert site.status_of(site.up(2)) == 9
