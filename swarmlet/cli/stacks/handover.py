@@ -12,7 +12,13 @@ from swarmlet.cli.stacks.steps import StackChange, describe_migrations, plan_req
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import Outcome, PlanWatcher
 from swarmlet.errors import SwarmletError
-from swarmlet.model.plan_routes import MAX_PLAN_BYTES, FailureReport, PlanRequest, StepReport
+from swarmlet.model.plan_routes import (
+    MAX_PLAN_BYTES,
+    FailureReport,
+    PlanProgress,
+    PlanRequest,
+    StepReport,
+)
 from swarmlet.model.stack_plans import FailureCause, PlanKind, StepEffect
 
 
@@ -38,7 +44,7 @@ class Handover:
         """Raises SwarmletError, or PlanTooLarge before any service has changed."""
         app, turn, options = self._app, self._turn, self._options
         turn.check_again = options.check_again
-        first = turn.hand_over(self._work_out, replaces=options.replaces, timeout=options.timeout)
+        first = self._hand_over()
         for other in turn.ahead if options.replaces else ():
             app.warn(f"this replaces {describe(other)}")
         for line in describe_migrations(self.change) if turn.kind is PlanKind.DEPLOYMENT else ():
@@ -56,6 +62,21 @@ class Handover:
                 app.note(f"service {name}  removed")
         name_promotions(app, outcome.statuses)
         return outcome
+
+    def _hand_over(self) -> PlanProgress:
+        options = self._options
+        try:
+            return self._turn.hand_over(
+                self._work_out, replaces=options.replaces, timeout=options.timeout
+            )
+        except (SwarmletError, KeyboardInterrupt):
+            # Else a colleague would deploy this build unawares, perhaps over a newer one.
+            if tags := ", ".join(self._planner.built):
+                self._app.warn(
+                    f"this command's build stays as {tags}, and the next deployment takes it; "
+                    "for another version, deploy with --build"
+                )
+            raise
 
     def _work_out(self) -> PlanRequest:
         if self._turn.has_waited:

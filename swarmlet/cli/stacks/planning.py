@@ -71,8 +71,8 @@ class Planner:
         self._confined = access.check_stack(app, loaded, name, prune=options.prune)
         require_workable(app, loaded, name, existing, options)
         self.images = resolve_images(app, loaded, name, existing, options)
-        self._built = build_images(app, loaded, name, dry=options.dry)
-        if self._built and not options.dry:
+        self.built = build_images(app, loaded, name, dry=options.dry)
+        if self.built and not options.dry:
             self.read_again()  # a build takes minutes
 
     def read_again(self) -> None:
@@ -140,7 +140,7 @@ class Planner:
 
     def _desired(self, specs: Sequence[Json]) -> dict[str, changes.DesiredService]:
         answers, logins = self.images
-        return changes.desired_services(specs, self._existing, self._built, answers, logins)
+        return changes.desired_services(specs, self._existing, self.built, answers, logins)
 
     def _upload(self, loaded: LoadedStack, *, stores_needs: bool) -> list[Json]:
         """Create the networks and files that are missing, and return the specs to store."""

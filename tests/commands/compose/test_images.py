@@ -110,3 +110,9 @@ def test_build_passes_its_options_on_and_takes_the_bases_along(compose, shop, bu
     assert builder.built() == ["shop_base", "shop_web"]
     words, _ = builder.commands[0]
     assert words[-3:] == ("--build-arg=A=1", "--no-cache=true", str(shop.folder / "base"))
+
+
+def test_a_refused_up_says_that_the_next_one_takes_its_build(compose, shop, builder):
+    shop.write("services: {web: {build: ., environment: {KEY: '${KEY:-}'}}}")
+    compose("up -d", env={"KEY": "1"})
+    assert "build stays as shop_web:latest" in compose("up -d --build", 7).err
