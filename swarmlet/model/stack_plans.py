@@ -171,6 +171,8 @@ class Plan(_Record, frozen=True, kw_only=True):
     failure: PlanFailure | None = None
     #: The services that had started when it succeeded, but did not serve.
     unsettled: tuple[str, ...] = ()
+    #: One of those was unhealthy or had crashed, or a release was yet to reach all clients.
+    is_unproven: bool = False
     #: What it has removed besides services, such as ``secret shop_key.1a2b``.
     cleaned: tuple[str, ...] = ()
     #: Of a removal; and the managed volumes whose data it has begun to delete.

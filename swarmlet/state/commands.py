@@ -664,6 +664,7 @@ class EndPlan(Command, frozen=True, kw_only=True):
     failure: PlanFailure | None = None
     version_state: DeploymentState | None = None
     unsettled: tuple[str, ...] = ()
+    is_unproven: bool = False
     unused_files: tuple[DeleteSecret | DeleteConfig, ...] = ()
 
 

@@ -309,7 +309,11 @@ class PlanRunner:
             return self._wait(starting)
         # The supervisor decides on the version. If the next one comes first, this one has run.
         has_run = is_released and not unsettled
-        return self._succeed(DeploymentState.MONITORING if has_run else None, unsettled)
+        ending = self._succeed(DeploymentState.MONITORING if has_run else None)
+        has_trouble = any(each.progress is not Readiness.STARTING for each in awaited.values())
+        return replace(
+            ending, unsettled=tuple(unsettled), is_unproven=has_trouble or not is_released
+        )
 
     def _has_had_its_time(self, service: Service, verdict: Verdict) -> bool:
         """Whether a service has started, and has then exited for good or used up the patience."""
@@ -388,9 +392,7 @@ class PlanRunner:
             stack=self._stack, id=self._plan.id, version_state=version_state, failure=failure
         )
 
-    def _succeed(
-        self, version_state: DeploymentState | None, unsettled: Sequence[str] = ()
-    ) -> EndPlan:
+    def _succeed(self, version_state: DeploymentState | None) -> EndPlan:
         # An idle service is about to get a one-off, with files that no spec names.
         has_idle = any(step.action is StepAction.IDLE for step in self._plan.steps)
         cleans_up = self._judge.version is not None and not has_idle
@@ -398,6 +400,5 @@ class PlanRunner:
             stack=self._stack,
             id=self._plan.id,
             version_state=version_state,
-            unsettled=tuple(unsettled),
             unused_files=tuple(unused_files(self._view, self._stack)) if cleans_up else (),
         )

@@ -117,8 +117,8 @@ def released_in(version: Deployment) -> Iterator[str]:
 
 
 def history_as_reported(view: StoreView, stack: str) -> list[Deployment]:
-    """The history, in which a superseded version has succeeded if its command has said so."""
-    plans = view.plans.get(stack, ())
+    """The history, in which a superseded version has succeeded if its command saw no trouble."""
+    plans = (plan for plan in view.plans.get(stack, ()) if not plan.is_unproven)
     started = {p.id for p in plans if p.state is PlanState.SUCCEEDED and p.goal is Goal.STARTED}
     return [
         replace(deployment, state=DeploymentState.SUCCEEDED)

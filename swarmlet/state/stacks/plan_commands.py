@@ -194,7 +194,9 @@ def _end_plan(store: Store, command: EndPlan, _now: Instant) -> Outcome:
         file = store.secrets.get(removal.id) if is_secret else store.configs.get(removal.id)
         if file is not None and _apply(store, removal) is None:
             cleaned.append(f"{'secret' if is_secret else 'config'} {file.spec.name}")
-    plan = replace(plan, unsettled=command.unsettled, cleaned=tuple(cleaned))
+    plan = replace(
+        plan, unsettled=command.unsettled, is_unproven=command.is_unproven, cleaned=tuple(cleaned)
+    )
     close_plan(store, command.stack, plan, command.failure)
     return None
 

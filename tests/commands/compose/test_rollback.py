@@ -42,6 +42,14 @@ def test_a_rollback_returns_to_a_version_whose_up_succeeded_before_it_was_health
     assert "would return to version 2" in compose("rollback --dry-run").err
 
 
+def test_a_rollback_passes_over_a_version_whose_up_only_warned_that_it_is_unhealthy(compose, shop):
+    for service in ("'app:1'", "'deaf:1', healthcheck: {test: check, interval: 2s}", "'app:3'"):
+        shop.write(f"services: {{web: {{image: {service}}}}}")
+        compose(UP)
+    assert shop.history()[1]["State"] == "superseded"
+    assert "would return to version 1" in compose("rollback --dry-run").err
+
+
 @pytest.mark.usefixtures("deployed")
 def test_a_rollback_lets_a_migration_end_and_then_starts_what_was_stopped_for_it(shop):
     cluster = shop.cluster
