@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.model.specs import ServiceSpec, decode_spec
-from swarmlet.model.stack_plans import Plan, PlanFailure, PlanKind, PlanState
+from swarmlet.model.stack_plans import Plan, PlanFailure, PlanKind, PlanState, StepAction
 from swarmlet.state.store import Store, StoreView
 
 #: So many ended plans of a stack are kept, for commands that wake up and ask for their outcome.
@@ -38,10 +38,22 @@ def store_plan(store: Store, stack: str, plan: Plan) -> None:
     by_id = {each.id: each for each in (*store.plans.get(stack, ()), plan)}
     ended = [each for each in by_id.values() if not each.is_open]
     still_open = [each for each in by_id.values() if each.is_open]
-    # The last deployment tells what is left half done, however many restarts have followed it.
-    last = [each for each in ended if each.kind is PlanKind.DEPLOYMENT and each.taken][-1:]
-    unfinished = [each for each in ended[:-KEPT] if each in last and any(each.pending())]
+    # It tells what is left half done, however many restarts and one-offs have followed it.
+    unfinished = [each for each in _last_unfinished(ended) if each not in ended[-KEPT:]]
     store.put(store.plans, stack, (*unfinished, *ended[-KEPT:], *still_open))
+
+
+def _last_unfinished(ended: list[Plan]) -> list[Plan]:
+    """The newest deployment, if any, with services that neither it nor a later one has reached."""
+    deployed_since: set[str] = set()
+    for plan in reversed(ended):
+        left = [step for step in plan.pending() if step.service not in deployed_since]
+        if deployed_since:  # the later files may have dropped a new service, or may not prune
+            left = [step for step in left if step.service_id and step.action is StepAction.RUN]
+        if plan.kind is PlanKind.DEPLOYMENT and plan.taken and left:
+            return [plan]
+        deployed_since |= plan.deployed()
+    return []
 
 
 def close_plan(store: Store, stack: str, plan: Plan, failure: PlanFailure | None) -> None:

@@ -15,8 +15,10 @@ from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.cli.logs import LogOptions, show_service_logs
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
+from swarmlet.cli.stacks.turn import describe, read_turns
 from swarmlet.client.api import Client, RemoteError
 from swarmlet.errors import SwarmletError
+from swarmlet.model.plan_routes import PlanSummary
 
 #: Seconds between two looks at the services. The last lines of a log get as long to arrive.
 _PERIOD: Final = 1.5
@@ -48,14 +50,21 @@ def attend(app: App, project: ComposeProject, deploy: Callable[[], None], how: A
         return have_ended or exits.cause is not None
 
     # A supervisor ends this command by SIGTERM, and means the services.
+    is_deployed = False
     with interrupted_by_sigterm():
         try:
             _deploy(app, deploy, names, log)
+            is_deployed = True
             project.read_again()
             _follow(app, names, is_over, log)
         except KeyboardInterrupt:
-            app.note("stopping the services; press Ctrl-C again not to wait for that")
-            stop_in_order(app, ComposeProject(app), chosen)
+            # A stop would end the work for which this command has only waited, and cut its job.
+            other = None if is_deployed else _work_of_others(app, project)
+            if other:
+                app.note(f"nothing is stopped, since {describe(other)} goes on")
+            else:
+                app.note("stopping the services; press Ctrl-C again not to wait for that")
+                stop_in_order(app, ComposeProject(app), chosen)
             raise KeyboardInterrupt from None  # supervisors expect status 130 for both signals
     if exits.cause is not None:
         stop_in_order(app, project, chosen)
@@ -66,6 +75,15 @@ def attend(app: App, project: ComposeProject, deploy: Callable[[], None], how: A
             advice = f"swarmlet service why {status.name}"
             raise DidNotConverge(f"{status.name} has failed", why=status.failed, advice=advice)
     return 0
+
+
+def _work_of_others(app: App, project: ComposeProject) -> PlanSummary | None:
+    """The work that changes the stack now, unless it is this command's own deployment."""
+    turns = read_turns(app, project.name)
+    if project.turns is None or turns is None or not turns.ahead:
+        return None
+    first = turns.ahead[0]
+    return None if first.id == project.turns.next_id else first
 
 
 def _deploy(app: App, deploy: Callable[[], None], names: Sequence[str], log: LogOptions) -> None:

@@ -9,7 +9,7 @@ from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.model.dependencies import dependencies_in
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import THE_CLUSTER, Service
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
@@ -54,8 +54,10 @@ def unfinished_version(view: StoreView, stack: str) -> Deployment | None:
     return None if worst.is_stuck and not last.atomic else last
 
 
-def later_deployment(view: StoreView, stack: str, plan: Plan, now: Instant) -> Plan | None:
-    """A successful deployment or removal that was asked for after a plan, which would undo it.
+def later_deployment(
+    view: StoreView, stack: str, plan: Plan, now: Instant
+) -> Plan | Deployment | None:
+    """A deployment, removal or rollback that was asked for after a plan, which would undo it.
 
     A laptop has then slept before its handover, or an older pipeline has had the slower build.
     """
@@ -64,14 +66,22 @@ def later_deployment(view: StoreView, stack: str, plan: Plan, now: Instant) -> P
     changed = {
         s.service for s in plan.steps if brings_version(view, s) or s.action is StepAction.REMOVE
     }
-    for other in view.plans.get(stack, ()):
+
+    def is_later(time: Instant) -> bool:
         # A time ahead of now is from a wrong clock, and would refuse every deployment until then.
-        is_later = plan.asked_at + AT_ONCE < other.asked_at <= now
+        return plan.asked_at + AT_ONCE < time <= now
+
+    for other in view.plans.get(stack, ()):
         is_version = other.kind in {PlanKind.DEPLOYMENT, PlanKind.REMOVAL}
-        if is_later and is_version and other.state is PlanState.SUCCEEDED:
+        if is_later(other.asked_at) and is_version and other.state is PlanState.SUCCEEDED:
             steps = (s for s in other.steps if s.writes or s.action is StepAction.REMOVE)
             if any(step.service in changed for step in steps):
                 return other
+    for version in view.deployments.get(stack, ()):
+        # The cluster's own rollback is nobody's wish, and the next deployment may be the cure.
+        is_rollback = version.returns_to is not None and version.author != THE_CLUSTER
+        if is_rollback and is_later(version.started_at) and changed & version.changes.keys():
+            return version
     return None
 
 

@@ -214,6 +214,52 @@ def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_removal
     assert site.services() == []
 
 
+def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_rollback(site):
+    second = site.up(2)
+    site.end_migration()
+    assert site.status_of(second) == 0
+    sleeper = site.hold_before_its_first_change(
+        "compose", "up", "-d", env={"V": "2", "REPLICAS": "2"}
+    )
+    site.cluster.sleep(6)
+    site.run("compose rollback")
+    sleeper.resume()
+    assert "began a rollback of shop later" in error_of(site.cluster.finish(sleeper))
+    assert site.versions() == {"web": 1, "worker": 1}
+
+
+def test_ctrl_c_of_an_attached_up_that_waits_in_line_spares_the_deployment_before_it(site):
+    first = site.migrating(2)
+    attached = site.cluster.start("compose", "up", env={"V": "3"})
+    site.cluster.until(lambda: "waiting for the deployment" in attached.err)
+    attached.interrupt()
+    assert site.status_of(attached) == 130
+    site.end_migration()
+    assert site.status_of(first) == 0
+    assert site.versions() == {"web": 2, "worker": 2}
+
+
+def test_ctrl_c_of_an_attached_up_ends_its_own_deployment(site):
+    attached = site.cluster.start("compose", "up", env={"V": "2"})
+    site.until_runs(migrate=2, worker=2)
+    attached.interrupt()
+    assert site.status_of(attached) == 130
+    assert site.running() == []
+
+
+def test_half_a_deployment_stays_a_problem_after_many_deployments_of_other_services(
+    site, monkeypatch
+):
+    monkeypatch.setattr("swarmlet.state.plans.KEPT", 2)
+    monkeypatch.setattr("swarmlet.control.work.remainders.KEPT", 2)
+    site.migrating(2).kill()
+    site.run("work cancel shop")
+    site.end_migration()
+    for _ in range(3):
+        assert site.status_of(site.up(2, "worker")) == 0
+    assert "but not shop_web" in "".join(site.run("status", 9)[1:3])
+
+
 def test_replace_fails_the_first_command_and_spares_its_migration(site):
     first = site.migrating(2)
     second = site.up(3, "--replace")
