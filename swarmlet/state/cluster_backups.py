@@ -16,7 +16,7 @@ from swarmlet.state.commands import (
     RequestClusterBackup,
     SetClusterBackups,
 )
-from swarmlet.state.repositories import check_of
+from swarmlet.state.repositories import check_of, with_damage_of_original
 from swarmlet.state.store import Store, StoreView, applies
 
 
@@ -51,21 +51,21 @@ def _set_backups(store: Store, command: SetClusterBackups, now: Instant) -> Outc
         if source := _former_location(store, old, new.volumes_repository_id):
             _follow_copied_backups(store, source, new.volumes_repository)
         _resume_replaced_backups(store, new)
-        _carry_given_up(store, new.cluster_repository, new.cluster_repository_id)
-        _carry_given_up(store, new.volumes_repository, new.volumes_repository_id)
+        _carry_findings(store, new.cluster_repository, new.cluster_repository_id)
+        _carry_findings(store, new.volumes_repository, new.volumes_repository_id)
     return None
 
 
-def _carry_given_up(store: Store, repository: str, repository_id: str) -> None:
-    """Give up in a copy of a repository what was given up in it. Else that is reported again."""
+def _carry_findings(store: Store, repository: str, repository_id: str) -> None:
+    """Let a copy of a repository keep its damage, and not report again what was given up."""
     check = check_of(store, repository, repository_id)
     given_up = dict.fromkeys(check.given_up)
     for _, other in sorted(store.repository_checks.items()):
         if other.repository_id == repository_id:
             given_up |= dict.fromkeys(other.given_up)
-    if tuple(given_up) != check.given_up:
-        check = replace(check, given_up=tuple(given_up), version=store.index)
-        store.put(store.repository_checks, check.key, check)
+    carried = replace(with_damage_of_original(store, check), given_up=tuple(given_up))
+    if carried != check:
+        store.put(store.repository_checks, check.key, replace(carried, version=store.index))
 
 
 def _former_location(store: Store, old: ClusterBackups | None, repository_id: str) -> str:

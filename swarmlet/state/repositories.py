@@ -32,6 +32,19 @@ def check_of(view: StoreView, repository: str, repository_id: str) -> Repository
     return stored or RepositoryCheck(repository=repository, repository_id=repository_id)
 
 
+def with_damage_of_original(view: StoreView, check: RepositoryCheck) -> RepositoryCheck:
+    """Let a copy of a repository begin with the damage that is known of its original.
+
+    A copy has the altered files too, and the checks would need a month to read them again.
+    """
+    if check.version or not check.repository_id:
+        return check
+    checks = view.repository_checks.values()
+    damaged = (c for c in checks if c.repository_id == check.repository_id and c.damage)
+    original = max(damaged, key=lambda other: (other.version, other.key), default=None)
+    return replace(check, damage=original.damage) if original else check
+
+
 def _owe_backups(store: Store, groups: Iterable[VolumeGroup]) -> None:
     """Have those groups backed up soon that have data, and whose settings name a place."""
     for group in groups:

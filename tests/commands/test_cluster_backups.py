@@ -518,3 +518,36 @@ def test_the_backups_go_on_in_a_place_to_which_they_were_moved_while_disabled(cl
     assert "another volume" not in cluster.ok(*ENABLE[:-1], f"{PLACE}-moved").err
     assert "not checked" not in cluster.ok("backup", "check").err
     assert last_backup(cluster) in cluster.ok("volume", "backups", "data").out
+
+
+def find_altered_data(cluster, store):
+    for pack in store.files["data"]:
+        store.alter(pack)
+    assert "altered data" in cluster.run("volume", "restore", "--as", "back", "data").err
+    cluster.sleep(15)
+
+
+@pytest.mark.parametrize("disables", [False, True])
+def test_altered_data_stays_a_problem_in_a_copy_of_the_place_until_it_is_whole(
+    cluster, store, disables
+):
+    opt_out(cluster)
+    find_altered_data(cluster, store)
+    if disables:
+        cluster.ok("backup", "disable", "--yes")
+    cluster.run(*ENABLE[:-1], f"{PLACE}-copy")  # the same stores
+    assert "its latest backup cannot be restored" in cluster.run("status").out
+    assert "altered data" in cluster.run("backup", "check").err
+    store.altered.clear()
+    cluster.ok("backup", "check")
+
+
+def test_altered_data_stays_a_problem_in_a_copy_of_a_services_own_repository(cluster):
+    wait(cluster.world.keeper.create_password)
+    add_volume(cluster, "data", BACKUPS)
+    cluster.ok("volume", "backup", "data")
+    find_altered_data(cluster, cluster.world.volumes.restic.store)
+    cluster.ok("service", "update", "--label-add", "swarmlet.backup.to=/mnt/copy", "db-data")
+    cluster.run("volume", "backup", "data")
+    cluster.sleep(15)
+    assert "backups in /mnt/copy are damaged" in cluster.run("status").out

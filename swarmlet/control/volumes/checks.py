@@ -33,7 +33,7 @@ from swarmlet.model.volumes.retention import is_recent
 from swarmlet.runtime.clock import SECOND, Instant, format_time, remaining
 from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, NoteExpiredBackups, PutRepositoryCheck
-from swarmlet.state.repositories import LOCK_LIFETIME, check_of
+from swarmlet.state.repositories import LOCK_LIFETIME, check_of, with_damage_of_original
 from swarmlet.state.store import StoreView
 
 #: The time between two scheduled checks.
@@ -298,6 +298,7 @@ def after_backup(
 ) -> RepositoryCheck:
     if not check.version:  # the backup has just checked it, and it has no old data yet
         check = replace(check, checked_at=now, scheduled_at=now)
+        check = with_damage_of_original(view, check)  # a service may have moved its repository
     # A store that failed the last check answers again, so that alarm need not wait for its retry.
     return after_use(view, check, found, needs_check=needs_check or bool(check.failures))
 
