@@ -90,6 +90,7 @@ def move_from(
     source = choice.node_id
     if source == group.primary:
         return move(view, _accept_primary(view, group, choice), target, request_id)
+    _require_no_job(view, group)
     if source not in group.candidates:
         copy = sources.copy_on(group, source, choice.listed)
         if copy is None and not sources.has_own_volumes(group, choice.listed):
@@ -287,12 +288,12 @@ def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeG
 
 
 def _require_no_job(view: StoreView, group: VolumeGroup) -> None:
-    """A migration would write its second half into the restored data, and report success."""
+    """A migration would write its second half into the other data, and report success."""
     gate = Gate(view, Instant(0))
     for task in tasks_of(view, *group.names):
         if job := gate.awaited_job(task):
             raise FailedPrecondition(
-                f"the job {job} is at work on {group.title}; nothing was restored",
+                f"the job {job} is at work on {group.title}; its data stays as it is",
                 advice=f"wait for {running_jobs.describe_wait(job)}",
             )
 

@@ -119,6 +119,15 @@ def test_a_databases_volume_is_not_restored_under_its_migration(cluster):
     assert WAY_OUT in " ".join(restore.err.split())
 
 
+def test_a_database_does_not_go_back_to_another_nodes_data_under_its_migration(make_cluster):
+    shop = migrating_on_n2(make_cluster, db={"volumes": ["./rows:/rows"]})
+    volume = shop.run("volume ls -q").out.strip()
+    shop.cluster.machines["n1"].engine.create_volume(volume, {})
+    move = shop.cluster.start("volume", "move", "--from", "n1", "--force", volume, "n1")
+    assert shop.cluster.finish(move).status != 0
+    assert WAY_OUT in " ".join(move.err.split())
+
+
 def test_a_migration_waits_for_a_restore_of_its_database(cluster):
     shop = Shop(cluster)
     db = {"image": "app:1", "volumes": ["./rows:/rows"]}
