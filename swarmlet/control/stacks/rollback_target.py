@@ -77,12 +77,17 @@ def last_good_before(view: StoreView, stack: str, number: int) -> int | None:
 def halfway_versions(view: StoreView, stack: str) -> set[int]:
     """The versions that are a mix of two releases, which a later deployment was to complete.
 
-    A ``compose run`` or an ``up`` of one service succeeds after a deployment has stopped halfway.
+    A ``compose run`` or an ``up`` of one service succeeds also after a failed deployment.
     """
-    halfway: set[int] = set()
+    history = view.deployments.get(stack, ())
+    return {*_with_steps_left(view, stack, history), *_with_failed_update(history)}
+
+
+def _with_steps_left(view: StoreView, stack: str, history: Sequence[Deployment]) -> Iterator[int]:
+    """The versions at which a service had yet to get the release of an earlier deployment."""
     left: set[str] = set()
     left_at: dict[int, set[str]] = {}
-    for version in view.deployments.get(stack, ()):
+    for version in history:
         plan = find_plan(view, stack, version.id)
         unwritten: set[str] = set()
         if plan is not None and plan.kind is PlanKind.DEPLOYMENT:
@@ -90,12 +95,29 @@ def halfway_versions(view: StoreView, stack: str) -> set[int]:
         if left:
             deployed = plan.deployed() if plan else {*version.services, *released_in(version)}
             tried = deployed | unwritten
-            halfway.update(number for number, names in left_at.items() if names & tried)
+            yield from (number for number, names in left_at.items() if names & tried)
             left = left - deployed if version.returns_to is None else set()
         if version.changes:
             left = left | unwritten
         left_at[version.number] = left
-    return halfway
+
+
+def _with_failed_update(history: Sequence[Deployment]) -> Iterator[int]:
+    """The versions at which a release had reached some services, and failed in another.
+
+    A rollback to one would pass over that service's failed spec, and leave the others as they are.
+    """
+    failed_at: dict[str, int] = {}
+    for version in history:
+        has_failed = version.state is DeploymentState.FAILED
+        for name, change in version.changes.items():
+            since = failed_at.pop(name, None)
+            if since is not None and change.was_updating:
+                yield from range(since, version.number)
+                if has_failed:
+                    failed_at[name] = since
+            elif has_failed and len(version.changes) > 1:
+                failed_at[name] = version.number
 
 
 def released_in(version: Deployment) -> Iterator[str]:

@@ -657,6 +657,24 @@ def test_a_rollback_passes_over_what_succeeded_between_two_tries_of_a_release(si
     assert site.versions() == {"web": 1, "worker": 1}
 
 
+def test_a_rollback_passes_over_a_one_off_that_looked_into_a_failed_update(site, monkeypatch):
+    monkeypatch.setattr("swarmlet.cli.task.one_off.attend", mock.Mock(return_value=0))
+    site.write(FILE.replace("    configs:", "    image: unstartable:1\n    configs:"))
+    command = site.up(2)
+    site.end_migration()
+    assert site.status_of(command) == 9
+    one_off = site.cluster.start("compose", "run", "web", "sh", env={"V": "2"})
+    site.end_migration()
+    assert site.status_of(one_off) == 0, one_off.err
+    site.cluster.until(lambda: site.service("worker")["UpdateStatus"]["State"] == "completed")
+    site.write(FILE)
+    command = site.up(3)
+    site.end_migration()
+    assert site.status_of(command) == 0, command.err
+    site.run("compose rollback")
+    assert site.versions() == {"web": 1, "worker": 1}
+
+
 def test_a_rollback_returns_to_the_try_that_has_completed_a_release(site):
     for version, exit_code in ((2, 1), (2, 0), (3, 0)):
         command = site.up(version)
