@@ -42,7 +42,8 @@ _DIFFERENCES: Final = {
     "`up` with a failed dependency": "The services that wait for it are not created.",
     "`-t`, `--timeout`": "It has no effect: set `stop_grace_period`.",
     "`--all-resources`, `--compatibility`": "They have no effect.",
-    "progress and errors": "They have other words. Outside `as-docker`, a failure has one of "
+    "progress and errors": "They have other words. Under `as-docker`, `up`, `start`, `restart` and "
+    "`stop` add Compose's `Container NAME Started` and `Stopped`. Elsewhere, a failure has one of "
     "swarmlet's [exit statuses](commands.md#exit-status), and not always 1.",
     "`up --wait-timeout`": "It also counts the time to pull images and create containers.",
     "an edited file": "A program sees it only after `up` or `restart`.",

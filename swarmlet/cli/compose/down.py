@@ -14,6 +14,7 @@ from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import is_before_0_5
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.compose import options as flags
+from swarmlet.cli.compose.progress import report_stops
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.cli.service.convergence import fetch_progress
@@ -58,6 +59,7 @@ def stop_in_order(app: App, project: ComposeProject, names: Iterable[str]) -> No
     in_files = ending_stages(project.outline, own) if project.outline else []
     stages = [[chosen[name].spec.name for name in stage] for stage in in_files]
     lifecycle.stop_services(app, [chosen[name] for name in own], Waiting(), stages)
+    report_stops(app, project, chosen)
 
 
 @click.command(epilog=example("swarmlet compose down", "swarmlet compose down -v --yes"))

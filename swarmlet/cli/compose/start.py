@@ -11,6 +11,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.compose import deploying
 from swarmlet.cli.compose import options as flags
+from swarmlet.cli.compose.progress import reporting_starts
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.service.convergence import fetch_progress
@@ -35,7 +36,8 @@ def start(app: App, names: tuple[str, ...], wait_timeout: int, *, wait: bool) ->
     if not project.outline:
         services = [project.deployed[name].details for name in chosen]
         app.prints_data = False
-        lifecycle.start_services(app, services, Waiting())
+        with reporting_starts(app, project, chosen):
+            lifecycle.start_services(app, services, Waiting())
         return
     treatments = {
         name: Treatment.RELOAD if _is_down(app, project, name) else Treatment.KEEP
@@ -61,7 +63,8 @@ def restart(app: App, names: tuple[str, ...], *, no_deps: bool) -> None:
     if not project.outline:
         services = [project.deployed[name].details for name in chosen]
         app.prints_data = False
-        lifecycle.restart_services(app, services, Waiting())
+        with reporting_starts(app, project, chosen):
+            lifecycle.restart_services(app, services, Waiting())
         return
     if not no_deps:
         dependents = with_dependents(project.outline, chosen, restarting=True)
@@ -111,4 +114,5 @@ def _deploy_as_they_are(
     sources = project.sources()._replace(as_compose=as_compose)
     loaded = deploying.load_services(app, project, treatments, sources)
     options = options._replace(known_images=dict.fromkeys(project.existing), atomic=False)
-    deploying.deploy_services(app, project, loaded, treatments, options)
+    with reporting_starts(app, project, treatments):
+        deploying.deploy_services(app, project, loaded, treatments, options)

@@ -13,6 +13,7 @@ from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.exits import AbortRule
 from swarmlet.cli.compose.logs import as_in_compose
 from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
+from swarmlet.cli.compose.progress import reporting_starts
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue, UnsupportedCommand, UsageError, parse_option
 from swarmlet.cli.logs import LogOptions
@@ -128,7 +129,8 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> int:
         treatments |= dict.fromkeys(map(project.fit_name, replicas), Treatment.SCALE)
 
     def deploy() -> None:
-        deploying.deploy_services(app, project, loaded, treatments, options)
+        with reporting_starts(app, project, selected):
+            deploying.deploy_services(app, project, loaded, treatments, options)
 
     if how["detach"] or how["wait"] or how["dry_run"]:
         deploy()

@@ -64,6 +64,20 @@ def test_outside_as_docker_scripts_get_the_forms_of_0_5(compose, shop, monkeypat
     assert copies == ["shop_web:/a", "shop_web.1:/b", "shop_web.2:/b"]
 
 
+def test_a_script_reads_in_composes_words_which_containers_have_started(compose, shop):
+    def progress(line):
+        return [text.strip() for text in compose(line).err.splitlines() if "Container" in text]
+
+    assert progress("up -d db") == []
+    shop.cluster.env[AS_DOCKER] = "1"
+    assert progress("up -d") == ["Container shop-web-1 Started"]
+    assert progress("up -d") == []
+    assert progress("stop web") == ["Container shop-web-1 Stopped"]
+    assert progress("start") == ["Container shop-web-1 Started"]
+    shop.file.unlink()
+    assert progress("-p shop restart db") == ["Container shop-db-1 Started"]
+
+
 def test_create_starts_nothing_and_does_not_pass_over_a_change(compose, shop):
     compose("create")
     compose("up --no-start")
