@@ -63,6 +63,8 @@ class LogOptions(NamedTuple):
     on_open: Callable[[socket.socket], object] | None = None
     #: Gives the name before a task's lines, in place of ``web.1@wrk-1``.
     name_of: Callable[[Json], str] | None = None
+    #: Gets each line once, in order, and says whether to show it.
+    is_new: Callable[[TaskLogLine], bool] | None = None
 
 
 def _options(function: F) -> F:
@@ -213,6 +215,7 @@ def _show(
         show_names=show_names and not options["raw"],
         merges_streams=options.get("merges_streams", False),
         name_of=options.get("name_of"),
+        is_new=options.get("is_new"),
     )
     try:
         chunks = app.client.stream(LOGS_PATH, {**targets, **query}, on_open=options.get("on_open"))
@@ -283,8 +286,10 @@ class LogPrinter:
         show_names: bool,
         merges_streams: bool = False,
         name_of: Callable[[Json], str] | None = None,
+        is_new: Callable[[TaskLogLine], bool] | None = None,
     ) -> None:
         self._name_of = name_of
+        self._is_new = is_new
         self._app = app
         self._merges_streams = merges_streams
         self._timestamps = timestamps
@@ -301,7 +306,7 @@ class LogPrinter:
         for part in parts:
             for task in part.tasks:
                 self._add_task(task)
-            for stream, lines in groupby(part.lines, attrgetter("stream")):
+            for stream, lines in groupby(filter(self._is_new, part.lines), attrgetter("stream")):
                 err = stream == STDERR and not self._merges_streams
                 self._app.out_lines([self._format_line(line, err=err) for line in lines], err=err)
             for notice in part.missing:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.log_lines import TaskLogLine
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.compose.down import stop_in_order
 from swarmlet.cli.compose.exits import AbortRule, Exits
@@ -20,7 +21,7 @@ from swarmlet.client.api import Client, RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.model.plan_routes import PlanSummary
 
-#: Seconds between two looks at the services. The last lines of a log get as long to arrive.
+#: Seconds between two looks at the services.
 _PERIOD: Final = 1.5
 
 
@@ -32,11 +33,31 @@ class Attendance(NamedTuple):
     abort: AbortRule
 
 
+class _Bookmark:
+    """How far each stream of each task has been shown, so that a second reading repeats nothing."""
+
+    def __init__(self) -> None:
+        #: By task and stream: a line's time, and its number among the lines with that time.
+        self._read: dict[tuple[str, int], tuple[bytes, int]] = {}
+        self._shown: dict[tuple[str, int], tuple[bytes, int]] = {}
+
+    def is_new(self, line: TaskLogLine) -> bool:
+        key = (line.task, line.stream)
+        time, number = self._read.get(key, (b"", 0))
+        self._read[key] = (line.time, number + 1 if line.time == time else 1)
+        return self._read[key] > self._shown.get(key, (b"", 0))
+
+    def rewind(self) -> None:
+        self._shown = self._read
+        self._read = {}
+
+
 def attend(app: App, project: ComposeProject, deploy: Callable[[], None], how: Attendance) -> int:
     """Deploy, follow the services, and return the status. Raises DidNotConverge for a failure."""
     # By the cluster's clock, which the lines have. A laptop's may be minutes ahead.
     began = to_unix_time("--since", app.client.get("/info").get("SystemTime") or "0s")
-    log = how.log._replace(since=began)
+    bookmark = _Bookmark()
+    log = how.log._replace(since=began, is_new=bookmark.is_new)
     names = list(map(project.full_name, how.attached))
     chosen = [*(project.named or project.enabled)]
     if how.abort.status_from not in {"", *chosen}:
@@ -68,6 +89,9 @@ def attend(app: App, project: ComposeProject, deploy: Callable[[], None], how: A
             raise KeyboardInterrupt from None  # supervisors expect status 130 for both signals
     if exits.cause is not None:
         stop_in_order(app, project, chosen)
+    if names:
+        bookmark.rewind()
+        _show_rest(app, names, log)
     if exits.cause is not None or how.abort.status_from:
         return exits.status()
     for status in _statuses(app.client, awaited):
@@ -111,7 +135,6 @@ def _follow(
         while not ended.wait(_PERIOD):
             with suppress(SwarmletError):  # the next look may find a manager
                 if is_over(client):
-                    ended.wait(_PERIOD)
                     ended.set()
         if stream is not None:
             with suppress(OSError):
@@ -130,6 +153,14 @@ def _follow(
             raise
     finally:
         ended.set()
+
+
+def _show_rest(app: App, names: Sequence[str], log: LogOptions) -> None:
+    """A followed log is cut when the services end, however many lines are still on their way."""
+    try:
+        show_service_logs(app, names, log)
+    except SwarmletError as error:  # the exit status is that of the services
+        app.warn(f"the last lines of the logs may be missing: {error}")
 
 
 def _statuses(client: Client, names: Sequence[str]) -> list[ServiceProgress]:

@@ -2,6 +2,8 @@
 
 import msgspec
 import pytest
+from swarmlet.cli import logs
+from swarmlet.cli.common.log_lines import read_log_parts
 from swarmlet.cli.swarm_import.core.facts import DataPlace, ImportRecord
 from swarmlet.cli.swarm_import.survey import RecordStore
 from swarmlet.model.access.roles import Caller, ClientRole
@@ -178,6 +180,26 @@ def test_ctrl_c_in_the_foreground_stops_the_services_in_order(cluster, shop):
     command.interrupt()
     assert cluster.finish(command).status == 130
     assert shop.take_events() == ["start db", "start web", "stop web", "stop db"]
+
+
+def test_the_foreground_shows_each_line_once_although_the_stream_lags(cluster, shop, monkeypatch):
+    def read_with_lag(chunks):
+        """The stream that is open by then delivers nothing more before it is cut."""
+        was_behind = is_behind
+        return (part for part in read_log_parts(chunks) if is_behind == was_behind)
+
+    is_behind = False
+    monkeypatch.setattr(logs, "read_log_parts", read_with_lag)
+    shop.write("services: {tests: {image: 'app:1'}}")
+    command = cluster.start("compose", "up", "--no-log-prefix")
+    cluster.until(lambda: "started" in command.out)
+    [container] = shop.containers("tests")
+    shop.engine.logs.write(container, "same\nsame\n")
+    cluster.until(lambda: command.out.count("same") == 2)
+    is_behind = True
+    shop.engine.logs.write(container, "same\nlast\n")
+    shop.engine.end(container["Id"], 0)
+    assert cluster.finish(command).out.split() == ["started", "same", "same", "same", "last"]
 
 
 def test_sigterm_stops_the_services_of_an_attached_up_with_status_130(cluster, shop):
