@@ -7,6 +7,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService, ApiTask
 from swarmlet.cli.compose.containers import ENDED_BY_ITSELF, exit_status, list_tasks
 from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.client.api import Client
 from swarmlet.display.cells import ENDED
 
@@ -44,7 +45,9 @@ class Exits:
             self._reported.add(task.id)
             service = services[task.service_id]
             name = self._project.short_name(service.spec.name)
-            self._app.note(f"{name}-{task.slot or 1} exited with code {exit_status(task)}")
+            # Compose writes this among the logs, where its scripts look for it.
+            say = self._app.out if is_standing_in() else self._app.note
+            say(f"{name}-{task.slot or 1} exited with code {exit_status(task)}")
             if exit_status(task):
                 aborts = self._rule.on_failure
             else:

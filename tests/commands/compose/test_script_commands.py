@@ -105,6 +105,12 @@ def test_up_stops_all_at_an_exit_of_this_run_and_has_its_status(compose, shop):
         assert shop.running() == []
 
 
+def test_a_script_finds_the_exits_of_containers_on_stdout(compose, shop):
+    shop.write("services: {tests: {image: 'completes:1'}}")
+    assert "tests-1 exited with code 0" in compose("up").err
+    assert "tests-1 exited with code 0" in compose("up", env={AS_DOCKER: "1"}).out
+
+
 def test_wait_has_the_status_of_the_service(compose, shop):
     shop.write(TESTS)
     shop.cluster.env["KIND"] = "crashes"
