@@ -51,8 +51,8 @@ _DIFFERENCES: Final = {
     "an anonymous volume": "It outlasts `down`, and `run` gets the service's own.",
     "sent files": "They belong to the container's user, unless that is root. "
     "A config is always read-only.",
-    "checks of the file": "It needs a service. Two may have the same `container_name`, "
-    "and `start_interval` needs no `start_period`.",
+    "checks of the file": "It needs a service. Two may have the same `container_name`, unless one "
+    "`up` under `as-docker` starts both. `start_interval` needs no `start_period`.",
     "`docker rm` of a service's container": "It is refused; use `swarmlet compose rm -s`.",
     "values": "They stay as they were written: Compose turns `010` into `8`, "
     "and an unset `$word` in an env file into nothing.",

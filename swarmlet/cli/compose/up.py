@@ -18,12 +18,14 @@ from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue, UnsupportedCommand, UsageError, parse_option
 from swarmlet.cli.logs import LogOptions
 from swarmlet.cli.stacks.changes import DesiredService
-from swarmlet.cli.stacks.config import NO_SEND, SEND
+from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack
 from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS, REPLACE
 from swarmlet.cli.stacks.origins import announce
 from swarmlet.cli.stacks.reruns import gets_new_tasks
 from swarmlet.cli.stacks.selection import with_replicas
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.cli.stand_in import is_standing_in
+from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import parse_count
 from swarmlet.model.stack_plans import Goal
@@ -104,6 +106,8 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> int:
             raise BadValue(f"{flag}: {unknown[0]} is not among the services of this command")
     sources = project.sources()._replace(send=how["send"], no_send=how["no_send"])
     loaded = deploying.load_services(app, project, selected, sources)
+    if is_standing_in():
+        _require_distinct_container_names(project, loaded)
     if loaded.checkout:
         announce(app, project.name, loaded.checkout)
     loaded = with_replicas(loaded, {project.full_name(name): n for name, n in replicas.items()})
@@ -165,6 +169,19 @@ def _require_up_to_date(project: ComposeProject, asked: Mapping[str, DesiredServ
             f"the files differ from {', '.join(outdated)}, which only a start can change",
             advice=f"swarmlet compose up -d {names}; or first swarmlet compose rm -s {names}",
         )
+
+
+def _require_distinct_container_names(project: ComposeProject, loaded: LoadedStack) -> None:
+    """Else a script's ``docker exec NAME`` would have two services to choose from."""
+    owners: dict[str, str] = {}
+    for spec in loaded.stack.services:
+        service = project.short_name(spec["Name"])
+        name = spec["Labels"].get(CONTAINER_NAME_LABEL)
+        if name and owners.setdefault(name, service) != service:
+            raise BadValue(
+                f'{service}: container name "{name}" is already in use by {owners[name]}',
+                advice="give each service its own container_name, or start only one of them",
+            )
 
 
 def _require_compatible(how: Json) -> None:

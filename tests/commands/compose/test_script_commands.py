@@ -78,6 +78,15 @@ def test_a_script_reads_in_composes_words_which_containers_have_started(compose,
     assert progress("-p shop restart db") == ["Container shop-db-1 Started"]
 
 
+def test_a_script_cannot_start_two_services_with_one_container_name(compose, shop):
+    service = {"image": "db:17", "container_name": "db"}
+    shop.write({"services": {"old": service, "new": service}})
+    assert '"db" is already in use' in compose("up -d", 1, env={AS_DOCKER: "1"}).err
+    assert shop.services() == []
+    compose("up -d new", env={AS_DOCKER: "1"})
+    compose("up -d")  # as in 0.5
+
+
 def test_create_starts_nothing_and_does_not_pass_over_a_change(compose, shop):
     compose("create")
     compose("up --no-start")
