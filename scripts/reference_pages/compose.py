@@ -28,7 +28,7 @@ _DIFFERENCES: Final = {
     "`logs`": "It also shows earlier containers, even after `down -v`; `--since` leaves them out. "
     "With `-f`, it goes on when a container ends.",
     "`ps`": "It shows only the file's command, health check and published ports, not the image's. "
-    "It lists no one-off and no sleeping service, and ignores `psFormat`.",
+    "It lists no one-off and no sleeping service, and heeds `psFormat` only under `as-docker`.",
     "`restart`, `start`": "They make a new container, so files outside volumes are lost. "
     "So does `up` for a service that has ended.",
     "`run`": "It always removes its container. While a service runs, a second copy of its program "

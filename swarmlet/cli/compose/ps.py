@@ -2,9 +2,11 @@
 
 import json
 from collections.abc import Container, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 import click
+from click.core import ParameterSource
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, services, tasks
@@ -14,7 +16,9 @@ from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.containers import ComposeContainer, exit_status, list_containers
 from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.errors import BadValue
 from swarmlet.cli.service.convergence import fetch_all_progress
+from swarmlet.cli.service.logins import read_docker_config
 from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.display.cells import short_image
 from swarmlet.model.json_types import Json
@@ -70,11 +74,21 @@ def ps(app: App, /, names: tuple[str, ...], wanted: FilterValues, **how: Json) -
     rows = list(_rows(app, project, [each for each in containers if each.id or not app.quiet]))
     if not is_standing_in():
         print_table(app, COLUMNS, rows, key="ID")
-    elif app.style == "json" and not (app.quiet or click.get_current_context().params["watch"]):
+        return
+    _take_configured_format(app)
+    if app.style == "json" and not (app.quiet or click.get_current_context().params["watch"]):
         for row in rows:  # without spaces, since scripts search for "State":"running"
             app.out(json.dumps(row, separators=(",", ":")))
     else:
         print_table(app, _COMPOSE_COLUMNS, rows, key="ID")
+
+
+def _take_configured_format(app: App) -> None:
+    """Without ``--format``, Compose takes the ``psFormat`` of Docker's client."""
+    source = click.get_current_context().get_parameter_source("style")
+    if source is ParameterSource.DEFAULT and not app.quiet:
+        with suppress(BadValue):  # after sudo docker login, the file is often root's
+            app.style = str(read_docker_config().get("psFormat") or app.style)
 
 
 def _rows(

@@ -50,15 +50,25 @@ def _login_in_variable(server: str) -> Login:
     return _written_login(_parse_config(text, _VARIABLE), server, _VARIABLE)
 
 
-def _login_in_config(server: str) -> Login:
-    file = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
+def _config_file() -> Path:
+    return Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
+
+
+def read_docker_config() -> Json:
+    """The settings of Docker's client; empty if it has none. Raises BadValue."""
+    file = _config_file()
     try:
         text = file.read_text(encoding="utf-8-sig")
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as exc:
         raise BadValue(f"cannot read {file}", why=str(exc)) from exc
-    config = _parse_config(text, str(file))
+    return _parse_config(text, str(file))
+
+
+def _login_in_config(server: str) -> Login:
+    file = _config_file()
+    config = read_docker_config()
     helpers = config.get("credHelpers") or {}
     if not isinstance(helpers, dict):
         raise BadValue(f"cannot read {file}", why="credHelpers is not a JSON object")

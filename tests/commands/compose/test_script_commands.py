@@ -87,6 +87,18 @@ def test_a_script_cannot_start_two_services_with_one_container_name(compose, sho
     compose("up -d")  # as in 0.5
 
 
+@pytest.mark.usefixtures("running")
+def test_ps_of_a_script_has_the_format_that_dockers_client_is_set_to(compose, shop, tmp_path):
+    (tmp_path / "config.json").write_text('{"psFormat": "table {{.Name}}"}')
+    shop.cluster.env["DOCKER_CONFIG"] = str(tmp_path)
+    assert "IMAGE" in compose("ps").out
+    shop.cluster.env[AS_DOCKER] = "1"
+    assert compose("ps").out.split() == ["NAME", "shop-db-1", "shop-web-1"]
+    assert "IMAGE" in compose("ps --format table").out
+    (tmp_path / "config.json").write_text("{")
+    assert "IMAGE" in compose("ps").out
+
+
 def test_create_starts_nothing_and_does_not_pass_over_a_change(compose, shop):
     compose("create")
     compose("up --no-start")
