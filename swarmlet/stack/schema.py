@@ -34,7 +34,10 @@ _SWITCHES: Final = {
 }
 #: Keys that people write at the top when they forget services: or indent too little.
 _ONLY_SERVICES: Final = frozenset(
-    {"image", "command", "environment", "ports", "deploy", "build", "depends_on", "restart"}
+    {
+        *("image", "command", "environment", "ports", "deploy", "build", "depends_on", "restart"),
+        "provider",
+    }
 )
 _BITS: Final = re.compile("[0-7]{1,5}")
 

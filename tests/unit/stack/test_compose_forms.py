@@ -451,6 +451,12 @@ def test_a_common_mistake_gets_one_error_that_names_the_fix(keys, message):
     assert [problem.message for problem in caught.value.problems] == [message]
 
 
+def test_a_provider_named_secrets_is_not_taken_for_a_misplaced_section():
+    with pytest.raises(StackError) as caught:
+        service("\n  secrets: {provider: {type: vault}}")
+    assert any("single machines" in problem.message for problem in caught.value.problems)
+
+
 @pytest.mark.parametrize(
     ("keys", "warning"),
     [
