@@ -33,6 +33,7 @@ _DIFFERENCES: Final = {
     "So does `up` for a service that has ended.",
     "`run`": "It always removes its container. While a service runs, a second copy of its program "
     "gets its data [read-only](../one-offs.md#volumes).",
+    "`run -t`, `exec -t`": "On a pipe they run without a terminal, where Compose's `run` fails.",
     "`run -v`": "A local path is [copied there and back](../compose.md#one-offs-with-local-files).",
     "`top`": "Only an admin sees the processes. Others get one line for each container.",
     "`up` without `-d`": "Both streams of the logs go to stdout. It fails if a service has failed.",
@@ -40,6 +41,8 @@ _DIFFERENCES: Final = {
     "for stops nothing.",
     "`up --no-recreate --scale`": "New replicas get the settings of those that run.",
     "`up` with a failed dependency": "The services that wait for it are not created.",
+    "`service_healthy` without a health check": "It holds once the service runs. Compose fails, "
+    "or warns if the dependency is not required.",
     "`-t`, `--timeout`": "It has no effect: set `stop_grace_period`.",
     "`--all-resources`, `--compatibility`": "They have no effect.",
     "progress and errors": "They have other words. Under `as-docker`, `up`, `start`, `restart` and "
@@ -53,6 +56,8 @@ _DIFFERENCES: Final = {
     "A config is always read-only.",
     "checks of the file": "It needs a service. Two may have the same `container_name`, unless one "
     "`up` under `as-docker` starts both. `start_interval` needs no `start_period`.",
+    "`docker inspect`": "Of Compose's labels, a container has only those of its project, service "
+    "and number, and `oneoff`.",
     "`docker rm` of a service's container": "It is refused; use `swarmlet compose rm -s`.",
     "values": "They stay as they were written: Compose turns `010` into `8`, "
     "and an unset `$word` in an env file into nothing.",
@@ -60,6 +65,7 @@ _DIFFERENCES: Final = {
     "`network_mode: service:NAME`": "The service starts and stops only with that one. "
     "`run` needs it deployed.",
     "`ipv4_address`, `interface_name`": "They are dropped, or refused if a key mentions the value.",
+    "`mac_address` of a service": "It is refused: each task gets one of its own.",
     "`macvlan`, another service's `pid` or `ipc`, an image's `subpath`": "They are refused.",
 }
 
