@@ -10,16 +10,13 @@ from typing import Final
 
 from swarmlet.cli import copy_sources
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.stand_in import AS_DOCKER
+from swarmlet.cli.stand_in import AS_DOCKER, REFUSALS, SCRIPT_FOLDER
 
 #: The variables by which Docker's client chooses its engine.
 _ENGINE_VARIABLES: Final = (
     *("DOCKER_HOST", "DOCKER_CONTEXT"),
     *("DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"),
 )
-
-#: The file, beside the programs, with a line for each copy that was refused.
-REFUSALS: Final = "refused-copies"
 
 _DOCKER: Final = """\
 run_if_compose() {{
@@ -89,7 +86,9 @@ def install(folder: Path, address: Path, outer: Mapping[str, str], cluster: str)
     programs = {
         "swarmlet": _run_module("swarmlet", outer),
         "swarmlet-before-copy": _run_module("swarmlet.cli.compose.before_copy", outer),
-        "docker-compose": f'export {AS_DOCKER}=1\nexec {own}/swarmlet compose "$@"\n',
+        "docker-compose": (
+            f'export {AS_DOCKER}=1 {SCRIPT_FOLDER}={own}\nexec {own}/swarmlet compose "$@"\n'
+        ),
         "docker": _DOCKER.format(
             folder=own,
             variables=" ".join(_ENGINE_VARIABLES),

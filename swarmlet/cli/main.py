@@ -24,6 +24,7 @@ from swarmlet.cli.common.options import CONTEXT, FOLDER, OpenChoiceType
 from swarmlet.cli.contexts import ConnectionFlags
 from swarmlet.cli.errors import (
     CliError,
+    NotConfirmed,
     UnsupportedCommand,
     UsageError,
     exit_status_of,
@@ -33,6 +34,7 @@ from swarmlet.cli.errors import (
 from swarmlet.cli.headings import command_sections, option_sections, write_sections
 from swarmlet.cli.interruption import Terminated
 from swarmlet.cli.spelling import respell
+from swarmlet.cli.stand_in import note_refusal
 from swarmlet.cli.tree import (
     ALIASES,
     COMPLETING,
@@ -362,6 +364,9 @@ def report_error(error: Exception | KeyboardInterrupt, args: Sequence[str]) -> i
 
 
 def _fail(error: SwarmletError, args: Sequence[str], *, debug: bool) -> int:
+    if isinstance(error, NotConfirmed | UnsupportedCommand):
+        reason = "; ".join(filter(None, (error.message, error.why, error.advice)))
+        note_refusal(f"docker compose: {reason}")
     color = wants_color(_color_choice(args), terminal=sys.stderr.isatty())
     with contextlib.suppress(OSError):  # the exit status still reports the failure
         console.echo(render_error(error, color=color), err=True)

@@ -1,10 +1,18 @@
 """What ``compose`` answers in another way to a script that takes it for Docker Compose."""
 
 import os
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 #: The variable that is set for a command which a script has typed as ``docker compose``.
 AS_DOCKER: Final = "SWARMLET_AS_DOCKER"
+
+#: The variable with the folder in which the steps of one script leave notes for each other.
+SCRIPT_FOLDER: Final = "SWARMLET_AS_DOCKER_FOLDER"
+
+#: The file in that folder with a line for each step that was refused.
+REFUSALS: Final = "refusals"
 
 #: Install scripts demand a recent version, and many of them one that begins with 2.
 COMPOSE_VERSION: Final = "2.40.0"
@@ -20,3 +28,10 @@ def is_standing_in() -> bool:
 def failure_status(own: int) -> int:
     """Compose fails with 1, so its script takes any other status for that of its own program."""
     return 1 if is_standing_in() and own < _NOT_STARTED else own
+
+
+def note_refusal(reason: str) -> None:
+    """Tell ``as-docker`` of a step that Compose would have done, since scripts ignore errors."""
+    if folder := os.environ.get(SCRIPT_FOLDER):
+        with suppress(OSError), Path(folder, REFUSALS).open("ab") as file:
+            file.write(os.fsencode(" ".join(reason.splitlines()) + "\n"))

@@ -17,6 +17,7 @@ from swarmlet.cli import contexts, docker_stand_ins
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import CliError, UnsupportedCommand
 from swarmlet.cli.stacks import data_marks, packing
+from swarmlet.cli.stand_in import REFUSALS
 from swarmlet.client import script_relay
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.model.scripts import BEGIN_SCRIPT
@@ -56,7 +57,7 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
             relay = (listener, app.client, refusals)
             threading.Thread(target=script_relay.serve, args=relay, daemon=True).start()
             status = _run(command, environment)
-        refusals += Path(name, docker_stand_ins.REFUSALS).read_text(errors="replace").splitlines()
+        refusals += Path(name, REFUSALS).read_text(errors="replace").splitlines()
     # Scripts hide the errors of Docker's client, and then report a successful restore.
     missed = [] if is_shell else [f"a step was refused: {each}" for each in dict.fromkeys(refusals)]
     # Unlike compose start, docker start does not see a backup that was unpacked here.

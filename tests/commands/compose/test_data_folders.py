@@ -14,7 +14,7 @@ from swarmlet.cli.compose import as_docker, folders
 from swarmlet.cli.compose.before_copy import fetch_sources
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE, leave_note
-from swarmlet.cli.stand_in import AS_DOCKER
+from swarmlet.cli.stand_in import AS_DOCKER, REFUSALS, SCRIPT_FOLDER
 from swarmlet.client.api import Client
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.stack.compose.paths import PathPlan, volume_name
@@ -391,3 +391,16 @@ def test_a_copy_from_the_backup_of_a_project_fetches_nothing_into_that_backup(sh
     shutil.copytree(DATA_MARKS, Path("../backup", DATA_MARKS), ignore=shutil.ignore_patterns(NOTE))
     assert before_copy(shop, "../backup/data") == ""
     assert not Path("../backup/data").exists()
+
+
+@pytest.mark.parametrize(
+    ("line", "is_noted"),
+    [("down -v", True), ("run --rm -v ./data:/x db ls", True), ("exec nobody ls", False)],
+)
+def test_a_refused_step_of_compose_is_noted_for_the_end_of_the_script(
+    shop, compose, tmp_path, line, is_noted
+):
+    mount("./data:/d", "/cache")
+    compose("up -d")
+    compose(line, 1, env={AS_DOCKER: "1", SCRIPT_FOLDER: str(tmp_path)})
+    assert (tmp_path / REFUSALS).exists() == is_noted

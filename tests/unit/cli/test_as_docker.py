@@ -1,5 +1,6 @@
 """The cluster and the exit status of ``swarmlet as-docker``."""
 
+import os
 import socket
 from contextlib import contextmanager
 from unittest import mock
@@ -53,6 +54,15 @@ def test_a_script_stays_with_its_cluster_when_somebody_switches_the_context(monk
     _, environment = run.call_args.args
     assert environment["SWARMLET_HOST"] == "ssh://root@a"
     assert environment["SWARMLET_CONTEXT"] == "production"
+
+
+def test_a_script_cannot_hide_that_compose_has_refused_a_step(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    app = mock.Mock(App, client=mock.MagicMock())
+    monkeypatch.setattr(as_docker, "_with_this_cluster", lambda _: dict(os.environ))
+    words = ["sh", "-c", "docker compose pause; true"]
+    assert CliRunner().invoke(as_docker.as_docker, words, obj=app).exit_code == 1
+    assert "swarmlet compose stop" in str(app.warn.call_args)
 
 
 def test_a_refusal_is_found_wherever_the_network_splits_it():
