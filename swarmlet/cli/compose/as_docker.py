@@ -1,7 +1,6 @@
 """``as-docker``: a shell or a script in which Docker's commands mean the cluster."""
 
 import os
-import shlex
 import shutil
 import signal
 import socket
@@ -10,6 +9,7 @@ import tempfile
 import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -17,10 +17,14 @@ from swarmlet.cli import contexts, docker_stand_ins
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import CliError, UnsupportedCommand
 from swarmlet.cli.stacks import data_marks, packing
+from swarmlet.cli.stacks.data_advice import Advice
 from swarmlet.cli.stand_in import REFUSALS
 from swarmlet.client import script_relay
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.model.scripts import BEGIN_SCRIPT
+
+#: How many folders below a script its project is looked for. It may run in a huge home folder.
+_PROJECT_DEPTH: Final = 2
 
 
 @click.command(
@@ -61,11 +65,7 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
     # Scripts hide the errors of Docker's client, and then report a successful restore.
     missed = [] if is_shell else [f"a step was refused: {each}" for each in dict.fromkeys(refusals)]
     # Unlike compose start, docker start does not see a backup that was unpacked here.
-    missed += (
-        f"services do not get the changes in {path}; to replace their data with its files: "
-        f"swarmlet compose -p {stack} restore {shlex.quote(path)}"
-        for stack, path, _ in sorted(_changed_data_folders(app) - changed_before)
-    )
+    missed += (advice for advice, _ in sorted(_changed_data_folders(app) - changed_before))
     for warning in missed:
         app.warn(warning)
     if missed and status == 0 and not is_shell:
@@ -76,14 +76,22 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
     click.get_current_context().exit(status)
 
 
-def _changed_data_folders(app: App) -> set[tuple[str, str, str]]:
-    """Stack, path and fingerprint of this project's data folders with files that are only here."""
+def _changed_data_folders(app: App) -> set[tuple[str, str]]:
+    """Advice and fingerprint for this project's data folders with files that are only here."""
+    cluster = data_marks.DataMarks(app, ".").cluster
+    stored = dict(data_marks.stored_above("."))
+    for file, mark in data_marks.stored_below(".", depth=_PROJECT_DEPTH):
+        # A backup of a whole project has marks too, and its files are meant to stay here.
+        if not mark.is_copied:
+            stored[file] = mark
     changed = set()
-    for mark in data_marks.DataMarks(app, ".").around("."):
-        if not mark.has_own_files and packing.look_at(mark.path).has_files:
+    for file, mark in stored.items():
+        is_watched = mark.cluster == cluster and not mark.has_own_files
+        if is_watched and packing.look_at(mark.path).has_files:
             files = data_marks.fingerprint(mark.path)
             if files != mark.files:
-                changed.add((mark.stack, mark.path, files))
+                advice = Advice(mark.stack, str(file.parent.parent))
+                changed.add((advice.changed_here(mark.path), files))
     return changed
 
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmlet.cli.copy_sources import sources_of
-from swarmlet.cli.stacks.data_marks import stored_above
+from swarmlet.cli.stacks.data_marks import stored_above, stored_below
 from swarmlet.model.system_paths import is_within
 from swarmlet.runtime import console
 
@@ -36,7 +36,10 @@ def _data_among(cluster: str, sources: Sequence[Path]) -> list[tuple[str, str, s
     """The stack, the project's folder and the path of all data that these paths have."""
     real = {os.path.realpath(source) for source in sources}
     found = set()
-    for file, mark in (each for path in (*real, ".") for each in stored_above(path)):
+    stored = [each for path in (*real, ".") for each in stored_above(path)]
+    # A folder of several projects has no marks itself, nor one whose Compose file lies deeper.
+    stored += (each for path in real for each in stored_below(path))
+    for file, mark in stored:
         # A backup of a whole project has marks too, and must not get today's data.
         if mark.cluster != cluster or mark.is_copied:
             continue

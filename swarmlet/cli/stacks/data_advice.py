@@ -152,6 +152,12 @@ class Advice:
             f"with the files here: {self._compose} restore {shlex.quote(whole)}"
         )
 
+    def changed_here(self, path: str) -> str:
+        return (
+            f"services do not get the changes in {path}; to replace their data with its files: "
+            f"{self._compose} restore {shlex.quote(path)}"
+        )
+
     def _reset(self, data: DataPath) -> str:
         return f"{self._compose} down && swarmlet volume rm {data.volume}"
 

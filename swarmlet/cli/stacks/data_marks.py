@@ -32,6 +32,9 @@ A copy or an archive of this folder is no backup of that data.
 To bring the data here, run this in the project's folder: swarmlet compose fetch
 """
 
+#: A script that archives ``/`` leaves these out, and a walk through them may never end.
+_WITHOUT_PROJECTS: Final = frozenset({"/proc", "/sys", "/dev", "/run", "/var/lib/docker"})
+
 
 class SentFile(NamedTuple):
     changed_at: int
@@ -138,13 +141,29 @@ def stored_above(path: str) -> Iterator[tuple[Path, Mark]]:
     """The marks of all clusters in the folders above a path, each with its file."""
     real = Path(os.path.realpath(path))
     for folder in (real, *real.parents):
-        files = []
-        with suppress(OSError):
-            files = sorted((folder / DATA_MARKS).glob("*.json"))
-        for file in files:
-            with suppress(OSError, ValueError, msgspec.MsgspecError):
-                mark = msgspec.json.decode(file.read_bytes(), type=Mark)
-                yield file, replace(mark, path=str(folder / mark.path))
+        yield from _stored_in(folder)
+
+
+def stored_below(path: str, *, depth: int | None = None) -> Iterator[tuple[Path, Mark]]:
+    """The marks of all clusters in a folder and in those below it, each with its file."""
+    top = Path(os.path.realpath(path))
+    for name, folders, _ in os.walk(top):
+        folder = Path(name)
+        if DATA_MARKS in folders:
+            yield from _stored_in(folder)
+        is_deepest = len(folder.relative_to(top).parts) == depth
+        if is_deepest or name in _WITHOUT_PROJECTS:
+            folders.clear()
+
+
+def _stored_in(folder: Path) -> Iterator[tuple[Path, Mark]]:
+    files = []
+    with suppress(OSError):
+        files = sorted((folder / DATA_MARKS).glob("*.json"))
+    for file in files:
+        with suppress(OSError, ValueError, msgspec.MsgspecError):
+            mark = msgspec.json.decode(file.read_bytes(), type=Mark)
+            yield file, replace(mark, path=str(folder / mark.path))
 
 
 def nearest_folder(path: Path) -> Path:

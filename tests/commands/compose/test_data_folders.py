@@ -378,6 +378,24 @@ def test_each_copy_by_a_script_gets_the_present_data(shop, install):
         assert files_of("data") == TUESDAY | {"table": source}
 
 
+def test_a_copy_of_a_folder_of_projects_gets_their_data(shop, install, monkeypatch):
+    install()
+    monkeypatch.chdir("..")
+    assert before_copy(shop, ".") == ""
+    assert files_of("shop/data") == TUESDAY
+
+
+def test_a_script_above_its_project_cannot_unpack_a_backup_unnoticed(shop, install, monkeypatch):
+    install(down=False)
+    monkeypatch.chdir("..")
+    monkeypatch.setattr(Client, "connection_after", mock.MagicMock())
+    monkeypatch.setattr(as_docker.script_relay, "serve", mock.Mock())
+    monkeypatch.setattr(as_docker, "_run", lambda *_: put("shop/data", MONDAY) or 0)
+    failure = shop.run("as-docker ./restore.sh", 1)
+    shop.run(re.search("its files: swarmlet (.*)", failure.err)[1] + " --yes")
+    assert seen(shop) == MONDAY
+
+
 def test_a_copy_is_refused_if_its_star_has_missed_files_or_the_fetch_fails(shop, install):
     install()
     assert "run the script again" in before_copy(shop, "compose.yml")
