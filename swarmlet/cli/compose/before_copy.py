@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmlet.cli.copy_sources import sources_of
-from swarmlet.cli.stacks.data_marks import stored_above, stored_below
+from swarmlet.cli.stacks.data_marks import remove_note, stored_above, stored_below
 from swarmlet.model.system_paths import is_within
 from swarmlet.runtime import console
 
@@ -22,10 +22,16 @@ def fetch_sources(cluster: str, typed: Sequence[str], run: Callable[[list[str]],
     # The shell has expanded a * before the fetch, and so may have missed files.
     parents = {source.parent for source in sources}
     starred = [folder for folder in parents if set() < _visible_in(folder) <= sources]
-    for stack, folder, path in _data_among(cluster, [*sources, *starred]):
+    data = _data_among(cluster, [*sources, *starred])
+    for stack, folder, path in data:
         status = run(["compose", "-p", stack, "--project-directory", folder, "fetch", path])
         if status != 0:
             return f"the data of {path} could not be fetched"
+    # No single fetch removes the note of a folder with several, and the copy would fail on it.
+    whole = {os.path.realpath(source) for source in sources}
+    for above in {above for _, _, path in data for above in Path(path).parents}:
+        if any(is_within(str(above), source) for source in whole):
+            remove_note(above)
     for folder_of_star in starred:
         if not _visible_in(folder_of_star) <= sources:
             return f"{folder_of_star}/* has more files since its fetch; run the script again"

@@ -13,7 +13,7 @@ import pytest
 from swarmlet.cli.compose import as_docker, folders
 from swarmlet.cli.compose.before_copy import fetch_sources
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.stacks.data_marks import NOTE, leave_note
+from swarmlet.cli.stacks.data_marks import NOTE, has_note, leave_note
 from swarmlet.cli.stand_in import AS_DOCKER, REFUSALS, SCRIPT_FOLDER
 from swarmlet.client.api import Client
 from swarmlet.model.naming import DATA_MARKS
@@ -383,6 +383,16 @@ def test_a_copy_of_a_folder_of_projects_gets_their_data(shop, install, monkeypat
     monkeypatch.chdir("..")
     assert before_copy(shop, ".") == ""
     assert files_of("shop/data") == TUESDAY
+
+
+def test_a_copy_of_several_data_folders_does_not_meet_their_note(shop, compose):
+    Path("volumes").mkdir()
+    mount("./volumes/db:/d", "./volumes/files:/f")
+    compose("up -d")
+    assert before_copy(shop, "volumes/db/table") == ""
+    assert has_note("volumes")
+    assert before_copy(shop, "volumes", "compose.yml") == ""
+    assert not has_note("volumes")
 
 
 def test_a_script_above_its_project_cannot_unpack_a_backup_unnoticed(shop, install, monkeypatch):
