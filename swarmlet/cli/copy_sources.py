@@ -1,13 +1,15 @@
-"""Which paths a command line of ``tar``, ``cp``, ``rsync`` or ``zip`` reads. Pure."""
+"""Which paths a line of ``tar``, ``cp``, ``mv``, ``rsync``, ``zip`` or ``rm`` takes. Pure."""
 
 import posixpath
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 #: By program, the common options that take a value. Any other value passes for a path.
-_WITH_VALUE: Final = {
+_WITH_VALUE: Final[dict[str, set[str]]] = {
     "tar": {"f", "C", "T", "X", "I", "b", "g", "N", "file", "directory", "exclude", "transform"},
     "cp": {"t", "S", "target-directory", "suffix"},
+    "mv": {"t", "S", "target-directory", "suffix"},
+    "rm": set(),
     "rsync": {"e", "f", "T", "rsh", "exclude", "include", "filter", "link-dest"},
     "zip": {"P", "b", "n", "t"},
 }
@@ -25,8 +27,10 @@ def sources_of(program: str, words: Sequence[str]) -> list[str]:
     paths = [value for option, value in parsed if not option]
     if program == "zip":
         return paths[1:]
+    if program == "rm":
+        return paths
     names_target = any(option in {"t", "target-directory"} for option, _ in parsed)
-    return paths if program == "cp" and names_target else paths[:-1]
+    return paths if program in {"cp", "mv"} and names_target else paths[:-1]
 
 
 def _sources_of_tar(words: Sequence[str]) -> list[str]:

@@ -100,7 +100,10 @@ def install(folder: Path, address: Path, outer: Mapping[str, str], cluster: str)
     (folder / REFUSALS).touch()
     for name in copy_sources.PROGRAMS:
         if real := shutil.which(name, path=path):
-            programs[name] = f'{fetch} {name} "$@" || exit\nexec {quote(real)} "$@"\n'
+            before = f'{fetch} {name} "$@" || exit'
+            if name == "rm":  # scripts remove single files all the time, and Python starts slowly
+                before = f'case " $*" in *" -"*[rR]*) {before} ;; esac'
+            programs[name] = f'{before}\nexec {quote(real)} "$@"\n'
     if sudo := shutil.which("sudo", path=path):
         programs["sudo"] = _SUDO.format(
             folder=own, sudo=quote(sudo), fetch=fetch, copiers="|".join(copy_sources.PROGRAMS)

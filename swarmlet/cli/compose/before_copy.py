@@ -1,17 +1,24 @@
 """Under ``as-docker``, fetches the data folders that a script is about to copy or archive.
 
-Otherwise the script's backup would be empty, or have the state of an earlier fetch.
+Otherwise the script's backup would be empty, or have the state of an earlier fetch. A folder
+that the script removes is noted, or its services would start again with the old data.
 """
 
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from swarmlet.cli.copy_sources import sources_of
-from swarmlet.cli.stacks.data_marks import remove_note, stored_above, stored_below
+from swarmlet.cli.stacks.data_marks import (
+    Mark,
+    note_removal,
+    remove_note,
+    stored_above,
+    stored_below,
+)
 from swarmlet.model.system_paths import is_within
 from swarmlet.runtime import console
 
@@ -38,22 +45,33 @@ def fetch_sources(cluster: str, typed: Sequence[str], run: Callable[[list[str]],
     return ""
 
 
+def note_removals(cluster: str, typed: Sequence[str]) -> None:
+    """Removing a folder whose data was never here leaves no trace for the next deployment."""
+    # The shell passes on a * that has matched nothing.
+    removed = {os.path.realpath(path.removesuffix("*")) for path in typed if path}
+    for file, mark in _marks_near(cluster, removed):
+        if any(is_within(mark.path, path) for path in removed):
+            note_removal(file)
+
+
 def _data_among(cluster: str, sources: Sequence[Path]) -> list[tuple[str, str, str]]:
     """The stack, the project's folder and the path of all data that these paths have."""
     real = {os.path.realpath(source) for source in sources}
     found = set()
-    stored = [each for path in (*real, ".") for each in stored_above(path)]
-    # A folder of several projects has no marks itself, nor one whose Compose file lies deeper.
-    stored += (each for path in real for each in stored_below(path))
-    for file, mark in stored:
-        # A backup of a whole project has marks too, and must not get today's data.
-        if mark.cluster != cluster or mark.is_copied:
-            continue
+    for file, mark in _marks_near(cluster, real):
         has_all = any(is_within(mark.path, source) for source in real)
         has_part = any(is_within(source, mark.path) for source in real)
         if has_all or (has_part and not mark.has_own_files):
             found.add((mark.stack, str(file.parent.parent), mark.path))
     return sorted(found)
+
+
+def _marks_near(cluster: str, paths: Collection[str]) -> list[tuple[Path, Mark]]:
+    stored = [each for path in (*paths, ".") for each in stored_above(path)]
+    # A folder of several projects has no marks itself, nor one whose Compose file lies deeper.
+    stored += (each for path in paths for each in stored_below(path))
+    # A backup of a whole project has marks too, and must not get today's data.
+    return [(file, mark) for file, mark in stored if mark.cluster == cluster and not mark.is_copied]
 
 
 def _visible_in(folder: Path) -> set[Path]:
@@ -70,6 +88,9 @@ def _run_swarmlet(words: list[str]) -> int:
 
 def main(cluster: str, refusals: str, program: str, *words: str) -> int:
     """A refusal also goes into the file ``refusals``, since scripts hide errors."""
+    if program == "rm":
+        note_removals(cluster, sources_of(program, words))
+        return 0
     if reason := fetch_sources(cluster, sources_of(program, words), _run_swarmlet):
         console.echo(f"error: {program} did not run: {reason}", err=True)
         with Path(refusals).open("ab") as file:

@@ -131,6 +131,13 @@ def forget(marks: Iterable[Mark]) -> None:
                 file.unlink()
 
 
+def note_removal(file: Path) -> None:
+    """Let a mark say that its folder had files, so that a deployment asks why it has none."""
+    with suppress(OSError, msgspec.MsgspecError):
+        stored = msgspec.json.decode(file.read_bytes(), type=Mark)
+        _put(file, msgspec.json.encode(replace(stored, existed=True, had_files=True)), 0o644)
+
+
 def _files_of(mark: Mark) -> Iterator[Path]:
     for file, other in stored_above(mark.path):
         if (other.cluster, other.volume, other.path) == (mark.cluster, mark.volume, mark.path):

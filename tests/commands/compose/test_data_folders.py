@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 from swarmlet.cli.compose import as_docker, folders
-from swarmlet.cli.compose.before_copy import fetch_sources
+from swarmlet.cli.compose.before_copy import fetch_sources, note_removals
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE, has_note, leave_note
 from swarmlet.cli.stand_in import AS_DOCKER, REFUSALS, SCRIPT_FOLDER
@@ -393,6 +393,19 @@ def test_a_copy_of_several_data_folders_does_not_meet_their_note(shop, compose):
     assert has_note("volumes")
     assert before_copy(shop, "volumes", "compose.yml") == ""
     assert not has_note("volumes")
+
+
+@pytest.mark.parametrize("removed", ["./data", "data/*"])
+def test_a_script_that_removes_a_folder_which_was_never_here_is_asked(
+    shop, compose, install, removed
+):
+    install()
+    cluster = shop.cluster.get("/info")["Swarm"]["Cluster"]["ID"]
+    note_removals(cluster, ["data/lock", "database", ""])
+    compose("create")
+    note_removals(cluster, [removed])
+    follow(shop, compose("up -d", STOPPED), "to start anew")
+    assert seen(shop) == {}
 
 
 def test_a_script_above_its_project_cannot_unpack_a_backup_unnoticed(shop, install, monkeypatch):

@@ -19,6 +19,8 @@ from swarmlet.cli.copy_sources import sources_of
         ("cp -- -x data", "-x"),
         ("rsync -rt -e ssh data/ host:backup --exclude logs", "data/"),
         ("zip -r - data", "data"),
+        ("mv data old", "data"),
+        ("rm -rf data logs", "data logs"),
     ],
 )
 def test_only_what_a_command_reads_is_a_source(line, sources):

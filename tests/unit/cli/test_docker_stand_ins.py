@@ -39,3 +39,21 @@ def test_only_swarmlet_gets_the_machines_own_engine(tmp_path, monkeypatch, line,
     inner = docker_stand_ins.install(folder, Path("/relay"), outer, "id")
     output = subprocess.check_output(["/bin/sh", "-c", line], env=inner, cwd=tmp_path, text=True)
     assert output.strip() == called
+
+
+@pytest.mark.parametrize(
+    ("line", "is_seen"), [("mv data old", True), ("rm -fr data", True), ("rm -f lock", False)]
+)
+def test_swarmlet_learns_of_a_folder_that_is_moved_or_removed(tmp_path, monkeypatch, line, is_seen):
+    for name in ("python", "mv", "rm"):
+        (tmp_path / name).write_text(f'#!/bin/sh\necho "{name} $*"')
+        (tmp_path / name).chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    folder = tmp_path / "stand ins"
+    folder.mkdir()
+    inner = docker_stand_ins.install(folder, Path("/relay"), {"PATH": str(tmp_path)}, "id")
+    *before, last = subprocess.check_output(
+        ["/bin/sh", "-c", line], env=inner, text=True
+    ).splitlines()
+    assert last == line
+    assert [each.endswith(line) for each in before] == ([True] if is_seen else [])
