@@ -10,7 +10,7 @@ from typing import Final
 
 from swarmlet.cli import copy_sources
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.stand_in import AS_DOCKER, REFUSALS, SCRIPT_FOLDER
+from swarmlet.cli.stand_in import AS_DOCKER, PULLS, REFUSALS, SCRIPT_FOLDER
 
 #: The variables by which Docker's client chooses its engine.
 _ENGINE_VARIABLES: Final = (
@@ -23,6 +23,8 @@ run_if_compose() {{
   while [ $# -gt 0 ]; do
     case "$1" in
       compose) shift; exec {folder}/docker-compose "$@" ;;
+      image) ;;
+      pull) shift; echo "$*" >>{folder}/{pulls}; return ;;
       -l|--log-level) [ $# = 1 ] || shift ;;
       -l*|--log-level=*|-D|--debug|--debug=*) ;;
       --config) [ $# = 1 ] || shift; export DOCKER_CONFIG="$1" ;;
@@ -91,6 +93,7 @@ def install(folder: Path, address: Path, outer: Mapping[str, str], cluster: str)
         ),
         "docker": _DOCKER.format(
             folder=own,
+            pulls=PULLS,
             variables=" ".join(_ENGINE_VARIABLES),
             host=quote(host),
             run_client=f'exec {quote(client)} "$@"' if client else _NO_CLIENT,

@@ -14,6 +14,9 @@ SCRIPT_FOLDER: Final = "SWARMLET_AS_DOCKER_FOLDER"
 #: The file in that folder with a line for each step that was refused.
 REFUSALS: Final = "refusals"
 
+#: The file in that folder with the words of each ``docker pull``.
+PULLS: Final = "pulls"
+
 #: Install scripts demand a recent version, and many of them one that begins with 2.
 COMPOSE_VERSION: Final = "2.40.0"
 
@@ -35,3 +38,11 @@ def note_refusal(reason: str) -> None:
     if folder := os.environ.get(SCRIPT_FOLDER):
         with suppress(OSError), Path(folder, REFUSALS).open("ab") as file:
             file.write(os.fsencode(" ".join(reason.splitlines()) + "\n"))
+
+
+def pulled_by_script() -> list[str]:
+    """The images for which the script has run ``docker pull``, as it has typed them."""
+    if folder := os.environ.get(SCRIPT_FOLDER):
+        with suppress(OSError):
+            return Path(folder, PULLS).read_text(errors="replace").split()
+    return []

@@ -14,6 +14,7 @@ from swarmlet.cli.stacks.deploy import deploy_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.selection import only_services
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.cli.stand_in import pulled_by_script
 from swarmlet.model.json_types import Json
 from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.builds import builders_of
@@ -81,10 +82,12 @@ def choose_images(
     """Add the builds and the known images: only what is missing, or asked for, is fetched."""
     pushed = pulled_images.pushed_tags(app)
     specs = {project.short_name(spec["Name"]): spec for spec in loaded.stack.services}
+    # A script's docker pull has reached only the manager's engine, and is meant as an upgrade.
+    renewed = {*pushed, *map(registry.full_name, pulled_by_script())}
     settled = [
         spec
         for name, spec in specs.items()
-        if pulled_images.tag_of(spec) not in pushed and not _is_pulled(project, name, choice)
+        if pulled_images.tag_of(spec) not in renewed and not _is_pulled(project, name, choice)
     ]
     pulled = pulled_images.read_pulled(app, project.name, project.deployed.values())
     known = pulled_images.known_images(settled, project.existing, pulled)

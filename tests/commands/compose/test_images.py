@@ -1,6 +1,7 @@
 """Which image ``compose`` runs: when it pulls, when it builds, and when it keeps what it has."""
 
 import pytest
+from swarmlet.cli.stand_in import PULLS, SCRIPT_FOLDER
 
 from tests.sim.cluster.image_store import push_to_store
 from tests.sim.cluster.laptop.blocking import wait
@@ -25,6 +26,15 @@ def test_a_tag_that_has_moved_upgrades_nothing_before_a_pull(compose, shop, line
     for line in lines:
         compose(line)
     assert shop.version("web") == version
+
+
+@pytest.mark.usefixtures("running")
+def test_a_scripts_docker_pull_upgrades_that_tag_at_its_next_up(compose, shop, tmp_path):
+    shop.move_tag("app:latest", "2")
+    shop.move_tag("db:17", "2")
+    (tmp_path / PULLS).write_text("-q docker.io/library/app\n")
+    compose("up -d", env={SCRIPT_FOLDER: str(tmp_path)})
+    assert (shop.version("web"), shop.version("db")) == ("2", "1")
 
 
 @pytest.mark.usefixtures("running")

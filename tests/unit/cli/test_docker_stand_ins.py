@@ -20,6 +20,7 @@ AT_CLUSTER = "docker [unix:///relay] run -v data:/d"
         ("docker -l error run compose", "docker [unix:///relay] -l error run compose"),
         ("docker-compose build", BY_SWARMLET),
         ("sudo -E A=1 docker compose build", BY_SWARMLET),
+        ("docker image pull app >/dev/null; read l <'stand ins/pulls'; echo $l", "app"),
         ("docker run -v data:/d", AT_CLUSTER),
         ("./docker run -v data:/d", AT_CLUSTER),
         ("unset DOCKER_HOST; DOCKER_CONTEXT=desktop docker run -v data:/d", AT_CLUSTER),
