@@ -71,6 +71,13 @@ class CreateNetworkBody(msgspec.Struct, frozen=True, rename="pascal"):
     driver: str = ""
     scope: str = ""
     ingress: bool = False
+    options: dict[str, str] | None = None
+    enable_ipv6: bool | None = msgspec.field(default=None, name="EnableIPv6")
+
+    @property
+    def is_plain_bridge(self) -> bool:
+        has_settings = self.options or self.enable_ipv6
+        return self.driver in {"", "bridge"} and not (self.scope or self.ingress or has_settings)
 
     @property
     def is_swarm_scoped(self) -> bool:
@@ -248,7 +255,9 @@ async def resolve_network(
 async def create_network(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/create``: create an overlay network, or pass the request to the engine."""
     request = await call.body(CreateNetworkBody)
-    if not request.is_swarm_scoped:
+    # A script's network is for the external: of its Compose files, which no local one can serve.
+    is_for_services = call.exchange.is_from_script and request.is_plain_bridge
+    if not (request.is_swarm_scoped or is_for_services):
         if not call.caller.is_admin:
             reason = "a network that is no overlay belongs to one host"
             policy.refuse(call, "create this network", [denials.Denial("Driver", reason)])
@@ -264,6 +273,8 @@ async def create_network(call: ApiCall) -> ApiResponse | None:
     if request.name in PREDEFINED:
         raise NotAllowed(f"operation is not permitted on predefined {request.name} network")
     spec = await call.body(NetworkSpec)
+    if is_for_services:
+        spec = replace(spec, driver="overlay", attachable=True)
     raise_problems(network_problems(spec) + _extra_problems(await call.body(NetworkExtras)))
     await policy.admit_object(call, spec)
     view = await fresh_view(call)

@@ -141,6 +141,16 @@ def test_a_script_finds_containers_by_composes_names_on_any_node(script, shop):
     assert "shop_db and shop_web have" in script("GET /containers/front/json").body
 
 
+def test_the_network_that_a_script_creates_serves_its_compose_file(script, shop, compose):
+    assert script("POST /networks/create", {"Name": "proxy", "Driver": "bridge"}).ok
+    assert script("GET /networks/proxy").body["Attachable"]
+    shop.write(FILE + "networks: {default: {name: proxy, external: true}}")
+    compose("up -d")
+
+    local = {"Name": "lan", "Driver": "bridge", "Options": {"com.docker.network.bridge.name": "br"}}
+    assert script("POST /networks/create", local).body is None  # it is left to the engine
+
+
 def test_a_script_has_only_its_callers_rights(script, shop):
     stranger = replace(DEPLOYER, stacks=("blog",))
     viewer = replace(DEPLOYER, role=ClientRole.VIEWER)
