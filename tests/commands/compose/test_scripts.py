@@ -104,6 +104,7 @@ def test_an_archive_is_not_left_on_a_node_unnoticed(api, tmp_path, monkeypatch):
     assert "means a folder of the node" in create(api, Binds=binds).body["Warnings"][0]
     monkeypatch.setattr(Exchange, "is_from_script", True)
     assert "means a folder of the node" in create(api, Binds=binds).body
+    assert "swarmlet compose fetch" in create(api, Binds=binds[1:]).body
 
 
 def test_outside_a_script_the_socket_shows_its_node_and_warns_the_real_compose(api):

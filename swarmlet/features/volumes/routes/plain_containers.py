@@ -30,6 +30,12 @@ from swarmlet.state.lookup import node_name
 #: A path of the machine itself, into which guides write their archives all the same.
 _TEMPORARY: Final = "/tmp"  # noqa: S108
 
+#: Without the fetch, the laptop's own engine would archive an empty data folder, and succeed.
+_ON_THE_LAPTOP: Final = (
+    "run this step outside of swarmlet as-docker; if services have data in that folder, "
+    "run swarmlet compose fetch before a backup, and swarmlet compose restore after a restore"
+)
+
 
 async def create_container(call: ApiCall) -> ApiResponse | None:
     """``POST /containers/create``: check the mounts first."""
@@ -132,7 +138,7 @@ async def _check_folder(call: ApiCall, folder: str, volumes: list[str]) -> list[
     # Whoever has pointed Docker's client at a node may know its folders. A script does not.
     if not call.exchange.is_from_script and await trio.to_thread.run_sync(posixpath.exists, folder):
         return [fact]
-    ways = _ways_to_data(volumes[0]) if volumes else "run this step outside of swarmlet as-docker"
+    ways = _ways_to_data(volumes[0]) if volumes else _ON_THE_LAPTOP
     if not call.exchange.is_from_script:
         ways = f"if you mean the node's, create it there first; {ways}"
     raise DataOutOfReach(
