@@ -117,7 +117,14 @@ def restore(app: App, /, path: str, source: str | None, timeout: str, **how: Jso
     for folder in chosen:
         options = {"upload": source or folder.path, "no_unpack": not source, "node": ""}
         options["subpath"] = how["subpath"]
-        restore_upload(app, folder.volume, options, timeout, yes=how["yes"])
+        try:
+            restore_upload(app, folder.volume, options, timeout, yes=how["yes"])
+        except KeyboardInterrupt:
+            app.warn(
+                f"if the restore of {folder.name} has begun, it goes on in the cluster; "
+                f"to end it: swarmlet volume cancel {folder.volume}"
+            )
+            raise
         if not source:
             _mark(marks, project, folder)
 

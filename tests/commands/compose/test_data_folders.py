@@ -445,3 +445,10 @@ def test_a_refused_step_of_compose_is_noted_for_the_end_of_the_script(
     compose("up -d")
     compose(line, 1, env={AS_DOCKER: "1", SCRIPT_FOLDER: str(tmp_path)})
     assert (tmp_path / REFUSALS).exists() == is_noted
+
+
+def test_an_interrupted_restore_says_that_it_may_go_on(compose, install, monkeypatch):
+    install()
+    put("data", MONDAY)
+    monkeypatch.setattr(folders, "restore_upload", mock.Mock(side_effect=KeyboardInterrupt))
+    assert f"swarmlet volume cancel {VOLUME}" in compose("restore ./data --yes", 130).err
