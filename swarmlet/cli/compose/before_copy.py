@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmlet.cli.copy_sources import sources_of
+from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stacks.data_marks import (
     Mark,
     note_removal,
@@ -19,6 +20,7 @@ from swarmlet.cli.stacks.data_marks import (
     stored_above,
     stored_below,
 )
+from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.system_paths import is_within
 from swarmlet.runtime import console
 
@@ -32,6 +34,9 @@ def fetch_sources(cluster: str, typed: Sequence[str], run: Callable[[list[str]],
     data = _data_among(cluster, [*sources, *starred])
     for stack, folder, path in data:
         status = run(["compose", "-p", stack, "--project-directory", folder, "fetch", path])
+        if status == NoSuchObject.exit_status:
+            marks = Path(folder, DATA_MARKS)
+            return f"{stack} has no data for {path}; if that project is gone, remove {marks}"
         if status != 0:
             return f"the data of {path} could not be fetched"
     # No single fetch removes the note of a folder with several, and the copy would fail on it.

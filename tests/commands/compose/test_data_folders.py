@@ -408,6 +408,13 @@ def test_a_script_that_removes_a_folder_which_was_never_here_is_asked(
     assert seen(shop) == {}
 
 
+def test_the_folder_of_a_removed_project_is_copied_once_its_marks_are_gone(shop, install):
+    install()
+    shop.run("stack rm --volumes --yes shop")
+    shutil.rmtree(before_copy(shop, ".").partition("gone, remove ")[2])
+    assert before_copy(shop, ".") == ""
+
+
 def test_a_script_above_its_project_cannot_unpack_a_backup_unnoticed(shop, install, monkeypatch):
     install(down=False)
     monkeypatch.chdir("..")
