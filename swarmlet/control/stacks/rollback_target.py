@@ -97,7 +97,7 @@ def _with_steps_left(view: StoreView, stack: str, history: Sequence[Deployment])
             tried = deployed | unwritten
             yield from (number for number, names in left_at.items() if names & tried)
             left = left - deployed if version.returns_to is None else set()
-        if version.changes:
+        if unwritten and _changed_programs(version):
             left = left | unwritten
         left_at[version.number] = left
 
@@ -110,14 +110,21 @@ def _with_failed_update(history: Sequence[Deployment]) -> Iterator[int]:
     failed_at: dict[str, int] = {}
     for version in history:
         has_failed = version.state is DeploymentState.FAILED
+        programs = _changed_programs(version) if has_failed else set[str]()
         for name, change in version.changes.items():
             since = failed_at.pop(name, None)
             if since is not None and change.was_updating:
                 yield from range(since, version.number)
                 if has_failed:
                     failed_at[name] = since
-            elif has_failed and len(version.changes) > 1:
+            elif programs - {name}:
                 failed_at[name] = version.number
+
+
+def _changed_programs(version: Deployment) -> set[str]:
+    """The changed services without the jobs, whose work no rollback takes back anyway."""
+    specs = {name: decode_spec(change.after) for name, change in version.changes.items()}
+    return {name for name, spec in specs.items() if spec is None or not spec.is_job}
 
 
 def released_in(version: Deployment) -> Iterator[str]:

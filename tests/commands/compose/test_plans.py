@@ -675,6 +675,18 @@ def test_a_rollback_passes_over_a_one_off_that_looked_into_a_failed_update(site,
     assert site.versions() == {"web": 1, "worker": 1}
 
 
+def test_a_rollback_keeps_a_release_that_followed_a_failure_of_only_a_migration(site):
+    command = site.up(2, "web")
+    site.end_migration(1)
+    assert site.status_of(command) == 9
+    site.run("compose up -d --wait worker", env={"V": "3"})
+    command = site.up(2, "web")
+    site.end_migration()
+    assert site.status_of(command) == 0, command.err
+    site.run("compose rollback")
+    assert site.versions() == {"web": 1, "worker": 3}
+
+
 def test_a_rollback_returns_to_the_try_that_has_completed_a_release(site):
     for version, exit_code in ((2, 1), (2, 0), (3, 0)):
         command = site.up(version)
