@@ -392,6 +392,16 @@ def _run_operation(
     if detach or not request_id:
         app.out(volume)
         return
+    try:
+        _follow_operation(app, volume, verb, request_id, limit)
+    except KeyboardInterrupt:
+        app.warn(f"the {verb} goes on in the cluster; to end it: swarmlet volume cancel {volume}")
+        raise
+
+
+def _follow_operation(
+    app: App, volume: str, verb: str, request_id: str, limit: float | None
+) -> None:
     path = f"{volume_route(volume)}/requests/{request_id}"
     shown = ""
     for status in poll(app, lambda: app.client.get(path), limit):

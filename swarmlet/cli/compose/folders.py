@@ -117,14 +117,7 @@ def restore(app: App, /, path: str, source: str | None, timeout: str, **how: Jso
     for folder in chosen:
         options = {"upload": source or folder.path, "no_unpack": not source, "node": ""}
         options["subpath"] = how["subpath"]
-        try:
-            restore_upload(app, folder.volume, options, timeout, yes=how["yes"])
-        except KeyboardInterrupt:
-            app.warn(
-                f"if the restore of {folder.name} has begun, it goes on in the cluster; "
-                f"to end it: swarmlet volume cancel {folder.volume}"
-            )
-            raise
+        restore_upload(app, folder.volume, options, timeout, yes=how["yes"])
         if not source:
             _mark(marks, project, folder)
 
