@@ -15,6 +15,8 @@ import click
 
 from swarmlet.cli import contexts, docker_stand_ins
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.services import list_services
+from swarmlet.cli.compose import node_folders
 from swarmlet.cli.errors import CliError, UnsupportedCommand
 from swarmlet.cli.stacks import data_marks, packing
 from swarmlet.cli.stacks.data_advice import Advice
@@ -47,7 +49,8 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
         pass  # a script must not begin, and then find no cluster
     is_shell = not command
     refusals: list[str] = []
-    changed_before = _changed_data_folders(app)
+    on_nodes = _folders_on_nodes(app)
+    changed_before = _changed_data_folders(app, on_nodes)
     if is_shell:
         app.note(f"In this shell, docker means the cluster at {app.path}. Leave it with exit.")
         command = (os.environ.get("SHELL") or "sh",)
@@ -55,7 +58,7 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
         address = Path(name, "docker.sock")
         cluster = data_marks.DataMarks(app, ".").cluster
         environment = docker_stand_ins.install(
-            Path(name), address, _with_this_cluster(app), cluster
+            Path(name), address, _with_this_cluster(app), cluster, on_nodes
         )
         with _listen(address) as listener:
             relay = (listener, app.client, refusals)
@@ -65,7 +68,8 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
     # Scripts hide the errors of Docker's client, and then report a successful restore.
     missed = [] if is_shell else [f"a step was refused: {each}" for each in dict.fromkeys(refusals)]
     # Unlike compose start, docker start does not see a backup that was unpacked here.
-    missed += (advice for advice, _ in sorted(_changed_data_folders(app) - changed_before))
+    changed = _changed_data_folders(app, on_nodes) - changed_before
+    missed += (advice for advice, _ in sorted(changed))
     for warning in missed:
         app.warn(warning)
     if missed and status == 0 and not is_shell:
@@ -76,7 +80,13 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
     click.get_current_context().exit(status)
 
 
-def _changed_data_folders(app: App) -> set[tuple[str, str]]:
+def _folders_on_nodes(app: App) -> dict[str, str]:
+    if isinstance(app.path, Path):
+        return {}  # the script runs on a node, and so may mean that very folder
+    return node_folders.written_folders(service.spec for service in list_services(app))
+
+
+def _changed_data_folders(app: App, on_nodes: Mapping[str, str]) -> set[tuple[str, str]]:
     """Advice and fingerprint for this project's data folders with files that are only here."""
     cluster = data_marks.DataMarks(app, ".").cluster
     stored = dict(data_marks.stored_above("."))
@@ -92,6 +102,10 @@ def _changed_data_folders(app: App) -> set[tuple[str, str]]:
             if files != mark.files:
                 advice = Advice(mark.stack, str(file.parent.parent))
                 changed.add((advice.changed_here(mark.path), files))
+    for folder, place in on_nodes.items():
+        if packing.look_at(folder).has_files:
+            advice_for_node = node_folders.describe_local_change(folder, place)
+            changed.add((advice_for_node, data_marks.fingerprint(folder)))
     return changed
 
 

@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 from swarmlet.cli.compose import as_docker, folders
 from swarmlet.cli.compose.before_copy import fetch_sources, note_removals
+from swarmlet.cli.compose.before_copy import main as before_copy_main
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE, has_note, leave_note
 from swarmlet.cli.stand_in import AS_DOCKER, REFUSALS, SCRIPT_FOLDER
@@ -180,7 +181,7 @@ def test_an_absolute_path_into_the_project_is_its_data(shop, compose, install):
     assert "empty folder on a node" in compose("up -d", STOPPED).err
 
 
-def test_on_a_node_only_a_scripts_new_absolute_path_gets_a_volume(shop, compose):
+def test_on_a_node_a_new_absolute_path_gets_a_volume_only_under_as_docker(shop, compose):
     mount("${DATA}:/d", folder="lib")
     put("data", {".gitkeep": ""})
     shop.cluster.env["DATA"] = str(shop.folder / "data")
@@ -228,7 +229,9 @@ def test_a_backup_is_not_mixed_into_a_folder_that_is_sent(shop, compose, install
     assert "another table" in compose("up -d", STOPPED).err
 
 
-def test_a_developers_own_files_stop_one_deployment(shop, compose, install):
+def test_local_files_in_a_data_folder_stop_a_deployment_until_the_user_chooses(
+    shop, compose, install
+):
     install(down=False)
     put("data", {"local": "one"})
     refusal = compose("restart", STOPPED)
@@ -426,7 +429,38 @@ def test_a_script_above_its_project_cannot_unpack_a_backup_unnoticed(shop, insta
     assert seen(shop) == MONDAY
 
 
-def test_a_copy_is_refused_if_its_star_has_missed_files_or_the_fetch_fails(shop, install):
+def test_a_script_on_a_laptop_neither_archives_nor_restores_a_nodes_folder_in_silence(
+    shop, compose, monkeypatch
+):
+    photos = shop.folder.parent / "photos"
+    mount(f"{photos}:/photos")
+    compose("up -d")
+    put(photos, {})
+    monkeypatch.setattr(Client, "connection_after", mock.MagicMock())
+    monkeypatch.setattr(as_docker.script_relay, "serve", mock.Mock())
+    list_folders = as_docker._folders_on_nodes
+
+    def over_ssh(app):
+        return list_folders(mock.Mock(wraps=app, path=None, client=app.client))
+
+    def copying(source):
+        def run(_command, environment):
+            refusals = Path(environment["PATH"].partition(os.pathsep)[0], REFUSALS)
+            return before_copy_main("", str(refusals), "tar", "cf", "x.tar", source)
+
+        return run
+
+    monkeypatch.setattr(as_docker, "_run", copying("../photos"))
+    shop.run("as-docker ./on-the-node.sh")
+    monkeypatch.setattr(as_docker, "_folders_on_nodes", over_ssh)
+    assert "swarmlet cp shop_db:/photos FOLDER" in shop.run("as-docker ./backup.sh", 1).err
+    monkeypatch.setattr(as_docker, "_run", copying("compose.yml"))
+    shop.run("as-docker ./other.sh")
+    monkeypatch.setattr(as_docker, "_run", lambda *_: put(photos, MONDAY) or 0)
+    assert "do not get its changes here" in shop.run("as-docker ./restore.sh", 1).err
+
+
+def test_a_copy_is_refused_if_a_wildcard_has_missed_files_or_the_fetch_fails(shop, install):
     install()
     assert "run the script again" in before_copy(shop, "compose.yml")
     assert before_copy(shop, "compose.yml", "data") == ""
@@ -454,8 +488,13 @@ def test_a_refused_step_of_compose_is_noted_for_the_end_of_the_script(
     assert (tmp_path / REFUSALS).exists() == is_noted
 
 
-def test_an_interrupted_restore_says_that_it_may_go_on(compose, install, monkeypatch):
+def test_an_interrupted_restore_says_that_it_goes_on(cluster, install):
     install()
     put("data", MONDAY)
-    monkeypatch.setattr(folders, "restore_upload", mock.Mock(side_effect=KeyboardInterrupt))
-    assert f"swarmlet volume cancel {VOLUME}" in compose("restore ./data --yes", 130).err
+
+    def interrupt(command, request):
+        if "/requests/" in request.path:
+            command.interrupt()
+
+    result = cluster.run("compose", "restore", "./data", "--yes", on_request=interrupt)
+    assert (result.status, f"swarmlet volume cancel {VOLUME}" in result.err) == (130, True)
