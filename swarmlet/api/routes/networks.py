@@ -35,6 +35,7 @@ from swarmlet.errors import (
 from swarmlet.model import defaults
 from swarmlet.model.compose_projects import PROJECT_LABEL
 from swarmlet.model.field_errors import NOT_YET, FieldProblem, raise_problems
+from swarmlet.model.ids import is_service_name
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
 from swarmlet.model.objects import Network, Task
@@ -77,7 +78,9 @@ class CreateNetworkBody(msgspec.Struct, frozen=True, rename="pascal"):
     @property
     def is_plain_bridge(self) -> bool:
         has_settings = self.options or self.enable_ipv6
-        return self.driver in {"", "bridge"} and not (self.scope or self.ingress or has_settings)
+        is_bridge = self.driver in {"", "bridge"} and not (self.scope or self.ingress)
+        # The engine also takes names, such as those with dots, that the cluster refuses.
+        return is_bridge and not has_settings and is_service_name(self.name)
 
     @property
     def is_swarm_scoped(self) -> bool:

@@ -152,6 +152,10 @@ def test_the_network_that_a_script_creates_serves_its_compose_file(script, shop,
     assert script("POST /networks/create", local).body is None  # it is left to the engine
 
 
+def test_a_scripts_network_with_a_dot_is_left_to_the_engine(script):
+    assert script("POST /networks/create", {"Name": "example.org"}).body is None
+
+
 def test_a_script_has_only_its_callers_rights(script, shop):
     stranger = replace(DEPLOYER, stacks=("blog",))
     viewer = replace(DEPLOYER, role=ClientRole.VIEWER)
