@@ -8,6 +8,7 @@ import subprocess
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +21,7 @@ from swarmlet.cli.compose import node_folders
 from swarmlet.cli.errors import CliError, UnsupportedCommand
 from swarmlet.cli.stacks import data_marks, packing
 from swarmlet.cli.stacks.data_advice import Advice
-from swarmlet.cli.stand_in import REFUSALS
+from swarmlet.cli.stand_in import REFUSALS, SCRIPT_FOLDER
 from swarmlet.client import script_relay
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.model.scripts import BEGIN_SCRIPT
@@ -60,11 +61,15 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
         environment = docker_stand_ins.install(
             Path(name), address, _with_this_cluster(app), cluster, on_nodes
         )
+        began = Path(name, REFUSALS).stat().st_ctime_ns
         with _listen(address) as listener:
             relay = (listener, app.client, refusals)
             threading.Thread(target=script_relay.serve, args=relay, daemon=True).start()
             status = _run(command, environment)
         refusals += Path(name, REFUSALS).read_text(errors="replace").splitlines()
+        for folder, place in node_folders.read_noted(Path(name)).items():
+            if _has_change_since(folder, began):
+                on_nodes[folder] = place
     # Scripts hide the errors of Docker's client, and then report a successful restore.
     missed = [] if is_shell else [f"a step was refused: {each}" for each in dict.fromkeys(refusals)]
     # Unlike compose start, docker start does not see a backup that was unpacked here.
@@ -78,6 +83,19 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
             advice="do not rely on its backup or restore; use the commands in the warnings",
         )
     click.get_current_context().exit(status)
+
+
+def note_deployment(app: App) -> None:
+    """Tell a running script's next steps of the nodes' folders that its services now have."""
+    if folder := os.environ.get(SCRIPT_FOLDER):
+        with suppress(OSError):  # a step in the background may outlive its script
+            node_folders.note(Path(folder), _folders_on_nodes(app))
+
+
+def _has_change_since(folder: str, time_ns: int) -> bool:
+    with suppress(OSError):
+        return any(file.lstat().st_ctime_ns >= time_ns for file in data_marks.files_in(folder))
+    return False
 
 
 def _folders_on_nodes(app: App) -> dict[str, str]:

@@ -4,7 +4,6 @@ Otherwise the script's backup would be empty, or have the state of an earlier fe
 that the script removes is noted, or its services would start again with the old data.
 """
 
-import json
 import os
 import subprocess
 import sys
@@ -12,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.cli.compose.node_folders import why_copy_misses_data
+from swarmlet.cli.compose.node_folders import read_noted, why_copy_misses_data
 from swarmlet.cli.copy_sources import sources_of
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stacks.data_marks import (
@@ -22,7 +21,6 @@ from swarmlet.cli.stacks.data_marks import (
     stored_above,
     stored_below,
 )
-from swarmlet.cli.stand_in import NODE_FOLDERS
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.system_paths import is_within
 from swarmlet.runtime import console
@@ -100,8 +98,7 @@ def main(cluster: str, refusals: str, program: str, *words: str) -> int:
     if program == "rm":
         note_removals(cluster, sources)
         return 0
-    on_nodes = json.loads(Path(refusals).with_name(NODE_FOLDERS).read_text())
-    reason = why_copy_misses_data(on_nodes, sources)
+    reason = why_copy_misses_data(read_noted(Path(refusals).parent), sources)
     reason = reason or fetch_sources(cluster, sources, _run_swarmlet)
     if reason:
         console.echo(f"error: {program} did not run: {reason}", err=True)

@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
+from swarmlet.cli.compose.as_docker import note_deployment
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks import pulled_images
@@ -69,7 +70,9 @@ def deploy_services(
         is_brief=True,
         turns=project.turns,
     )
-    return deploy_stack(app, loaded, project.name, project.existing, options)
+    deployed = deploy_stack(app, loaded, project.name, project.existing, options)
+    note_deployment(app)
+    return deployed
 
 
 def choose_images(

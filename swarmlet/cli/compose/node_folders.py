@@ -3,11 +3,13 @@
 Services keep their data in a node's folder, so a local archive of that path would lack it.
 """
 
+import json
 import os
 import shlex
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from swarmlet.cli.stand_in import NODE_FOLDERS
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.system_paths import is_system_path, is_within
@@ -24,6 +26,18 @@ def written_folders(specs: Iterable[ServiceSpec]) -> dict[str, str]:
         # A file manager may mount a node's /home, which says nothing about the script's own files.
         if not Path.cwd().is_relative_to(mount.source)
     }
+
+
+def read_noted(script_folder: Path) -> dict[str, str]:
+    """The written folders that a script's services had at its start, or have got since."""
+    noted: dict[str, str] = json.loads((script_folder / NODE_FOLDERS).read_text())
+    return noted
+
+
+def note(script_folder: Path, folders: Mapping[str, str]) -> None:
+    draft = script_folder / f"{NODE_FOLDERS}.{os.getpid()}"  # a copy may read it meanwhile
+    draft.write_text(json.dumps({**read_noted(script_folder), **folders}))
+    draft.replace(script_folder / NODE_FOLDERS)
 
 
 def why_copy_misses_data(folders: Mapping[str, str], sources: Iterable[str]) -> str:

@@ -460,6 +460,32 @@ def test_a_script_on_a_laptop_neither_archives_nor_restores_a_nodes_folder_in_si
     assert "do not get its changes here" in shop.run("as-docker ./restore.sh", 1).err
 
 
+@pytest.mark.parametrize("restores", [True, False])
+def test_a_script_learns_of_a_nodes_folder_from_its_own_up(shop, compose, monkeypatch, restores):
+    photos = shop.folder.parent / "photos"
+    mount(f"{photos}:/photos")
+    put(photos, {"old": "file"})
+    compose("up -d")
+    compose("down")
+    monkeypatch.setattr(Client, "connection_after", mock.MagicMock())
+    monkeypatch.setattr(as_docker.script_relay, "serve", mock.Mock())
+    found = mock.Mock(side_effect=[{}, {str(photos): "shop_db:/photos"}])
+    monkeypatch.setattr(as_docker, "_folders_on_nodes", found)
+
+    def run(_command, environment):
+        folder = environment["PATH"].partition(os.pathsep)[0]
+        if restores:
+            put(photos, MONDAY)
+        shop.cluster.env[SCRIPT_FOLDER] = folder
+        compose("up -d")
+        return before_copy_main("", f"{folder}/{REFUSALS}", "tar", "cf", "x.tar", str(photos))
+
+    monkeypatch.setattr(as_docker, "_run", run)
+    said = shop.run("as-docker ./install.sh", 1).err
+    assert "swarmlet cp shop_db:/photos FOLDER" in said
+    assert ("do not get its changes here" in said) == restores
+
+
 def test_a_copy_is_refused_if_a_wildcard_has_missed_files_or_the_fetch_fails(shop, install):
     install()
     assert "run the script again" in before_copy(shop, "compose.yml")
