@@ -47,7 +47,7 @@ def why_copy_misses_data(folders: Mapping[str, str], sources: Iterable[str]) -> 
             if is_within(source, folder) or is_within(folder, source):
                 return (
                     f"the data of {folder} is on a node, and not on this machine; "
-                    f"fetch it with swarmlet cp {shlex.quote(place)} FOLDER"
+                    f"while its service runs, fetch it with swarmlet cp {shlex.quote(place)} FOLDER"
                 )
     return ""
 
@@ -56,5 +56,5 @@ def describe_local_change(folder: str, place: str) -> str:
     files = shlex.quote(f"{folder}/.")
     return (
         f"services use {folder} of a node, and do not get its changes here; "
-        f"to add its files to theirs: swarmlet cp {files} {shlex.quote(place)}"
+        f"to add its files to theirs while they run: swarmlet cp {files} {shlex.quote(place)}"
     )

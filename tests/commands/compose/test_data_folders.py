@@ -482,7 +482,7 @@ def test_a_script_learns_of_a_nodes_folder_from_its_own_up(shop, compose, monkey
 
     monkeypatch.setattr(as_docker, "_run", run)
     said = shop.run("as-docker ./install.sh", 1).err
-    assert "swarmlet cp shop_db:/photos FOLDER" in said
+    assert "while its service runs, fetch it with swarmlet cp shop_db:/photos FOLDER" in said
     assert ("do not get its changes here" in said) == restores
 
 
