@@ -1,6 +1,5 @@
 """The small programs that come first in the PATH of ``swarmlet as-docker``."""
 
-import json
 import os
 import shutil
 import sys
@@ -11,7 +10,7 @@ from typing import Final
 
 from swarmlet.cli import copy_sources
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.stand_in import AS_DOCKER, NODE_FOLDERS, PULLS, REFUSALS, SCRIPT_FOLDER
+from swarmlet.cli.stand_in import AS_DOCKER, PULLS, REFUSALS, SCRIPT_FOLDER
 
 #: The variables by which Docker's client chooses its engine.
 _ENGINE_VARIABLES: Final = (
@@ -80,13 +79,7 @@ exec {sudo} "$@"
 """
 
 
-def install(
-    folder: Path,
-    address: Path,
-    outer: Mapping[str, str],
-    cluster: str,
-    on_nodes: Mapping[str, str] = {},
-) -> dict[str, str]:
+def install(folder: Path, address: Path, outer: Mapping[str, str], cluster: str) -> dict[str, str]:
     """Write the programs, and return the variables that lead to them and to the socket."""
     path = outer.get("PATH", os.defpath)
     host = f"unix://{address}"
@@ -108,7 +101,6 @@ def install(
     }
     fetch = f"{own}/swarmlet-before-copy {quote(cluster)} {own}/{REFUSALS}"
     (folder / REFUSALS).touch()
-    (folder / NODE_FOLDERS).write_text(json.dumps(on_nodes))
     for name in copy_sources.PROGRAMS:
         if real := shutil.which(name, path=path):
             before = f'{fetch} {name} "$@" || exit'

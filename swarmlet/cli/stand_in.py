@@ -17,9 +17,6 @@ REFUSALS: Final = "refusals"
 #: The file in that folder with the words of each ``docker pull``.
 PULLS: Final = "pulls"
 
-#: The file in that folder with the nodes' folders in which services have data, as JSON.
-NODE_FOLDERS: Final = "node-folders"
-
 #: Install scripts demand a recent version, and many of them one that begins with 2.
 COMPOSE_VERSION: Final = "2.40.0"
 

@@ -16,12 +16,11 @@ import click
 
 from swarmlet.cli import contexts, docker_stand_ins
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.services import list_services
 from swarmlet.cli.compose import node_folders
 from swarmlet.cli.errors import CliError, UnsupportedCommand
 from swarmlet.cli.stacks import data_marks, packing
 from swarmlet.cli.stacks.data_advice import Advice
-from swarmlet.cli.stand_in import REFUSALS, SCRIPT_FOLDER
+from swarmlet.cli.stand_in import REFUSALS
 from swarmlet.client import script_relay
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.model.scripts import BEGIN_SCRIPT
@@ -50,7 +49,7 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
         pass  # a script must not begin, and then find no cluster
     is_shell = not command
     refusals: list[str] = []
-    on_nodes = _folders_on_nodes(app)
+    on_nodes = node_folders.written_folders(app)
     changed_before = _changed_data_folders(app, on_nodes)
     if is_shell:
         app.note(f"In this shell, docker means the cluster at {app.path}. Leave it with exit.")
@@ -59,15 +58,16 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
         address = Path(name, "docker.sock")
         cluster = data_marks.DataMarks(app, ".").cluster
         environment = docker_stand_ins.install(
-            Path(name), address, _with_this_cluster(app), cluster, on_nodes
+            Path(name), address, _with_this_cluster(app), cluster
         )
+        node_folders.begin_notes(app, Path(name), on_nodes)
         began = Path(name, REFUSALS).stat().st_ctime_ns
         with _listen(address) as listener:
             relay = (listener, app.client, refusals)
             threading.Thread(target=script_relay.serve, args=relay, daemon=True).start()
             status = _run(command, environment)
         refusals += Path(name, REFUSALS).read_text(errors="replace").splitlines()
-        for folder, place in node_folders.read_noted(Path(name)).items():
+        for folder, place in node_folders.read_notes(Path(name)).places.items():
             if _has_change_since(folder, began):
                 on_nodes[folder] = place
     # Scripts hide the errors of Docker's client, and then report a successful restore.
@@ -85,23 +85,10 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
     click.get_current_context().exit(status)
 
 
-def note_deployment(app: App) -> None:
-    """Tell a running script's next steps of the nodes' folders that its services now have."""
-    if folder := os.environ.get(SCRIPT_FOLDER):
-        with suppress(OSError):  # a step in the background may outlive its script
-            node_folders.note(Path(folder), _folders_on_nodes(app))
-
-
 def _has_change_since(folder: str, time_ns: int) -> bool:
     with suppress(OSError):
         return any(file.lstat().st_ctime_ns >= time_ns for file in data_marks.files_in(folder))
     return False
-
-
-def _folders_on_nodes(app: App) -> dict[str, str]:
-    if isinstance(app.path, Path):
-        return {}  # the script runs on a node, and so may mean that very folder
-    return node_folders.written_folders(service.spec for service in list_services(app))
 
 
 def _changed_data_folders(app: App, on_nodes: Mapping[str, str]) -> set[tuple[str, str]]:

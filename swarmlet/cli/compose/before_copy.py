@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.cli.compose.node_folders import read_noted, why_copy_misses_data
+from swarmlet.cli.compose.node_folders import read_notes, why_copy_misses_data
 from swarmlet.cli.copy_sources import sources_of
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stacks.data_marks import (
@@ -98,7 +98,7 @@ def main(cluster: str, refusals: str, program: str, *words: str) -> int:
     if program == "rm":
         note_removals(cluster, sources)
         return 0
-    reason = why_copy_misses_data(read_noted(Path(refusals).parent), sources)
+    reason = why_copy_misses_data(read_notes(Path(refusals).parent), sources)
     reason = reason or fetch_sources(cluster, sources, _run_swarmlet)
     if reason:
         console.echo(f"error: {program} did not run: {reason}", err=True)

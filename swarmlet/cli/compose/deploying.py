@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.compose.as_docker import note_deployment
+from swarmlet.cli.compose.node_folders import note_deployment
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks import pulled_images

@@ -10,7 +10,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from swarmlet.cli.compose import as_docker, folders
+from swarmlet.cli.compose import as_docker, folders, node_folders
 from swarmlet.cli.compose.before_copy import fetch_sources, note_removals
 from swarmlet.cli.compose.before_copy import main as before_copy_main
 from swarmlet.cli.errors import CliError
@@ -438,10 +438,6 @@ def test_a_script_on_a_laptop_neither_archives_nor_restores_a_nodes_folder_in_si
     put(photos, {})
     monkeypatch.setattr(Client, "connection_after", mock.MagicMock())
     monkeypatch.setattr(as_docker.script_relay, "serve", mock.Mock())
-    list_folders = as_docker._folders_on_nodes
-
-    def over_ssh(app):
-        return list_folders(mock.Mock(wraps=app, path=None, client=app.client))
 
     def copying(source):
         def run(_command, environment):
@@ -452,12 +448,19 @@ def test_a_script_on_a_laptop_neither_archives_nor_restores_a_nodes_folder_in_si
 
     monkeypatch.setattr(as_docker, "_run", copying("../photos"))
     shop.run("as-docker ./on-the-node.sh")
-    monkeypatch.setattr(as_docker, "_folders_on_nodes", over_ssh)
+    monkeypatch.setattr(node_folders, "_runs_on_node", lambda _: False)
     assert "swarmlet cp shop_db:/photos FOLDER" in shop.run("as-docker ./backup.sh", 1).err
     monkeypatch.setattr(as_docker, "_run", copying("compose.yml"))
     shop.run("as-docker ./other.sh")
     monkeypatch.setattr(as_docker, "_run", lambda *_: put(photos, MONDAY) or 0)
     assert "do not get its changes here" in shop.run("as-docker ./restore.sh", 1).err
+
+    compose("down")
+    for source in ("../photos", "../photos/table", ".."):
+        monkeypatch.setattr(as_docker, "_run", copying(source))
+        assert f"the data of {photos} is on a node" in shop.run("as-docker ./backup.sh", 1).err
+    monkeypatch.setattr(as_docker, "_run", copying("compose.yml"))
+    shop.run("as-docker ./other.sh")
 
 
 @pytest.mark.parametrize("restores", [True, False])
@@ -469,8 +472,7 @@ def test_a_script_learns_of_a_nodes_folder_from_its_own_up(shop, compose, monkey
     compose("down")
     monkeypatch.setattr(Client, "connection_after", mock.MagicMock())
     monkeypatch.setattr(as_docker.script_relay, "serve", mock.Mock())
-    found = mock.Mock(side_effect=[{}, {str(photos): "shop_db:/photos"}])
-    monkeypatch.setattr(as_docker, "_folders_on_nodes", found)
+    monkeypatch.setattr(node_folders, "_runs_on_node", lambda _: False)
 
     def run(_command, environment):
         folder = environment["PATH"].partition(os.pathsep)[0]
