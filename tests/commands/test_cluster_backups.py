@@ -548,6 +548,20 @@ def test_altered_data_stays_a_problem_in_a_copy_of_a_services_own_repository(clu
     cluster.ok("volume", "backup", "data")
     find_altered_data(cluster, cluster.world.volumes.restic.store)
     cluster.ok("service", "update", "--label-add", "swarmlet.backup.to=/mnt/copy", "db-data")
-    cluster.run("volume", "backup", "data")
+    result = cluster.run("volume", "backup", "data")
+    assert "altered data" in result.out + result.err
     cluster.sleep(15)
     assert "backups in /mnt/copy are damaged" in cluster.run("status").out
+
+
+def test_the_first_backup_into_a_whole_copy_of_a_services_damaged_repository_succeeds(cluster):
+    wait(cluster.world.keeper.create_password)
+    add_volume(cluster, "data", BACKUPS)
+    cluster.ok("volume", "backup", "data")
+    store = cluster.world.volumes.restic.store
+    find_altered_data(cluster, store)
+    cluster.ok("service", "update", "--label-add", "swarmlet.backup.to=/mnt/copy", "db-data")
+    store.altered.clear()
+    cluster.ok("volume", "backup", "data")
+    cluster.sleep(15)
+    assert "are damaged" not in cluster.run("status").out

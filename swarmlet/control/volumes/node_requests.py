@@ -184,9 +184,15 @@ def _backup_request(
         common=checks.remembered_by_others(
             view, group, check.repository, last.kept if last else ()
         ),
-        altered=check.altered,
+        altered=check.altered if check.repository_id or last else _altered_elsewhere(view, group),
         lost_hosts=checks.lost_hosts(view, op.data_at),
     )
+
+
+def _altered_elsewhere(view: StoreView, group: VolumeGroup) -> tuple[str, ...]:
+    """The altered files of a group's repositories. A new place may be a copy of one of them."""
+    known = (check_of(view, record.repository, record.repository_id) for record in group.backups)
+    return tuple(path for check in known for path in check.altered)
 
 
 def _volume_labels(view: StoreView, group: VolumeGroup, name: str) -> dict[str, str]:

@@ -134,7 +134,7 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     unexpired: tuple[str, ...] = ()
     #: The backups of ``last`` that another group remembers too, and may have let expire.
     common: tuple[str, ...] = ()
-    #: The files of the repository that a check has found altered.
+    #: The files of the repository that a check has found altered, perhaps in its original.
     altered: tuple[str, ...] = ()
     #: The names of lost machines, each with the time until which its locks count as abandoned.
     lost_hosts: dict[str, Instant] = {}

@@ -193,7 +193,11 @@ class VolumeBackups:
             return [tries[-1].id]
 
         work_folder = self._storage.work_folder
-        verdict = await damage.save_whole(repository, save, request.altered, work_folder)
+        altered: Collection[str] = request.altered
+        if altered and request.last is None:  # a copy of a damaged repository may be whole
+            async with damage.inspecting(repository, work_folder) as inspector:
+                altered = await inspector.read_again(altered)
+        verdict = await damage.save_whole(repository, save, altered, work_folder)
         return tries[-1], verdict
 
     async def check(self, request: CheckRepository) -> VolumeReply:
