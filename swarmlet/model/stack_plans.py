@@ -191,7 +191,7 @@ class Plan(_Record, frozen=True, kw_only=True):
         return (step for step in self.steps if step.service not in taken)
 
     def deployed(self) -> set[str]:
-        """The services that it has made what the files say, if they were not so already."""
+        """The services that match the files after this plan, whether it changed them or not."""
         if self.kind is not PlanKind.DEPLOYMENT:
             return set()
         # An idle service only gets a one-off, and keeps its version.

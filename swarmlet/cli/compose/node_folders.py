@@ -45,12 +45,12 @@ def written_folders(app: App) -> dict[str, str]:
 
 
 def _runs_on_node(app: App) -> bool:
-    """There, a script may mean that very folder."""
+    """Whether the command runs on a node, where a path may be the services' own folder."""
     return isinstance(app.path, Path)
 
 
 def _may_be_meant(folder: str) -> bool:
-    """A file manager may mount a node's /home, which says nothing about a script's own files."""
+    """False for system paths, and for a folder around the script's own, such as ``/home``."""
     return not is_system_path(folder) and not Path.cwd().is_relative_to(folder)
 
 

@@ -54,5 +54,5 @@ async def reset_servers(
 
 
 def _address_of(end: ConnectionTuple) -> str:
-    """A server's end is the tuple of its replies, whose sender is called the client."""
+    """The server's address. In the tuple of its replies, that is in the field ``client``."""
     return socket.inet_ntoa(end.client)
