@@ -67,7 +67,7 @@ async def _connect(engine: Engine, request: streams.ConnectToTask) -> trio.Socke
 async def _dial(pid: int, address: str, port: int) -> trio.SocketStream:
     """Connect in the network namespace of a process; for 0, in this one's. Raises OSError."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    plain = await trio.to_thread.run_sync(_socket_of, pid, family) if pid else socket.socket(family)
+    plain = await trio.to_thread.run_sync(socket_of, pid, family) if pid else socket.socket(family)
     sock = trio.socket.from_stdlib_socket(plain)
     try:
         await sock.connect((address, port))
@@ -77,7 +77,7 @@ async def _dial(pid: int, address: str, port: int) -> trio.SocketStream:
     return trio.SocketStream(sock)
 
 
-def _socket_of(pid: int, family: socket.AddressFamily) -> socket.socket:
+def socket_of(pid: int, family: socket.AddressFamily) -> socket.socket:
     """Create a socket in the network namespace of a process, where it stays for good."""
 
     def create() -> socket.socket:

@@ -31,6 +31,9 @@ _ID: Final = re.compile("[0-9a-f]{8,64}")
 _WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 _DAY: Final = 86_400
 
+#: A smaller number of seconds since 1970 is a mistyped time, such as 1431.
+_EARLIEST: Final = 10**9
+
 
 def volume_route(volume: str) -> str:
     return f"/swarmlet/volumes/{quote_segment(volume)}"
@@ -50,7 +53,7 @@ def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> s
     """Look a backup up, say which one it is, and return its ID. Raises NoSuchObject."""
     is_id = bool(_ID.fullmatch(text))
     end = None if is_id or text == LATEST else end_of(text, utc_now())
-    backups = _list_backups(app, volume, place)
+    backups = _list_backups(app, volume, place)["Backups"]
     fitting = [
         backup
         for backup in backups
@@ -83,6 +86,21 @@ def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> s
     return str(chosen["ID"])
 
 
+def moment_to_restore(app: App, volume: str, text: str, place: Mapping[str, str]) -> float:
+    """The time that ``--at`` means, in Unix seconds. Raises SwarmletError."""
+    now = utc_now()
+    first, _, rest = " ".join(text.split()).partition(" ")
+    day = _as_date(first.lower(), now.astimezone().date())
+    words = f"{day} {rest}".strip() if day != first.lower() else text
+    moment = float(to_unix_time("--at", words, now))
+    if moment < _EARLIEST:
+        raise BadValue(f"--at: {quote_input(text)} is not a time", advice="write it like 14:31:07")
+    # An older manager would overlook the moment, and restore the latest backup.
+    if "Spans" not in _list_backups(app, volume, place):
+        raise CliError("this manager's release has no --at", advice="upgrade it first")
+    return moment
+
+
 def backup_note(backup: Json) -> str:
     """What speaks against restoring a listed backup."""
     notes = {
@@ -97,8 +115,8 @@ def _is_bad(backup: Json) -> bool:
     return bool(backup.get("Failure") or backup.get("Damaged"))
 
 
-def _list_backups(app: App, volume: str, place: Mapping[str, str]) -> list[Json]:
-    """The backups of a volume, at least one. Raises SwarmletError."""
+def _list_backups(app: App, volume: str, place: Mapping[str, str]) -> Json:
+    """The listing of a volume's backups, which has at least one. Raises SwarmletError."""
     route = volume_route(volume)
     with closing(app.client_with_timeout(timeout=CALL_TIMEOUT)) as client:
         failure: SwarmletError = NoSuchObject(
@@ -107,8 +125,8 @@ def _list_backups(app: App, volume: str, place: Mapping[str, str]) -> list[Json]
         try:
             listing = client.get(f"{route}/backups", place)
             print_warnings(app, listing)
-            if backups := listing["Backups"]:
-                return list(backups)
+            if listing["Backups"]:
+                return listing
         except RemoteError as error:
             if error.remote_code != InvalidInput.code:  # as for a volume without a place
                 raise

@@ -26,11 +26,19 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import CliError, DidNotConverge, InvalidSpec, UsageError
-from swarmlet.cli.volume_backups import CALL_TIMEOUT, WHICH, backup_id, backup_note, volume_route
+from swarmlet.cli.volume_backups import (
+    CALL_TIMEOUT,
+    WHICH,
+    backup_id,
+    backup_note,
+    moment_to_restore,
+    volume_route,
+)
 from swarmlet.cli.volume_upload import open_upload, uploaded
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.labels import VOLUME_NAME
+from swarmlet.runtime.clock import SECOND, format_time
 from swarmlet.runtime.plain_text import one_line, shown_text
 
 COLUMNS: Final = (
@@ -62,7 +70,8 @@ _PROTECTION_TIMES: Final = ("CopiedAt", "BackedUpAt", "VerifiedAt")
 #: The options of ``restore`` that need another, and those that rule others out.
 _NEEDS: Final = {"--discard": "--into", "--subpath": "--upload", "--no-unpack": "--upload"}
 _EXCLUDES: Final = {
-    "--upload": ("--from", "--secret", "--backup", "--as", "--into", "--detach"),
+    "--upload": ("--from", "--secret", "--backup", "--at", "--as", "--into", "--detach"),
+    "--at": ("--backup",),
     "--into": ("--as",),
 }
 
@@ -221,7 +230,7 @@ def backups(app: App, /, volume: str, **options: str) -> None:
     rows = [
         {
             "ID": backup["ID"] if app.no_trunc else backup["ID"][:8],
-            "Time": f"{backup['CreatedAt'][:19].replace('T', ' ')} UTC",
+            "Time": _in_utc(backup["CreatedAt"]),
             "CreatedAt": ago.describe_age(backup["CreatedAt"]),
             "Volumes": ", ".join(backup["Volumes"]),
             "VerifiedAt": ago.describe_age(backup["VerifiedAt"]),
@@ -231,8 +240,15 @@ def backups(app: App, /, volume: str, **options: str) -> None:
         for backup in listing["Backups"]
     ]
     print_table(app, BACKUP_COLUMNS, rows, key="ID")
+    for span in listing.get("Spans", ()):
+        times = f"{_in_utc(span['From'])} to {_in_utc(span['To'])}"
+        app.note_below_list(f"With --at, a restore reaches any second from {times}.")
     for note in listing.get("Notes", ()):
         app.note_below_list(note)
+
+
+def _in_utc(time: str) -> str:
+    return f"{time[:19].replace('T', ' ')} UTC"
 
 
 @click.command(epilog=example("swarmlet volume verify shop_data"))
@@ -254,6 +270,7 @@ def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
 @click.command(
     epilog=example(
         "swarmlet volume restore --backup tuesday shop_data",
+        "swarmlet volume restore --at '14:31:07' shop_data",
         "swarmlet volume restore --as shop_yesterday shop_data",
         "swarmlet volume restore --into staging_data shop_data",
         "swarmlet volume restore --upload ./data shop_data",
@@ -269,6 +286,7 @@ def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
 )
 @_SECRET
 @click.option("--backup", default="", metavar="WHICH", help=f"Not the latest backup, but {WHICH}.")
+@click.option("--at", metavar="TIME", help="Bring a database back to this second, by its log.")
 @click.option("--as", "name", metavar="NAME", help="Make a new volume; tasks run on.")
 @click.option(
     "--into", metavar="OTHER", type=ObjectNameType("volume"),
@@ -302,19 +320,24 @@ def restore(
     # An older manager would overlook the new name, and replace the volume itself.
     if body["name"] and app.client.find("/swarmlet/volume-protection") is None:
         raise CliError("this manager's release has no --as or --into", advice="upgrade it first")
+    source = "a backup"
+    if options["at"]:
+        body["until"] = until = moment_to_restore(app, volume, str(options["at"]), _place(options))
+        source = app.local_times(format_time(int(until * SECOND)))
     if options["into"]:
         body |= {"replace": True, "discard": options["discard"]}
         fate = "deleted" if options["discard"] else "set aside"
-        _confirm_replacement(app, str(options["into"]), f"a backup of {volume}", fate, yes=yes)
+        data = f"the data of {volume} at {source}" if options["at"] else f"{source} of {volume}"
+        _confirm_replacement(app, str(options["into"]), data, fate, yes=yes)
     elif not options["name"]:
-        app.confirm(f"Restart the tasks of {volume} with the data of a backup?", assume_yes=yes)
+        app.confirm(f"Restart the tasks of {volume} with the data of {source}?", assume_yes=yes)
     _run_operation(app, volume, "restore", body, timeout, detach=detach)
 
 
 def _check_restore_options(volume: str, options: Mapping[str, object]) -> None:
     flags = {"name": "--as", "repository": "--from", "no_unpack": "--no-unpack"}
     given = {flags.get(key, f"--{key}") for key, value in options.items() if value}
-    for key in ("into", "upload", "subpath"):
+    for key in ("at", "into", "upload", "subpath"):
         # With a script's empty variable, the volume itself would be restored from its backup.
         if options[key] == "":
             raise UsageError(f"--{key} is empty", advice="give it a value")
@@ -348,8 +371,11 @@ def _without_overlooked(app: App, volume: str, options: Mapping[str, object]) ->
 
 
 def _chosen_backup(app: App, volume: str, options: Mapping[str, object]) -> str:
-    place = {key: str(options[key]) for key in ("repository", "secret", "node")}
-    return backup_id(app, volume, str(options["backup"]), place)
+    return backup_id(app, volume, str(options["backup"]), _place(options))
+
+
+def _place(options: Mapping[str, object]) -> dict[str, str]:
+    return {key: str(options[key]) for key in ("repository", "secret", "node")}
 
 
 def _confirm_replacement(app: App, volume: str, data: str, fate: str, *, yes: bool) -> None:

@@ -11,7 +11,7 @@ from swarmlet.control.evictions import slot_name
 from swarmlet.control.host_shutdown import starts_successor_first
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes.labels import FAILOVER_AFTER
+from swarmlet.model.volumes.labels import DATABASE, FAILOVER_AFTER
 from swarmlet.state.sidecars import group_spec
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import groups_of
@@ -26,6 +26,8 @@ def holds_slot(view: StoreView, service: Service, task: Task) -> bool:
         return False
     if FAILOVER_AFTER.name in service.spec.labels:
         return False  # the user has said how long to wait, and its volumes hold the successor back
+    if DATABASE.name in service.spec.labels:
+        return False  # a copy takes over only when this task can no longer acknowledge a commit
     if _may_overlap(group_spec(view, service)):
         return False
     # A successor that was let start stays, also if the service is scaled down to one meanwhile.

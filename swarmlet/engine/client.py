@@ -72,12 +72,29 @@ async def run_attached(
 
 async def read_output(chunks: AsyncIterator[bytes | bytearray], kept: slice) -> str:
     """Read a multiplexed stream to its end, and return the ``kept`` bytes of its text."""
-    frames, output, head = b"", b"", FRAME_HEADER.size
-    async for chunk in chunks:
-        frames += chunk
-        while len(frames) >= (end := head + int.from_bytes(frames[4:head])):
-            output, frames = (output + frames[head:end])[kept], frames[end:]
+    output = b""
+    async for payload in OutputReader(chunks):
+        output = (output + payload)[kept]
     return output.decode(errors="replace")
+
+
+class OutputReader:
+    """Iterates over what a program prints, as it arrives in a multiplexed stream."""
+
+    def __init__(self, chunks: AsyncIterator[bytes | bytearray]) -> None:
+        self._chunks = chunks
+        self._frames = b""
+
+    def __aiter__(self) -> "OutputReader":
+        return self
+
+    async def __anext__(self) -> bytes:
+        head = FRAME_HEADER.size
+        while len(self._frames) < (end := head + int.from_bytes(self._frames[4:head])):
+            self._frames += await anext(self._chunks)
+        payload = self._frames[head:end]
+        self._frames = self._frames[end:]
+        return payload
 
 
 class Engine:
@@ -349,10 +366,20 @@ class Engine:
         return exec_id
 
     async def create_exec(
-        self, container: str, command: Sequence[str], *, attach: bool = True
+        self,
+        container: str,
+        command: Sequence[str],
+        *,
+        attach: bool = True,
+        stdin: bool = False,
+        user: str = "",
     ) -> str:
         """Create an exec in a container, and return its ID. ``attach`` captures its output."""
         body = {"Cmd": list(command), "AttachStdout": attach, "AttachStderr": attach}
+        if stdin:
+            body["AttachStdin"] = True
+        if user:
+            body["User"] = user
         with self.own_events.creating_exec(container, command):
             response = await self.http.call(
                 EngineRequest("POST", f"/containers/{container}/exec", body=body)
@@ -367,6 +394,11 @@ class Engine:
         """Start an exec, and stream its output in the engine's multiplexed frames."""
         request = EngineRequest("POST", f"/exec/{exec_id}/start", body={"Detach": False})
         return self.http.stream_bytes(request)
+
+    async def attach_exec(self, exec_id: str) -> trio.abc.HalfCloseableStream:
+        """Start an exec, and connect to its standard streams."""
+        request = EngineRequest("POST", f"/exec/{exec_id}/start", body={"Detach": False})
+        return await self.http.upgrade(request)
 
     async def inspect_exec(self, ident: str) -> Json:
         """Inspect a command in a container. Raises NotFound."""

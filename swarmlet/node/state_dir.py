@@ -90,6 +90,7 @@ class StateDir:
         self.last_leader = self.tasks / "leader.json"
         self.forwarding = root / "forwarding"
         self.volumes = root / "volumes.json"
+        self.databases = root / "databases.json"
         self.images = root / "images"
         self.pulled_images = root / "pulled-images.json"
         self.backups = root / "backups"
@@ -235,7 +236,7 @@ class StateDir:
                 self._move_raft(self.damaged / self.raft.name)
                 self._wipe_raft()
             # The fencing tokens in volumes.json would refuse the leader of a restored cluster.
-            paths = (self.keyring.path, self._node, self.tasks, self.volumes)
+            paths = (self.keyring.path, self._node, self.tasks, self.volumes, self.databases)
             for path in filter(Path.exists, (*paths, self.identity.directory)):
                 path.rename(self.damaged / path.name)
             durable.sync_directory(self.damaged)
@@ -312,6 +313,7 @@ class StateDir:
         shutil.rmtree(self.tasks, ignore_errors=True)
         shutil.rmtree(self.forwarding, ignore_errors=True)
         self.volumes.unlink(missing_ok=True)
+        self.databases.unlink(missing_ok=True)
         shutil.rmtree(self.backups, ignore_errors=True)
         shutil.rmtree(self.logs, ignore_errors=True)
         shutil.rmtree(self.peaks, ignore_errors=True)

@@ -4,10 +4,12 @@ A stream begins on the event loop (:mod:`.nodes`). Then each side hands its sock
 :func:`run_blocking` or :func:`relay`.
 """
 
+import errno
 import math
 import select
 import socket
 import ssl
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
@@ -20,6 +22,9 @@ T = TypeVar("T")
 
 #: Timeout in milliseconds for a peer that accepts no data. It may be waiting for its disk.
 STALL_TIMEOUT: Final = 60_000
+
+#: Milliseconds between two looks at how long a peer has been silent.
+_SILENCE_CHECK: Final = 250
 
 _CHUNK: Final = 256 * 1024
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -59,15 +64,16 @@ async def run_blocking(sock: socket.socket, work: Callable[[socket.socket], T]) 
                 sock.close()
 
 
-async def relay(stream: TlsStream, local: socket.socket) -> None:
+async def relay(stream: TlsStream, local: socket.socket, *, silence: float | None = None) -> None:
     """Copy both ways between a stream and a local socket, such as a child's stdin and stdout.
 
-    When one side ends, all that it sent is delivered and both directions end. Raises OSError.
+    When one side ends, all that it sent is delivered and both directions end. Raises OSError,
+    also if the stream brings nothing for ``silence`` seconds.
     """
 
     def copy(remote: socket.socket) -> None:
         with local.dup() as duplicate:
-            _copy_both_ways(remote, duplicate)
+            _copy_both_ways(remote, duplicate, silence)
 
     try:
         await run_blocking(detach(stream), copy)
@@ -98,16 +104,22 @@ class _Direction:
         return True
 
 
-def _copy_both_ways(remote: socket.socket, local: socket.socket) -> None:
+def _copy_both_ways(remote: socket.socket, local: socket.socket, silence: float | None) -> None:
     remote.settimeout(0)
     local.settimeout(0)
     inbound, outbound = _Direction(remote, local), _Direction(local, remote)
+    heard_at = time.monotonic()
     while not inbound.ended:
-        if inbound.advance() | outbound.advance():
+        has_heard = inbound.advance()
+        if has_heard:
+            heard_at = time.monotonic()
+        elif silence and time.monotonic() - heard_at > silence:
+            raise TimeoutError(errno.ETIMEDOUT, f"it has been silent for {silence:g} s")
+        if outbound.advance() or has_heard:
             continue
         poll = select.poll()
         for reader, writer in ((inbound, outbound), (outbound, inbound)):
             events = 0 if reader.unsent or reader.ended else select.POLLIN
             if events := events | (select.POLLOUT if writer.unsent else 0):
                 poll.register(reader.source, events)
-        poll.poll()
+        poll.poll(_SILENCE_CHECK if silence else None)

@@ -93,6 +93,7 @@ V0_5: Final = 9
 #: The host names of removed nodes are remembered, for their locks in repositories.
 #: Stacks have plans, which may stop a service for a job. What a plan needs cannot be removed, and a
 #: deployment that has ended cannot write the services of a later one.
+#: A volume group may have a database, whose copies receive its log and whose restores replay it.
 V0_6: Final = 10
 #: The newest format that this version reads.
 NEWEST: Final = V0_6
@@ -161,12 +162,15 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "stopped_by_hand": V0_5,
         "stands_by": V0_5,
     },
-    volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5},
+    volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5}
+    | {"until": V0_6},
     volumes.BackupRecord: {"data_at": V0_5, "names": V0_6, "kept": V0_6, "rank": V0_6},
     volumes.OperationResult: {"output": V0_4, "data_at": V0_5}
     | dict.fromkeys(("was_saved", "attempt"), V0_6),
-    volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4},
-    volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3},
+    volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4}
+    | dict.fromkeys(("term", "is_complete", "may_take_over"), V0_6),
+    volumes.StaleData: {"is_superseded": V0_6},
+    volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3, "has_all_commits": V0_6},
     volumes.VolumeGroup: dict.fromkeys(
         (
             *("background", "stamp", "outdated", "empty", "idle_since", "lost_at"),
@@ -178,7 +182,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     | dict.fromkeys(
         ("by_default", "apart", "refusal", "found", "new_since", "earlier_backup"), V0_5
     )
-    | dict.fromkeys(("backup_pause", "owed_since", "failed_id", "replaced_backups"), V0_6),
+    | dict.fromkeys(("backup_pause", "owed_since", "failed_id", "replaced_backups"), V0_6)
+    | {"database": V0_6},
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

@@ -35,7 +35,7 @@ def policy_of(view: StoreView, service: Service) -> str:
     """A service's volume policy, by its labels or the cluster's default; "" if neither has one."""
     spec = service.spec
     if volume_labels.is_managed(spec) or volume_labels.is_opted_out(spec.labels):
-        return volume_labels.POLICY.get(spec.labels, "stay")
+        return volume_labels.own_policy(spec.labels)
     return "move" if is_default_on(view) and suits_default(view, service) else ""
 
 
@@ -236,7 +236,7 @@ def group_policy(view: StoreView, group: VolumeGroup) -> str:
     if group.anchor and view.effective_format >= formats.V0_5:
         return "stay"
     if has_settings(view, group):
-        return volume_labels.POLICY.get(group_labels(view, group), "stay")
+        return volume_labels.own_policy(group_labels(view, group))
     is_kept = bool(group.owners) or (group.by_default and not is_unneeded(view, group))
     return "move" if is_kept and is_default_on(view) else "stay"
 
@@ -266,7 +266,8 @@ def is_move_asked_for(view: StoreView, group: VolumeGroup) -> bool:
     services = filter(None, (view.service(service_id) for service_id, _ in group.owners))
     managed = (service.spec for service in services if volume_labels.is_managed(service.spec))
     is_implied = all(map(volume_labels.has_implied_policy, managed))
-    return not is_implied and group_policy(view, group) == "move"
+    is_named = volume_labels.POLICY.name in group_labels(view, group)
+    return is_named and not is_implied and group_policy(view, group) == "move"
 
 
 def _has_other_node(view: StoreView, group: VolumeGroup) -> bool:

@@ -191,7 +191,7 @@ RULES: Final[Mapping[str, LabelRule]] = {
     **{label.name: _affinity_denials for label in placement.AFFINITY_LABELS},
     "swarmlet.prometheus": _prometheus_denials,
     volume_labels.POLICY.name: _volume_policy,
-    **_same_rule_for(_own_volumes, "swarmlet.volumes.", "copies every max-pause"),
+    **_same_rule_for(_own_volumes, "swarmlet.volumes.", "copies database every max-pause"),
     **_same_rule_for(_own_volumes, "swarmlet.volumes.", "failover-after max-age"),
     **_same_rule_for(_own_volumes, "swarmlet.backup.", "schedule command pause keep"),
     **_same_rule_for(_own_volumes, "swarmlet.backup.", "verify verify-command"),

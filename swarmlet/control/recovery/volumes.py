@@ -14,6 +14,7 @@ from swarmlet.model.objects import Node, Service
 from swarmlet.model.recovery import Recovery, VolumeGap
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import choice, earlier_volume, labels
+from swarmlet.model.volumes.log_pieces import END_OF_LOG
 from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes.requests import ListedBackup
 from swarmlet.runtime.clock import Instant, format_time
@@ -183,7 +184,9 @@ def _origin_in(
         reason = f"its latest backup, of {time}, is of an earlier volume with this name"
         advice = f"to use it: swarmlet volume restore {names[0]} --node NODE"
         return VolumeOrigin(names, gap=VolumeGap(reason, advice))
-    return VolumeOrigin(names, replace(place, backup_id=backup.id), backup.data_at)
+    return VolumeOrigin(
+        names, replace(place, backup_id=backup.id, until=END_OF_LOG), backup.data_at
+    )
 
 
 def _without_backup(group: VolumeGroup, places: Sequence[BackupSpec]) -> VolumeGap:

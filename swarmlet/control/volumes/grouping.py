@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import operations, settings, sources
+from swarmlet.control.volumes import databases, operations, settings, sources
 from swarmlet.control.volumes.protection import is_misdated
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model import older_texts
@@ -14,6 +14,7 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.records import (
     BackupRecord,
     StaleData,
@@ -178,6 +179,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         # The log would drop the fields below, and the same write would be proposed for ever.
         return updated
 
+    updated = databases.with_record(view, updated, now)
     idle_since = _lasting_idle_since(view, group)
     has_copies = group.primary and (group.copies or labels.COPIES.get(group_labels, 1) > 1)
     is_used = any(task.is_placed for task in tasks) or volumes.has_one_off(view, group)
@@ -415,6 +417,7 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
         new_since=dict(sorted((group.new_since | other.new_since).items())),
         earlier_backup=major.earlier_backup or minor.earlier_backup,
         owed_since=max(group.owed_since, other.owed_since),
+        database=major.database or minor.database,
     )
     for stale in minor.stale:
         merged = operations.with_stale(merged, stale)
@@ -483,6 +486,9 @@ def part_of(group: VolumeGroup, wanted: Collection[str]) -> VolumeGroup:
     def kept(names: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(name for name in names if name in wanted)
 
+    if group.database and volume_of(group.database.path) not in wanted:
+        # Else this part would have the settings of the other part's database removed.
+        group = replace(databases.without_terms(group), database=None)
     earlier = group.earlier_backup
     return replace(
         group,

@@ -4,14 +4,15 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import checks
+from swarmlet.control.volumes import checks, databases
 from swarmlet.control.volumes.operations import is_by_hand
 from swarmlet.control.volumes.settings import keeps_by_default, services_of
 from swarmlet.model import rehearsal
-from swarmlet.model.objects import TaskState
+from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.backup_secrets import exact
+from swarmlet.model.volumes.databases import DatabaseAccess
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupSpec,
@@ -36,7 +37,7 @@ def requests(
     if op.phase is Phase.PREPARE and op.kind is Kind.FAILOVER:
         return []  # the target only pulls images
     if op.phase is Phase.INSTALL or op.kind not in {Kind.MOVE, Kind.COPY}:
-        request = _single_request(view, group, op)
+        request = replace(_single_request(view, group, op), database=_database(view, group, op))
         return [(op.target, replace(request, is_background=op.is_background, stamp=group.stamp))]
     is_move = op.kind is Kind.MOVE
     receive = rpc.ReceiveVolumes(
@@ -45,6 +46,7 @@ def requests(
         source=group.primary,
         keep=_copies_on(group, op.target),
         installs=is_move,
+        database=_database(view, group, op),
     )
     send = rpc.SendVolumes(
         names=op.names,
@@ -54,8 +56,40 @@ def requests(
         addr=addrs.get(op.target, ""),
         final=op.phase is Phase.SNAPSHOT,
         max_pause=0 if is_move else _max_pause(view, group),
+        database=_database(view, group, op),
     )
     return [(op.target, receive), (group.primary, send)]
+
+
+def source_groups(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> list[VolumeGroup]:
+    """The groups whose backup an operation fetches from a repository."""
+    if op.backup is None or not op.backup.repository or labels.is_archive(op.backup.repository):
+        return []
+    if not op.backup.sources:
+        return [group]
+    originals = filter(None, map(view.volumes.get, op.backup.sources.values()))
+    return list({original.id: original for original in originals}.values())
+
+
+def replaying_service(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> Service | None:
+    """The service whose image an operation's target needs to receive or replay a database's log."""
+    if op.kind in {Kind.COPY, Kind.FAILOVER}:
+        return databases.service_of(view, group)
+    if op.kind not in {Kind.RESTORE, Kind.VERIFY} or op.phase is not Phase.PREPARE:
+        return None
+    if op.backup is None or not op.backup.repository:
+        return None
+    # The original's first: it has the version of PostgreSQL that has written the log.
+    groups = [*source_groups(view, group, op), group]
+    return next(filter(None, (databases.service_of(view, each) for each in groups)), None)
+
+
+def _database(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> DatabaseAccess | None:
+    if op.kind in {Kind.RESTORE, Kind.VERIFY}:  # the backup says where its database is
+        return DatabaseAccess() if replaying_service(view, group, op) else None
+    if op.kind is Kind.FAILOVER and (group.database or op.has_all_commits):
+        return DatabaseAccess(must_be_complete=op.has_all_commits)  # the copy knows the rest
+    return databases.access(view, group) if op.kind in {Kind.COPY, Kind.BACKUP} else None
 
 
 def secret_of(view: StoreView, backup: BackupSpec) -> bytes:
@@ -98,7 +132,12 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
         stale = next(s for s in group.stale if s.node_id == op.target)
         keep = _copies_on(group, op.target)
         return rpc.CleanVolumes(
-            names=names, attempt=attempt, volumes=stale.volumes, moved_as=stale.moved_as, keep=keep
+            names=names,
+            attempt=attempt,
+            volumes=stale.volumes,
+            moved_as=stale.moved_as,
+            keep=keep,
+            is_superseded=stale.is_superseded,
         )
     if op.backup is None:
         return rpc.ProtectVolumes(names=names, attempt=attempt)

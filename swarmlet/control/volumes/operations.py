@@ -9,8 +9,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import checks
-from swarmlet.control.volumes.protection import has_all_writes
+from swarmlet.control.volumes import checks, databases
+from swarmlet.control.volumes.protection import lacking_volumes
 from swarmlet.control.volumes.settings import (
     is_backed_up_to,
     is_lost,
@@ -69,6 +69,7 @@ def failover_to(copy: VolumeCopy, phase: Phase = Phase.INSTALL) -> VolumeOperati
         phase=phase,
         snapshot=copy.snapshot,
         data_at=copy.data_at,
+        has_all_commits=copy.has_all_commits,
     )
 
 
@@ -195,7 +196,7 @@ def conclude(
         group = with_earlier_backup(view, group, op.backup.repository, reply.earlier)
         if op.backup.is_new:
             group = as_chosen(group, op.names)
-    group = _after_success(group, op, reply, now)
+    group = _after_success(view, group, op, reply, now)
     if op.kind is Kind.BACKUP and op.backup:
         if is_by_hand(group, op) and not reply.has_failed_part:
             message = "; ".join(filter(None, (message, _expiry_note(view, group, op.backup, now))))
@@ -274,7 +275,7 @@ def _success_message(view: StoreView, op: VolumeOperation, reply: VolumeReply) -
     if reply.message:
         message = f"{reply.message} on node {node_name(view, op.target)}"
     if op.kind is Kind.VERIFY:
-        message = f"verified {_backup_title(op)}: {message}"
+        message = "; ".join((f"verified {_backup_title(op)}: {message}", *op.warnings))
     return "; ".join(filter(None, (message, *reply.warnings)))
 
 
@@ -293,7 +294,13 @@ def _use_backup(
     if op.kind is Kind.VERIFY and op.backup:
         # The result must name the backup that was tried, also if "the latest" was asked for.
         backup = replace(op.backup, backup_id=reply.record.backup_id if reply.record else "")
-        return write(enter(group, replace(fetched, phase=Phase.TRIAL, backup=backup)))
+        trial = replace(fetched, phase=Phase.TRIAL, backup=backup)
+        if reply.replayed_to:
+            note = f"its log was replayed up to {format_time(reply.replayed_to)}"
+            trial = replace(trial, warnings=(note,))
+        elif group.database:
+            trial = replace(trial, warnings=reply.warnings)  # they say why no log was replayed
+        return write(enter(group, trial))
     missing = set(group.names) - set(reply.names)
     # Of volumes that were set aside together, the empty ones left no data, so none is missed.
     is_from_backup = op.backup is not None and bool(op.backup.repository)
@@ -310,6 +317,7 @@ def _use_backup(
     group = _with_restored_record(view, group, op, reply)
     # In the foreground, so that no copy or move reads the volumes while they are replaced.
     install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=warnings)
+    install = replace(install, data_at=reply.replayed_to or reply.data_at)
     return write(enter(without_operation(group, op), install))
 
 
@@ -338,7 +346,7 @@ def _with_restored_record(
 
 
 def _after_success(
-    group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> VolumeGroup:
     """The group after a successful operation that leaves its primary where it is."""
     if op.kind is Kind.CLEANUP:
@@ -354,7 +362,7 @@ def _after_success(
         stamp = 0
     group = replace(group, stamp=stamp, outdated=False)
     if op.kind is Kind.COPY:
-        return _with_new_copy(group, op)
+        return _with_new_copy(view, group, op)
     if op.backup is None:  # only PROTECT is left that has no backup
         return replace(group, protected=True)
     return _with_new_backup(group, op, op.backup.repository, reply, now)
@@ -377,12 +385,13 @@ def _with_verified(group: VolumeGroup, backup_id: str, now: Instant) -> VolumeGr
     return replace(group, verified_id=backup_id or group.verified_id, verified_at=now)
 
 
-def _with_new_copy(group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
+def _with_new_copy(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
     """Record a completed copy. Its node stays stale, so that the snapshot before it is removed."""
     copy = VolumeCopy(op.target, op.names, op.attempt, op.data_at)
     if previous := next((c for c in group.copies if c.node_id == op.target), None):
         # These obstacles are the node's. Without them, their alarm would end with each new copy.
         copy = replace(copy, image_error=previous.image_error, writer=previous.writer)
+    copy = databases.with_new_snapshot(view, group, copy, previous)
     return replace(group, copies=(*without_copy(group, op.target).copies, copy))
 
 
@@ -462,7 +471,10 @@ def _promotion_message(
 ) -> str:
     source = node_name(view, group.primary)
     target = node_name(view, op.target)
-    data = f"with the data of {format_time(op.data_at)}, then {format_age(now - op.data_at)} old"
+    data_at = max(op.data_at, reply.replayed_to)
+    data = f"with the data of {format_time(data_at)}, then {format_age(now - data_at)} old"
+    if op.has_all_commits:
+        data = "with all commits"
     parts = [
         {
             Kind.MOVE: f"moved from node {source} to {target}",
@@ -472,6 +484,8 @@ def _promotion_message(
     ]
     if op.kind is Kind.RESTORE and len(op.names) > 1:
         parts.append(f"volumes {' and '.join(op.names)} came back together")
+    if op.has_all_commits and (others := lacking_volumes(group, op)):
+        parts.append(f"volume {' + '.join(others)} has the files of {format_time(op.data_at)}")
     if missing := ", ".join(name for name in group.names if name not in op.names):
         effect = "stays as it is" if op.target == group.primary else "starts empty"
         parts.append(f"volume {missing} was not in that data, and {effect}")
@@ -488,11 +502,13 @@ def _promote(
     """The command that makes an operation's target the primary, after it has installed the data."""
     message = _promotion_message(view, group, op, reply, now)
     is_automatic_failover = op.kind is Kind.FAILOVER and not op.request_id
-    if is_automatic_failover and not has_all_writes(group, op):
+    lacking = lacking_volumes(group, op)
+    if is_automatic_failover and lacking:
         # Nobody has agreed to this loss. It is stored in the same entry as the new primary, so
         # that no change of the leader can leave it unreported.
         loss = ClusterProblem.of(ProblemKind.WRITES_LOST, group.id, message, now)
-        headline = f"{group.title} has lost the writes since {format_time(op.data_at)}"
+        title = replace(group, names=lacking).title
+        headline = f"{title} has lost the writes since {format_time(op.data_at)}"
         group = replace(group, loss=replace(loss, id=f"{loss.id}/{op.attempt}", headline=headline))
 
     # The other results are about the old primary. Their failures would be false alarms.
@@ -504,7 +520,8 @@ def _promote(
         # Only a move has taken all writes along, so only its source may be deleted. After a
         # failover or a restore, the old data is set aside.
         moved_as = op.snapshot if op.kind is Kind.MOVE else 0
-        group = with_stale(group, StaleData(group.primary, group.names, moved_as))
+        is_superseded = op.has_all_commits and not lacking
+        group = with_stale(group, StaleData(group.primary, group.names, moved_as, is_superseded))
     group = without_stale(group, op.target)  # else a cleanup would set the new data aside
 
     expect = {group.id: group.version}
@@ -516,6 +533,10 @@ def _promote(
             expect[other.id] = other.version
         group = replace(group, names=tuple(sorted((*group.names, name))))
 
+    # The other copies have received the log of the old node, which may go beyond this data.
+    group = databases.without_terms(group)
+    if op.kind is not Kind.MOVE and not op.has_all_commits:
+        group = databases.as_new_history(group, now)
     # Backups may have failed because of the old node or its data. The new data must not wait.
     group = without_backoff(group, Kind.BACKUP)
     # A volume that was not installed lacks the new stamp, and would count as outdated.

@@ -10,6 +10,7 @@ from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import change_commands, shut_down
 from swarmlet.control.volumes import (
     checks,
+    databases,
     default_policy,
     grouping,
     operations,
@@ -21,8 +22,9 @@ from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model.cron import CronSchedule
 from swarmlet.model.defaults import update_policy
-from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.objects import HostShutdown, Task, TaskState
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.log_pieces import END_OF_LOG
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupRecord,
@@ -67,6 +69,9 @@ CREATION_TIME: Final = 10 * SECOND
 #: The retry intervals of an install, for which tasks wait, and of a failing verification.
 INSTALL_RETRY: Final = 20 * SECOND
 VERIFY_RETRY: Final = 6 * 3600 * SECOND
+
+#: The least age of a database's copy that is made anew because its node fails to receive the log.
+RECEIVER_RETRY: Final = 120 * SECOND
 
 
 class PlannerInput(NamedTuple):
@@ -320,7 +325,7 @@ class _Planner:
         if len(holders) <= self._wanted_copies:
             return group
         # A copy that could not take over goes first, however new it is; then the oldest.
-        worst = min(group.copies, key=lambda copy: (self._is_usable(copy), copy.snapshot))
+        worst = min(group.copies, key=lambda c: (self._is_usable(c), c.is_complete, c.snapshot))
         group = operations.without_copy(group, worst.node_id)
         return operations.with_stale(group, StaleData(worst.node_id))
 
@@ -631,6 +636,10 @@ class _Planner:
     def _require_capable_node(self, op: VolumeOperation) -> None:
         """Refuse what a node's older release would get wrong. Raises FailedPrecondition."""
         view = self._view
+        has_log = self._group.database or (op.backup and 0 < op.backup.until < END_OF_LOG)
+        if has_log and 0 < self._inputs.format_of(op.target) < formats.V0_6:
+            if op.kind in {Kind.RESTORE, Kind.VERIFY}:  # it would leave out the log in silence
+                raise FailedPrecondition("the node runs an older release of swarmlet; upgrade it")
         # 0.2.0 cannot verify, and would overlook the sources and so restore the wrong data.
         has_sources = op.backup is not None and bool(op.backup.sources)
         if op.kind is Kind.VERIFY or has_sources:
@@ -692,7 +701,7 @@ class _Planner:
             return
         if not is_restoring:
             yield self._due_move()
-        if self._awaits_start():
+        if self._awaits_start() or databases.is_unexamined(self._view, group):
             return
         yield self._due_stamping()
         if not group.copies:
@@ -742,7 +751,7 @@ class _Planner:
         if not copies:
             return None
         # A failover drops the writes since the copy. A node that only reboots must not cause one.
-        wait = labels.FAILOVER_AFTER.get(self._labels, labels.DEFAULT_FAILOVER_AFTER)
+        wait = labels.failover_after(self._labels)
         if not self._has_passed(self._now - self._inputs.lost_for, wait):
             return None
         last = group.result(Kind.FAILOVER)
@@ -771,7 +780,8 @@ class _Planner:
     def _to_best_node(self, kind: Kind, among: Collection[str] = ()) -> VolumeOperation | None:
         def is_capable(node_id: str) -> bool:
             is_allowed = not among or node_id in among
-            return is_allowed and self._inputs.format_of(node_id) > formats.FIRST
+            needed = formats.V0_6 if self._group.database else formats.V0_2
+            return is_allowed and self._inputs.format_of(node_id) >= needed
 
         target = settings.choose_target(self._view, self._group, kind, is_capable)
         if not target:
@@ -954,7 +964,16 @@ class _Planner:
             # The last task has ended. A drain waits for a copy that has all its writes.
             or copy.snapshot < group.idle_since
             or self._has_passed(copy.data_at, self._every)
+            or self._needs_snapshot_for_log(copy)
         )
+
+    def _needs_snapshot_for_log(self, copy: VolumeCopy) -> bool:
+        """Whether a database's copy can receive the log only after a new snapshot."""
+        record = self._group.database
+        if record is None or copy.term or databases.access(self._view, self._group) is None:
+            return False
+        # If a new snapshot does not mend the failure, copies would follow each other for ever.
+        return not record.copy_error or self._has_passed(copy.data_at, RECEIVER_RETRY)
 
     def _due_copy(self) -> VolumeOperation | None:
         """The next copy to make or to refresh, if one is due."""
@@ -989,4 +1008,8 @@ class _Planner:
         Not at once, or each reboot of its node would send all data to another one. But the last
         copy cannot wait, since the primary may be about to be switched off.
         """
+        node = self._view.node(copy.node_id)
+        if self._group.database and node and not node.is_awaited:
+            if node.status.shutdown is not HostShutdown.REBOOT:
+                return True  # each commit until then would be on one disk only
         return self._has_missed_round(copy) or copy.snapshot < self._group.idle_since

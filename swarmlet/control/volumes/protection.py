@@ -3,13 +3,14 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.control.volumes import checks, settings, sources
+from swarmlet.control.volumes import checks, databases, settings, sources
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.cron import CronSchedule
 from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import NANOS, format_age, format_duration
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup, VolumeOperation
 from swarmlet.runtime.clock import SECOND, Instant, format_time
@@ -60,9 +61,18 @@ def has_all_writes(group: VolumeGroup, copy: VolumeCopy | VolumeOperation) -> bo
     return copy.names == group.names and 0 < group.idle_since < copy.snapshot
 
 
+def lacking_volumes(group: VolumeGroup, copy: VolumeCopy | VolumeOperation) -> tuple[str, ...]:
+    """The volumes of which a copy may lack writes. A database's copy may have all its commits."""
+    if has_all_writes(group, copy):
+        return ()
+    if group.database and copy.has_all_commits:
+        return tuple(name for name in group.names if name != volume_of(group.database.path))
+    return group.names
+
+
 def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
     """The time span of writes that a volume copy may lack. Negative if a clock was wrong."""
-    return 0 if has_all_writes(group, copy) else (group.lost_at or now) - copy.data_at
+    return (group.lost_at or now) - copy.data_at if lacking_volumes(group, copy) else 0
 
 
 def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant) -> str:
@@ -72,8 +82,13 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
     needed = {*group.names, *_unreported_volumes(view, group)}
     if missing := needed - set(copy.names):
         return f"it lacks volume {min(missing)}"  # that volume would start empty
-    if has_all_writes(group, copy):
+    if not lacking_volumes(group, copy):
         return ""  # nothing is lost, however old it is
+    if databases.service_of(view, group) and not copy.has_all_commits:
+        # The database's node may still acknowledge commits, and go on doing so beside the copy.
+        if copy.is_complete:
+            return "it has all commits, unless the database has gone on while it was cut off"
+        return "it is not known to have all commits"
     if copy.snapshot < group.restored_as:
         # The data that a user has replaced would come back.
         return "it has the data from before the last restore"
@@ -139,8 +154,10 @@ def takeover_note(view: StoreView, group: VolumeGroup) -> str:
         when = f"at {format_time(group.awaited_since + wait)}"
     else:
         when = f"after {format_duration(wait)}"
-    if has_all_writes(group, copy):
+    if not lacking_volumes(group, copy):
         effect = "with all writes"
+    elif copy.has_all_commits:
+        effect = f"with all commits, but with the other files of {format_time(copy.data_at)}"
     else:
         effect = f"and the writes since {format_time(copy.data_at)} are lost then"
     return (
@@ -150,8 +167,7 @@ def takeover_note(view: StoreView, group: VolumeGroup) -> str:
 
 def takeover_wait(view: StoreView, group: VolumeGroup) -> int:
     """How long the leader waits for a lost primary before a copy takes over."""
-    group_labels = volumes.group_labels(view, group)
-    return labels.FAILOVER_AFTER.get(group_labels, labels.DEFAULT_FAILOVER_AFTER)
+    return labels.failover_after(volumes.group_labels(view, group))
 
 
 def _would_take_over(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> bool:
@@ -167,6 +183,8 @@ def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
         copy = "no copy"
     elif has_all_writes(group, newest):
         copy = "a copy has all writes"
+    elif any(each.is_complete for each in group.copies):
+        copy = "a copy has all commits"
     else:
         copy = f"newest copy {format_age(now - newest.data_at)} old"
     if not group.backed_up_at:
@@ -231,9 +249,29 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     # The default has promised no failover or restore, so there a writer matters only for a drain.
     if not group.by_default or volumes.moves_with_drain(view, group):
         yield from writing_services(view, group.names, group.primary, *copy_nodes)
+    yield from _database_problems(view, group, wanted_copies)
     yield from _copy_problems(view, group, wanted_copies)
     yield from _failed_operations(view, group)
     yield from _warnings_of_tasks(view, group)
+
+
+def _database_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator[Problem]:
+    record = group.database
+    if record is None or databases.service_of(view, group) is None or group.lost_at:
+        return
+    if record.error:
+        yield Problem(f"its database is only paused and copied like other files: {record.error}")
+    elif wanted and not any(c.is_complete or has_all_writes(group, c) for c in group.copies):
+        reason = f" ({record.copy_error})" if record.copy_error else ""
+        yield Problem(f"the database is unprotected: no copy has all of its commits{reason}")
+    if record.log_error:
+        yield Problem(f"the database's log does not reach its backups: {record.log_error}")
+    if group.is_latest(record.unreached_backup):
+        yield Problem(
+            "the database's log does not follow its latest backup without a gap, so no later "
+            "moment can be restored",
+            "" if group.owed_since else f"make a new one: swarmlet volume backup {group.id}",
+        )
 
 
 def earlier_volume_problem(view: StoreView, group: VolumeGroup) -> Problem | None:
@@ -446,6 +484,8 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
     if labels.COPIES.get(group_labels, 1) > 1:
         # Said now, while a new copy can be made. After the loss of the primary it is too late.
         for copy in complete_copies(group):
+            if group.database and not copy.has_all_commits:
+                continue  # that is a problem of its own, or a limit of a cluster of two
             if reason := needs_decision(view, group, copy, now):
                 yield _cannot_take_over(view, copy, _Obstacle(reason))
     schedule = labels.SCHEDULE.read(group_labels)

@@ -16,7 +16,7 @@ from swarmlet.control.volumes import left_data, own_places
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.objects import Node, NodeState, Service, Task
-from swarmlet.model.specs import Mount, Resources, ServiceSpec
+from swarmlet.model.specs import Mount, Resources, Role, ServiceSpec
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
@@ -47,6 +47,16 @@ def is_ready(view: StoreView, node_id: str) -> bool:
     """Whether a node's state is READY, whatever its availability."""
     node = view.node(node_id)
     return node is not None and node.status.state is NodeState.READY
+
+
+def has_referee(view: StoreView, primary: str, receiver: str) -> bool:
+    """Whether the managers keep their majority if a database's node, or that of its copy, is lost.
+
+    Otherwise nobody could end the wait for a lost copy, so the database's node must do that.
+    """
+    managers = {node.id for node in view.nodes() if node.role is Role.MANAGER}
+    live = managers.difference(view.down_nodes()) | managers & {primary, receiver}
+    return all(2 * len(live - {lost}) > len(managers) for lost in (primary, receiver))
 
 
 def drained_since(view: StoreView, group: VolumeGroup) -> int:
@@ -213,9 +223,11 @@ def choose_target(
     has_files = holders.union(stale.node_id for stale in group.stale if not stale.volumes)
     failing = failing_target(group, kind)
 
-    def rank(node: Node) -> tuple[bool, bool, int, int, str]:
+    def rank(node: Node) -> tuple[bool, bool, bool, int, int, str]:
         return (
             node.id == failing,  # else a node with a full disk would be chosen for ever
+            # Else a database would not fail over by itself, although a third node is there.
+            is_copy and bool(group.database) and not has_referee(view, group.primary, node.id),
             node.id not in has_files,  # a node that has a snapshot needs only the changes
             len(view.volumes.related(node.id)),  # else all volumes would gather on one node
             len(view.tasks_on_node(node.id)),
@@ -312,6 +324,8 @@ def require_backup_place(view: StoreView, spec: ServiceSpec, old: ServiceSpec | 
         # It would take the label for a setting, and place tasks by other rules than this manager.
         subject = f"{labels.REPOSITORY.name}={labels.NO_BACKUP}"
         raise formats.older_manager("does not know this value", subject=subject)
+    if labels.DATABASE.name in spec.labels and view.format < formats.V0_6:
+        raise formats.older_manager("does not know this label", subject=labels.DATABASE.name)
     if view.cluster_backups is None and (reason := labels.missing_place(spec, old)):
         raise InvalidInput(f"service {spec.name}: {reason}", advice=labels.GIVE_PLACE)
     own_places.require_right_form(view, spec, old)

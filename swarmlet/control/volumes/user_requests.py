@@ -7,7 +7,15 @@ from msgspec.structs import replace
 
 from swarmlet.control import running_jobs
 from swarmlet.control.budgets import Gate
-from swarmlet.control.volumes import grouping, operations, planner, protection, settings, sources
+from swarmlet.control.volumes import (
+    databases,
+    grouping,
+    operations,
+    planner,
+    protection,
+    settings,
+    sources,
+)
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import rehearsal
@@ -113,6 +121,7 @@ def move_from(
 def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
     """Reset a volume group's record after a user chose other data, so that it is copied anew."""
     group = operations.as_chosen(operations.without_backoff(group, Kind.BACKUP), group.names)
+    group = databases.as_new_history(group, view.index)
     return replace(
         group,
         operation=None,

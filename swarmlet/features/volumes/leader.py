@@ -1,7 +1,7 @@
 """Runs volume operations on the leader, with one trio task for each volume group that has work."""
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -25,10 +25,12 @@ from swarmlet.control.volumes.settings import is_backed_up_to, is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes.client import VolumeClient
-from swarmlet.features.volumes.messages import PrefetchImages, VerifyBackup, error_reply
+from swarmlet.features.volumes.messages import SHIP_LOG, PrefetchImages, VerifyBackup, error_reply
 from swarmlet.features.volumes.searches import DataSearch
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model.objects import Service
+from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupSpec,
@@ -40,6 +42,7 @@ from swarmlet.model.volumes.records import (
 )
 from swarmlet.model.volumes.requests import FencedRequest, ListVolumes, TryVolumes, VolumeReply
 from swarmlet.obs.metrics import Metric, MetricSample
+from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.pacing import run_step
 from swarmlet.runtime.wakeup import Wakeup
@@ -70,6 +73,10 @@ _MAX_MESSAGE: Final = 1000
 _MAX_WARNINGS: Final = 5
 
 _NEED_IMAGES: Final = frozenset({OperationKind.MOVE, OperationKind.FAILOVER})
+_REPLAY_LOG: Final = frozenset({OperationKind.RESTORE, OperationKind.VERIFY})
+
+#: Timeout in seconds for a database's node to save its last commits before a restore.
+_SHIP_TIMEOUT: Final = 60.0
 
 
 class _Attempt:
@@ -96,6 +103,7 @@ class VolumeController(LeaderTask):
         self._permit_backup = permit_backup
         self._replica = leader.replica
         self._proposer = leader.proposer
+        self._nodes = node.nodes
         self._client = VolumeClient(node.nodes)
         self._now = leader.now
         self._new_id = leader.new_id
@@ -312,12 +320,48 @@ class VolumeController(LeaderTask):
         if op.phase is OperationPhase.PREPARE and op.kind in _NEED_IMAGES:
             images = _prefetch_request(view, group, in_use=op.kind is OperationKind.MOVE)
             await self._client.call(op.target, images, addrs)
-        for node_id, request in calls:
+        if op.phase is OperationPhase.PREPARE and op.kind in _REPLAY_LOG:
+            await self._ship_log(view, group, op)
+        for node_id, planned in calls:
+            request = planned
+            if node_id == op.target:
+                request = await self._with_image(view, group, op, planned, addrs)
             message: FencedRequest | VerifyBackup = request
             if isinstance(request, TryVolumes):
                 message = _verify_request(view, group, op, request)
             reply = await self._client.call(node_id, message, addrs)
         return reply
+
+    async def _ship_log(self, view: StoreView, group: VolumeGroup, op: VolumeOperation) -> None:
+        """Have the last commits saved. If that fails, the restore says how far the log goes."""
+        for source in node_requests.source_groups(view, group, op):
+            if source.database and is_ready(view, source.primary):
+                with trio.move_on_after(_SHIP_TIMEOUT), suppress(SwarmletError):
+                    volume = volume_of(source.database.path)
+                    await self._nodes.call(source.primary, SHIP_LOG, volume)
+
+    async def _with_image(
+        self,
+        view: StoreView,
+        group: VolumeGroup,
+        op: VolumeOperation,
+        request: FencedRequest,
+        addrs: Mapping[str, str],
+    ) -> FencedRequest:
+        """Pull the image with which the target receives or replays a log, and name it."""
+        service = node_requests.replaying_service(view, group, op)
+        if request.database is None or service is None:
+            return request
+        task = _assignment_like(view, service, 1, op.target)
+        prefetch = PrefetchImages((task,), names_image=True)
+        try:
+            image = (await self._client.call(op.target, prefetch, addrs)).image
+        except FailedPrecondition:
+            if op.kind in _REPLAY_LOG:
+                raise
+            return request  # a copy protects the data all the same, and its check reports this
+        database = replace(request.database, image=image, runtime=task.spec.container.runtime)
+        return replace(request, database=database)
 
     async def _check_place(self, ident: str, backup: BackupSpec) -> None:
         """Ask before a backup goes where a restore looks. A user may save the data elsewhere."""
@@ -401,11 +445,17 @@ def _verify_request(
         raise NotFound("its service was removed")
     tasks = [task for task in tasks_of(view, *group.names) if task.service_id == service.id]
     slot = dict(group.owners).get(service.id) or next((task.number for task in tasks), 1)
-    task = service_assignment(view, service, slot, op.target)
-    # The image store serves a cached image only for an existing task.
-    same_image = (t.id for t in tasks if t.spec.container.image == task.spec.container.image)
-    task = replace(task, task_id=next(same_image, ""))
+    task = _assignment_like(view, service, slot, op.target)
     return VerifyBackup(trial, task, all_payloads(view, task.spec))
+
+
+def _assignment_like(view: StoreView, service: Service, slot: int, node_id: str) -> Assignment:
+    """An assignment with a service's spec, for a container that is none of its tasks."""
+    task = service_assignment(view, service, slot, node_id)
+    # The image store serves a cached image only for an existing task.
+    tasks = view.tasks_of_service(service.id)
+    same_image = (t.id for t in tasks if t.spec.container.image == task.spec.container.image)
+    return replace(task, task_id=next(same_image, ""))
 
 
 # --- metrics --------------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ import msgspec
 
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.volumes.checks import Damage
+from swarmlet.model.volumes.databases import DatabaseOrder, DatabaseReport
 from swarmlet.model.volumes.requests import (
     FencedRequest,
     TryVolumes,
@@ -23,6 +24,8 @@ class PrefetchImages(msgspec.Struct, frozen=True, tag=True):
     tasks: tuple[Assignment, ...]
     #: The tasks run, and will stop for the move: fail unless they could start on this node.
     must_start: bool = False
+    #: Reply with the ID of the last image.
+    names_image: bool = False
 
 
 class VerifyBackup(msgspec.Struct, frozen=True, tag=True):
@@ -41,6 +44,25 @@ class TransferStep(msgspec.Struct, frozen=True):
     attempt: int
     size: int = 0
     labels: dict[str, str] = {}
+
+
+class GuardDatabase(msgspec.Struct, frozen=True):
+    """An order for a database's node. Its reply waits a little for news beyond ``known``."""
+
+    order: DatabaseOrder
+    known: DatabaseReport | None = None
+
+
+class StreamLog(msgspec.Struct, frozen=True, kw_only=True):
+    """Asks a copy's node to connect a receiver to the stream, which leads to the database."""
+
+    volume: VolumeName
+    snapshot: int
+    term: int
+    #: Commits wait for the receiver, so it may count as complete.
+    is_required: bool
+    user: str
+    password: str
 
 
 class VolumeOutdated(FailedPrecondition):
@@ -70,6 +92,19 @@ VOLUME: Final = NodeMethod[ManagerRequest | FencedRequest, VolumeReply](
 #: A step of a transfer. The receiver checks that a manager has announced the sender.
 TRANSFER: Final = NodeMethod[TransferStep, VolumeReply](
     "volume-data", TransferStep, VolumeReply, callers=Callers.ANY_CERTIFICATE
+)
+
+#: The leader's order for a database, and the node's report. Since 0.6, like the next two.
+GUARD_DATABASE: Final = NodeMethod[GuardDatabase, DatabaseReport](
+    "guard-database", GuardDatabase, DatabaseReport
+)
+
+#: Saves the log of the database in a volume up to now.
+SHIP_LOG: Final = NodeMethod[str, None]("ship-log", str)
+
+#: A database's log for a copy. The receiver checks that the caller has sent that copy.
+STREAM_LOG: Final = NodeMethod[StreamLog, VolumeReply](
+    "stream-log", StreamLog, VolumeReply, callers=Callers.ANY_CERTIFICATE
 )
 
 

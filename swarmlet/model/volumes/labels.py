@@ -10,12 +10,14 @@ from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
 from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
-from swarmlet.model.volumes import places
+from swarmlet.model.volumes import databases, places
 from swarmlet.model.volumes.retention import parse_retention
 from swarmlet.runtime.clock import SECOND
 
 DEFAULT_EVERY: Final = 600 * SECOND
 DEFAULT_FAILOVER_AFTER: Final = 300 * SECOND
+#: A needless failover of a database loses no commit, so clients need not wait for its node.
+DATABASE_FAILOVER_AFTER: Final = 3 * SECOND
 DEFAULT_MAX_PAUSE: Final = 60 * SECOND
 MAX_COPIES: Final = 5
 
@@ -87,6 +89,13 @@ COPIES: Final = Label(
     "N",
     "Keep the data of local volumes on so many nodes.",
 )
+DATABASE: Final = Label(
+    "swarmlet.volumes.database",
+    one_of("postgres"),
+    "--volume-database",
+    "KIND",
+    "Send this database's log to its copies and backups, and never pause it: postgres.",
+)
 EVERY: Final = Label(
     "swarmlet.volumes.every",
     _parse_period,
@@ -99,7 +108,7 @@ FAILOVER_AFTER: Final = Label(
     _parse_period,
     "--volume-failover-after",
     "DURATION",
-    "Start from a copy when the node has been down for so long (default 5m).",
+    "Start from a copy when the node has been down for so long (default 5m; database: 3s).",
 )
 MAX_AGE: Final = Label(
     "swarmlet.volumes.max-age",
@@ -183,6 +192,17 @@ GIVE_PLACE: Final = "set that label, or let an admin run swarmlet backup enable 
 def max_age(labels: Mapping[str, str]) -> int:
     """The maximum age of a volume copy for an automatic failover, in nanoseconds."""
     return MAX_AGE.get(labels, 3 * EVERY.get(labels, DEFAULT_EVERY) + _AGE_SLACK)
+
+
+def failover_after(labels: Mapping[str, str]) -> int:
+    """How long the leader waits for a lost primary before a copy takes over, in nanoseconds."""
+    default = DATABASE_FAILOVER_AFTER if DATABASE.read(labels) else DEFAULT_FAILOVER_AFTER
+    return FAILOVER_AFTER.get(labels, default)
+
+
+def own_policy(labels: Mapping[str, str]) -> str:
+    """The policy of a service that has volume settings. A drain must not stop a database."""
+    return POLICY.get(labels, "move" if DATABASE.read(labels) else "stay")
 
 
 def is_opted_out(labels: Mapping[str, str]) -> bool:
@@ -346,6 +366,8 @@ def _label_errors(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
             # A name that depends on the node or the task would give the next task an empty volume.
             templates = "{{.Service.Name}}, {{.Service.ID}} and {{.Task.Slot}}"
             yield first, f"volume {source} needs a name with no other templates than {templates}"
+    if DATABASE.name in labels and (spec.is_job or not exclusive_sources(spec)):
+        yield DATABASE.name, "needs a service that keeps running, with a named volume for each task"
     for label, required in _REQUIRES:
         if label.name in labels and required.name not in labels:
             yield label.name, f"needs {required.name}"
@@ -366,6 +388,10 @@ def _label_warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     place = REPOSITORY.get(spec.labels, "")
     if place and (flaw := places.flaw_of(place)):
         yield REPOSITORY.name, f"no repository is created there: {flaw}"
+    if DATABASE.name in spec.labels:
+        has_copies = COPIES.get(spec.labels, 1) > 1
+        for obstacle in databases.spec_obstacles(spec, has_copies=has_copies):
+            yield DATABASE.name, f"cannot protect this database: {obstacle}"
     if not _local_sources(spec):
         yield first, "has no effect: the service has no named local volume"
     elif spec.update_config and spec.update_config.order == "start-first":
@@ -377,7 +403,7 @@ def _label_warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 GROUP: Final = LabelGroup(
     (
-        *(POLICY, COPIES, EVERY, FAILOVER_AFTER, MAX_AGE, MAX_PAUSE),
+        *(POLICY, COPIES, DATABASE, EVERY, FAILOVER_AFTER, MAX_AGE, MAX_PAUSE),
         *(REPOSITORY, SCHEDULE, SECRET, COMMAND, PAUSE, KEEP, VERIFY, VERIFY_COMMAND),
     ),
     _label_errors,

@@ -69,6 +69,9 @@ class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_new: bool = False
     #: For a restore: a user wants the previous data deleted, not set aside.
     discards: bool = False
+    #: For a restore: the moment up to which a database's log is replayed. Without one, the latest
+    #: backup gets all of its log, and a backup that is named gets none.
+    until: Instant = Instant(0)
 
 
 #: A group records its latest backup in this many repositories at most.
@@ -131,6 +134,8 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     is_background: bool = False
     #: Warnings of earlier phases, for the result.
     warnings: tuple[str, ...] = ()
+    #: For a failover: the copy has every commit that the database has acknowledged.
+    has_all_commits: bool = False
 
     @property
     def repository(self) -> str:
@@ -180,6 +185,19 @@ class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
     image_error: str = ""
     #: A plain container that writes to a volume of the same name on that node; "" for none.
     writer: str = ""
+    #: For a database: a number for the present attempt of its node to receive all commits. With 0
+    #: it receives none, and needs a new snapshot first.
+    term: int = 0
+    #: In this term, commits wait for the node, and it has all earlier ones.
+    is_complete: bool = False
+    #: In this term, only the managers can end that wait. Otherwise the database's node ends it
+    #: when the copy is silent, since the managers may be lost with the copy's node.
+    may_take_over: bool = False
+
+    @property
+    def has_all_commits(self) -> bool:
+        """Whether it is certain to have every commit that the database has acknowledged."""
+        return self.is_complete and self.may_take_over
 
     @property
     def obstacle(self) -> str:
@@ -223,6 +241,26 @@ class StaleData(msgspec.Struct, frozen=True):
     node_id: str
     volumes: tuple[str, ...] = ()
     moved_as: int = 0
+    #: A copy with all commits has taken over from these volumes.
+    is_superseded: bool = False
+
+
+class DatabaseRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A group's PostgreSQL. The record stays until the primary has removed swarmlet's settings."""
+
+    #: Names one history of the data, so that no log is replayed onto a backup of another.
+    series: str
+    service_id: str
+    #: The data folder: the name of its volume, and the path from there. "" until it is found.
+    path: str = ""
+    #: Why the database is paused and copied like other files.
+    error: str = ""
+    #: Why a copy's node has failed to receive the log.
+    copy_error: str = ""
+    #: Why the log does not reach the backups.
+    log_error: str = ""
+    #: The latest backup, if the saved log does not follow it.
+    unreached_backup: str = ""
 
 
 class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -300,6 +338,7 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     #: The records of the cluster's repositories whose place a new one has taken. They count as
     #: no backups, unless such a repository comes back.
     replaced_backups: tuple[BackupRecord, ...] = ()
+    database: DatabaseRecord | None = None
 
     @property
     def id(self) -> str:

@@ -6,12 +6,17 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmlet.model.volumes.checks import CheckOrder, Damage
+from swarmlet.model.volumes.databases import DatabaseAccess
 from swarmlet.model.volumes.labels import VOLUME_NAME
+from swarmlet.model.volumes.log_pieces import LogSpan
 from swarmlet.model.volumes.records import BackupRecord, BackupSpec
 from swarmlet.runtime.clock import Instant
 
 #: Label of a volume that was set aside: its former name.
 ASIDE_LABEL: Final = "swarmlet.set-aside-from"
+
+#: Label of a volume that was set aside although a copy with all commits had taken over.
+SUPERSEDED_LABEL: Final = "swarmlet.superseded"
 
 #: Labels of a volume that was restored under another name: its name in the backup, and the ID of
 #: the restore request.
@@ -43,6 +48,8 @@ class ListBackups(msgspec.Struct, frozen=True, tag=True):
     name: VolumeName
     backup: BackupSpec
     secret: bytes
+    #: Also list the times that a database's log reaches.
+    with_spans: bool = False
 
 
 class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -55,6 +62,13 @@ class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     attempt: int
     is_background: bool = False
     stamp: int = 0
+    #: The PostgreSQL in these volumes, if its service has named it as one. Since 0.6.
+    database: DatabaseAccess | None = None
+
+    @property
+    def is_live(self) -> bool:
+        """Whether running tasks are not paused, because their database has a backup mode."""
+        return self.database is not None and self.database.is_live
 
 
 class ProtectVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -97,6 +111,8 @@ class CleanVolumes(FencedRequest, frozen=True, kw_only=True):
     volumes: tuple[VolumeName, ...]
     moved_as: int
     keep: tuple[int, ...]
+    #: See :attr:`.StaleData.is_superseded`.
+    is_superseded: bool = False
 
 
 class RemoveVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -268,3 +284,8 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     expired: tuple[str, ...] = ()
     #: The short IDs of the backups that were given up, and that a check has found again.
     returned: tuple[str, ...] = ()
+    #: The ID of the last image that the node was asked to pull.
+    image: str = ""
+    #: The time up to which a database's log was replayed; 0 if none was.
+    replayed_to: Instant = Instant(0)
+    spans: tuple[LogSpan, ...] = ()

@@ -6,7 +6,6 @@ A backup has a folder ``NAME/_data`` for each volume, as the engine has.
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -16,8 +15,9 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.features.volumes.node import damage, expiry, files
-from swarmlet.features.volumes.node.capture import Captured, VolumeCapture
+from swarmlet.features.volumes.node.capture import Captured, TarFile, VolumeCapture
 from swarmlet.features.volumes.node.commands import BackupCommands, CommandOutcome
+from swarmlet.features.volumes.node.postgres.backup_mode import BackupModes
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import (
     BY_HAND,
@@ -42,8 +42,6 @@ from swarmlet.model.volumes.requests import (
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import Instant, format_time
 
-TAR: Final = ("tar", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
-
 
 class VolumeBackups:
     """Backs up this node's volumes. Methods raise SwarmletError or OSError."""
@@ -57,14 +55,14 @@ class VolumeBackups:
     ) -> None:
         self._engine = engine
         self._storage = storage
-        self._capture = VolumeCapture(storage, pauser, quiescer)
+        self._capture = VolumeCapture(storage, pauser, quiescer, BackupModes(engine, storage))
         self._quiescer = quiescer
         self._commands = BackupCommands(engine, storage, pauser)
 
     async def back_up(self, request: BackUpVolumes) -> VolumeReply:
         """Back up volumes, first running the service's pre-backup command if a task is running."""
         spec = request.backup
-        if spec.pause:
+        if spec.pause and not request.is_live:
             purpose = "archive" if is_archive(spec.repository) else "backup"
             await self._quiescer.refuse_futile_pause(request.names, request.max_pause, purpose)
         write = self._to_archive if is_archive(spec.repository) else self._to_repository
@@ -94,15 +92,8 @@ class VolumeBackups:
         partial = path.with_name(path.name + durable.TEMPORARY)
         await partial.unlink(missing_ok=True)
         await partial.touch(durable.OWNER_ONLY, exist_ok=False)
-
-        async def write(folders: Collection[Path], allowed: Collection[int]) -> None:
-            argv = (*TAR, "--create", "--sparse", f"--file={partial}")
-            async with files.keeping_reserve(Path(path.parent)):
-                cwd = next(iter(folders)).parents[1]
-                await files.run(*argv, *files.relative_folders(folders), cwd=cwd, allowed=allowed)
-
         try:
-            pause = await self._capture.archive(request, write, Path(path.parent))
+            pause = await self._capture.archive(request, TarFile(Path(partial)))
             await files.run("sync", str(partial))
             await partial.rename(path)
             await files.run("sync", str(path.parent))

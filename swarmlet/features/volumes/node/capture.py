@@ -7,8 +7,6 @@ disk, and saved from there when the tasks run again (docs/design/volumes.md).
 import os
 from collections.abc import (
     AsyncGenerator,
-    Awaitable,
-    Callable,
     Collection,
     Generator,
     Iterable,
@@ -26,11 +24,14 @@ from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.files import FileScan
+from swarmlet.features.volumes.node.postgres.backup_mode import BackupMode, BackupModes
+from swarmlet.features.volumes.node.postgres.log_repository import backup_tags
 from swarmlet.features.volumes.node.quiesce import WITHOUT_COPY, QuiescedFiles, VolumeQuiescer
 from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository
-from swarmlet.features.volumes.node.stage import Stage
+from swarmlet.features.volumes.node.stage import SavedFile, Stage
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.quantities import format_bytes
+from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.requests import BackUpVolumes
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -46,8 +47,27 @@ _SPARE_INODES: Final = 1000
 #: What ``stat --file-system`` calls the file systems that need no network. It calls ext4 ext2/ext3.
 _LOCAL: Final = frozenset({"ext2/ext3", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlayfs"})
 
-#: Writes folders into a tar file. It takes the exit statuses that are no failure.
-WriteArchive = Callable[[Collection[Path], Collection[int]], Awaitable[None]]
+TAR: Final = ("tar", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+
+
+class TarFile(NamedTuple):
+    """A tar file that is being written. Methods raise FailedPrecondition."""
+
+    path: Path
+
+    async def write(
+        self, folders: Collection[Path], allowed: Collection[int], *options: str
+    ) -> None:
+        """Write it anew, with volumes' folders. ``allowed`` exit statuses are no failure."""
+        argv = ("--create", "--sparse", *options, *files.relative_folders(folders))
+        await self._run(*argv, cwd=next(iter(folders)).parents[1], allowed=allowed)
+
+    async def append(self, top: Path, paths: Iterable[str]) -> None:
+        await self._run("--append", *paths, cwd=top)
+
+    async def _run(self, *argv: str, cwd: Path, allowed: Collection[int] = ()) -> None:
+        async with files.keeping_reserve(self.path.parent):
+            await files.run(*TAR, f"--file={self.path}", *argv, cwd=cwd, allowed=allowed)
 
 
 class Captured(NamedTuple):
@@ -63,8 +83,13 @@ class VolumeCapture:
     """Saves this node's volumes. Methods raise SwarmletError or OSError."""
 
     def __init__(
-        self, storage: VolumeStorage, pauser: ContainerPauser, quiescer: VolumeQuiescer
+        self,
+        storage: VolumeStorage,
+        pauser: ContainerPauser,
+        quiescer: VolumeQuiescer,
+        modes: BackupModes,
     ) -> None:
+        self._modes = modes
         self._storage = storage
         self._pauser = pauser
         self._quiescer = quiescer
@@ -81,9 +106,71 @@ class VolumeCapture:
 
         With ``rereads``, restic reads every file, so that it saves again what the store has lost.
         """
-        names = request.names
+        async with self._modes.entered(request.database) as mode:
+            if mode:
+                return await self._save_database(
+                    request, repository, earlier, mode, rereads=rereads
+                )
+        return await self._save_files(request, repository, earlier, rereads=rereads)
+
+    async def _save_database(
+        self,
+        request: BackUpVolumes,
+        repository: Repository,
+        earlier: Sequence[Backup],
+        mode: BackupMode,
+        *,
+        rereads: bool,
+    ) -> Captured:
+        """Save a running database. A second snapshot joins its files and the closing ones."""
         after = earlier[-1].rank if earlier else Instant(0)
         save = partial(repository.save, after=after)
+        volumes = {name: await self._storage.folder(name) for name in request.names}
+        folders = list(volumes.values())
+        parent = "" if rereads else await self._trusted_parent(folders, earlier)
+        began_at = files.file_clock()
+        await files.flush(folders[0])
+        left_out = mode.patterns(*files.relative_folders([volumes[mode.volume]]))
+        # A file that restic could not read is copied below, or fails the backup there.
+        warm_up = await save(
+            "warm-up", folders, parent=parent, left_out=left_out, allowed=[INCOMPLETE]
+        )
+        read = (began_at, files.file_clock())
+        saved = await repository.saved_files(warm_up)
+        async with self._stages(volumes) as stages:
+            for name, stage in stages.items():
+                ignores = mode.ignores if name == mode.volume else None
+                own = _below(saved, *files.relative_folders([stage.source]))
+                await files.in_own_thread(partial(stage.mirror_saved, own, ignores))
+            unread = await _count_placeholders(stages)
+            top = stages[mode.volume].target
+            await mode.close(top)
+            ident = await save(
+                "unchecked",
+                [stage.target for stage in stages.values()],
+                parent=warm_up,
+                unread=unread,
+                any_inode=True,
+                warm_up=warm_up,
+                own_tags=await backup_tags(request.database, top),
+            )
+        return Captured(ident, read)
+
+    async def _save_files(
+        self,
+        request: BackUpVolumes,
+        repository: Repository,
+        earlier: Sequence[Backup],
+        *,
+        rereads: bool,
+    ) -> Captured:
+        names = request.names
+        after = earlier[-1].rank if earlier else Instant(0)
+        tags = []
+        if request.database and request.backup.pause:  # a log cannot mend files that are torn
+            top = await self._storage.folder(volume_of(request.database.path))
+            tags = await backup_tags(request.database, top)
+        save = partial(repository.save, after=after, own_tags=tags)
         if request.backup.pause:
             async with self._cloned(request, "backup") as clones:
                 if clones:
@@ -122,17 +209,22 @@ class VolumeCapture:
             ident = await save("unchecked", copies, parent=parent, unread=unread, warm_up=warm_up)
         return Captured(ident, read, pause)
 
-    async def archive(self, request: BackUpVolumes, write: WriteArchive, place: Path) -> int:
-        """Write a tar file into the folder ``place``. Returns the pause in nanoseconds."""
+    async def archive(self, request: BackUpVolumes, tar: TarFile) -> int:
+        """Write a tar file. Returns the pause in nanoseconds."""
+        place = tar.path.parent
         names = request.names
         seconds = request.max_pause
         volumes = {name: await self._storage.folder(name) for name in names}
+        async with self._modes.entered(request.database) as mode:
+            if mode:
+                await self._archive_database(volumes, tar, mode)
+                return 0
         if not request.backup.pause:
-            await write(volumes.values(), [_TAR_CHANGED])
+            await tar.write(volumes.values(), [_TAR_CHANGED])
             return 0
         async with self._cloned(request, "archive") as clones:
             if clones:
-                await write(clones.folders.values(), ())
+                await tar.write(clones.folders.values(), ())
                 return clones.pause
 
         before = await _scan_and_flush(volumes)
@@ -143,12 +235,12 @@ class VolumeCapture:
         if not await _lack_of_room(folder, size, _count_entries(before.values())):
             async with self._stages(volumes) as stages:
                 pause = await self._quiescer.fill(stages, seconds, "archive")
-                await write([stage.target for stage in stages.values()], ())
+                await tar.write([stage.target for stage in stages.values()], ())
             return pause
 
         # Without room for a copy, tar reads the volumes. A first try shows how long it takes.
         started_at = trio.current_time()
-        await write(volumes.values(), [_TAR_CHANGED])
+        await tar.write(volumes.values(), [_TAR_CHANGED])
         needed = trio.current_time() - started_at
         if await _is_unchanged(volumes, before):
             return 0
@@ -160,8 +252,19 @@ class VolumeCapture:
             )
         await self._quiescer.refuse_long_pause(names, needed, seconds)
         async with self._quiescer.quiesce(names, seconds, purpose="archive", clone=False) as paused:
-            await write(volumes.values(), ())
+            await tar.write(volumes.values(), ())
         return paused.pause
+
+    async def _archive_database(
+        self, volumes: Mapping[str, Path], tar: TarFile, mode: BackupMode
+    ) -> None:
+        (name,) = files.relative_folders([volumes[mode.volume]])
+        left_out = [f"--exclude={pattern}" for pattern in mode.patterns(name)]
+        await tar.write(volumes.values(), [_TAR_CHANGED], "--anchored", *left_out)
+        async with self._storage.work_folder() as work:
+            await trio.Path(work, name).mkdir(parents=True)
+            paths = await mode.close(work / name)
+            await tar.append(work, [str(Path(name, os.fsdecode(path))) for path in paths])
 
     @asynccontextmanager
     async def _cloned(
@@ -236,6 +339,16 @@ async def _is_unchanged(volumes: Mapping[str, Path], before: Mapping[str, FileSc
         if scan.changed or scan.fingerprint != before[name].fingerprint:
             return False
     return True
+
+
+def _below(saved: Mapping[str, SavedFile], folder: str) -> dict[bytes, SavedFile]:
+    """The saved files of one volume, by their paths in a scan of it."""
+    top = f"/{folder}"
+    return {
+        os.fsencode(f".{path.removeprefix(top)}"): file
+        for path, file in saved.items()
+        if path.startswith(f"{top}/")
+    }
 
 
 async def _count_placeholders(stages: Mapping[str, Stage]) -> int:

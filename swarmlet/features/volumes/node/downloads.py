@@ -14,7 +14,7 @@ from swarmlet.features.volumes.archive_stream import (
 )
 from swarmlet.features.volumes.messages import RepositoryDamaged
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.backups import TAR
+from swarmlet.features.volumes.node.capture import TAR
 from swarmlet.features.volumes.node.reading import BackupReader, explaining_lost_key
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage

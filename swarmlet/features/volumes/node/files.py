@@ -39,6 +39,9 @@ _MAX_ERROR: Final = 400
 
 _T = TypeVar("_T")
 
+#: Decides on a path as :func:`walk` yields it.
+PathTest = Callable[[bytes], bool]
+
 
 def file_clock() -> int:
     """The current time of the clock that the kernel uses for file timestamps."""
@@ -53,7 +56,9 @@ def signature_of(path: bytes, status: os.stat_result) -> int:
 class FileScan:
     """The files of a folder that changed since an earlier scan, found by their signatures."""
 
-    def __init__(self, root: Path, signatures: Iterable[int]) -> None:
+    def __init__(
+        self, root: Path, signatures: Iterable[int], ignores: PathTest | None = None
+    ) -> None:
         #: Relative paths whose signatures are new, and the disk space that they take.
         self.changed: list[bytes] = []
         self.changed_size = 0
@@ -64,7 +69,7 @@ class FileScan:
         self.modified_at = 0
         self.has_files = False
         known = {signature for signature in signatures}  # noqa: C416 - set() would hold the GIL
-        for path, status in walk(os.fsencode(root)):
+        for path, status in walk(os.fsencode(root), ignores):
             signature = signature_of(path, status)
             self.fingerprint += signature
             self.modified_at = max(self.modified_at, status.st_mtime_ns)
@@ -79,7 +84,7 @@ class FileScan:
                 self.settled.append(signature)
 
 
-def walk(root: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+def walk(root: bytes, ignores: PathTest | None = None) -> Iterator[tuple[bytes, os.stat_result]]:
     """Yield the relative path and status of everything in a folder. Call it in a trio thread."""
     folders = [root]
     while folders:
@@ -91,7 +96,10 @@ def walk(root: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
                 except FileNotFoundError:
                     continue
                 # "./" first: rsync takes a listed name that begins with # or ; for a comment.
-                yield b"." + entry.path[len(root) :], status
+                path = b"." + entry.path[len(root) :]
+                if ignores and ignores(path):
+                    continue
+                yield path, status
                 if stat.S_ISDIR(status.st_mode):
                     folders.append(entry.path)
 
@@ -101,9 +109,11 @@ async def in_own_thread(work: Callable[[], _T]) -> _T:
     return await trio.to_thread.run_sync(work, limiter=trio.CapacityLimiter(1))
 
 
-async def scan(root: Path, signatures: Iterable[int] = ()) -> FileScan:
+async def scan(
+    root: Path, signatures: Iterable[int] = (), ignores: PathTest | None = None
+) -> FileScan:
     """Scan a folder in a thread, for files that match none of the ``signatures``."""
-    return await in_own_thread(lambda: FileScan(root, signatures))
+    return await in_own_thread(lambda: FileScan(root, signatures, ignores))
 
 
 async def changed_between(root: Path, start: int, end: int) -> list[bytes]:

@@ -67,6 +67,10 @@ class BackupReader:
             choice.require_clear_latest(listed)
         return self._backups[listed.index(chosen)]
 
+    def later_than(self, backup: Backup) -> list[Backup]:
+        """The volume's backups after one that was chosen."""
+        return self._backups[self._backups.index(backup) + 1 :]
+
     def _unknown_latest(self) -> RepositoryDamaged:
         reason = f"the store has altered the file of snapshot {self._repository.unreadable[0][:8]}"
         whole = self._backups[-1] if self._backups else None

@@ -12,7 +12,7 @@ import os
 import re
 import shlex
 import signal
-from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
@@ -23,6 +23,7 @@ import trio
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files, restic_output, vacancy
+from swarmlet.features.volumes.node.stage import SavedFile
 from swarmlet.model.volumes.backup_secrets import (
     CA_KEY,
     PASSWORD,
@@ -53,6 +54,9 @@ REFUTES: Final = "refutes"
 
 #: The kind of tag that has the ID of the cluster which has made a backup.
 MADE_BY: Final = "by"
+
+#: The kinds of tags of a backup with a database. See :mod:`.postgres.log_repository`.
+_DATABASE_TAGS: Final = ("pgdata", "series", "segment")
 
 #: Idle timeouts in seconds: for restic's first request, and for work, which may compute for long.
 FIRST_TIMEOUT: Final = 45.0
@@ -126,6 +130,7 @@ class _Statistics(msgspec.Struct):
 class _File(msgspec.Struct):
     """A line of ``restic ls``."""
 
+    type: str = ""
     path: str = ""
     size: int = 0
     uid: int = 0
@@ -148,6 +153,8 @@ class Backup(NamedTuple):
     cluster_id: str = ""
     is_by_hand: bool = False
     failure: BackupFailure | None = None
+    #: The values of its tags about a database, by their kinds.
+    database: tuple[tuple[str, str], ...] = ()
 
     @property
     def listed(self) -> ListedBackup:
@@ -216,6 +223,22 @@ class Repository:
         other = copy.copy(self)
         other._env = {**self._env, "RESTIC_CACHE_DIR": str(cache)}  # noqa: SLF001 - of this class
         return other
+
+    def below(self, path: str, password: str) -> Self:
+        """Another repository in a folder of this one, which restic leaves alone."""
+        other = copy.copy(self)
+        other._move(f"{self._location.rstrip('/')}/{path}", password)  # noqa: SLF001 - of this class
+        return other
+
+    def _move(self, location: str, password: str) -> None:
+        self._location = location
+        self._env = {**self._env, "RESTIC_REPOSITORY": location, PASSWORD: password}
+        self._mistake = ""
+        self._earlier_password = ""
+
+    async def read_master_key(self) -> bytes:
+        """The key that all of the repository's passwords open, as JSON."""
+        return await self.run("cat", "masterkey", "--no-lock", silence=FIRST_TIMEOUT)
 
     async def run(self, *argv: str, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
         """Run a command of restic; once more if abandoned locks or the password were in its way."""
@@ -381,6 +404,8 @@ class Repository:
         any_inode: bool = False,
         unread: int | None = None,
         warm_up: str = "",
+        left_out: Iterable[str] = (),
+        own_tags: Iterable[str] = (),
         **options: Any,  # noqa: ANN401 - those of files.run
     ) -> str:
         """Make a snapshot with a time later than ``after``, and return its short ID.
@@ -394,6 +419,7 @@ class Repository:
         now = clock.wall_clock()
         postdating = time_options(after, now)
         tags = [*self.marks, f"made:{now}"] if postdating else self.marks
+        tags = [*tags, *own_tags]
         if warm_up:
             tags = [*tags, f"parent:{warm_up[:8]}"]
         output = await self.run(
@@ -401,6 +427,7 @@ class Repository:
             f"--parent={parent}" if parent else "--force",
             *(["--ignore-inode"] if any_inode else []),
             *postdating,
+            *(f"--exclude={pattern}" for pattern in left_out),
             *(f"--tag={tag}" for tag in tags),
             *(f"--tag={kind}:{folder.parent.name}" for folder in folders),
             *files.relative_folders(folders),
@@ -511,6 +538,18 @@ class Repository:
         async with files.keeping_reserve(folder):
             await self.run("restore", "--verify", "--no-lock", *options, backup.id)
 
+    async def saved_files(self, ident: str) -> dict[str, SavedFile]:
+        """The regular files of a snapshot, by their paths."""
+        return {
+            file.path: SavedFile(file.size, parse_instant(file.mtime))
+            for file in await self._entries(ident)
+            if file.type == "file"
+        }
+
+    async def _entries(self, ident: str) -> Iterator[_File]:
+        lines = (await self.run("ls", "--json", "--no-lock", ident)).splitlines()
+        return (msgspec.json.decode(line, type=_File) for line in lines)
+
     async def _too_large(self, backup: Backup, names: Collection[str], folder: Path) -> list[_File]:
         """The largest files of a backup that must be excluded for the rest to fit on the disk."""
         room = await files.free_space(folder) - 2 * files.RESERVE
@@ -519,8 +558,7 @@ class Repository:
         output = await self.run("stats", "--json", "--no-lock", backup.id)
         if msgspec.json.decode(output, type=_Statistics).total_size <= room:
             return []
-        lines = (await self.run("ls", "--json", "--no-lock", backup.id)).splitlines()
-        listed = (msgspec.json.decode(line, type=_File) for line in lines)
+        listed = await self._entries(backup.id)
         own = [file for file in listed if file.size and file.path.split("/")[1] in names]
         excess = sum(file.size for file in own) - room
         chosen = list[_File]()
@@ -627,6 +665,7 @@ def _to_backup(snapshot: Snapshot, names: tuple[str, ...]) -> Backup:
         cluster_id="".join(snapshot.values(MADE_BY)),
         is_by_hand=BY_HAND in snapshot.tags,
         failure=BackupFailure.COMMAND if FAILED_COMMAND in snapshot.tags else None,
+        database=tuple((kind, value) for kind in _DATABASE_TAGS for value in snapshot.values(kind)),
     )
     if (made := snapshot.number("made")) is not None:
         return backup._replace(data_at=Instant(made), postdated_to=date)

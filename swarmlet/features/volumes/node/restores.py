@@ -5,11 +5,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.backups import TAR
+from swarmlet.features.volumes.node.capture import TAR
+from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
+from swarmlet.features.volumes.node.postgres.recovery import LogRecovery, read_spans
 from swarmlet.features.volumes.node.reading import BackupReader, explaining_lost_key
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
@@ -28,12 +31,17 @@ class _Unpacked(NamedTuple):
 
     backup: ListedBackup
     warnings: list[str]
+    #: The time up to which a database's log was replayed onto it.
+    replayed_to: Instant = Instant(0)
 
 
 class VolumeRestores:
     """Restores and verifies backups on this node. Methods raise SwarmletError or OSError."""
 
-    def __init__(self, storage: VolumeStorage, try_service: TryService) -> None:
+    def __init__(
+        self, storage: VolumeStorage, runner: ProgramRunner, try_service: TryService
+    ) -> None:
+        self._runner = runner
         self._storage = storage
         self._try_service = try_service
 
@@ -44,16 +52,25 @@ class VolumeRestores:
     async def list_backups(self, request: ListBackups) -> VolumeReply:
         """The complete backups of a volume, the oldest first."""
         cache = await self._storage.restic_cache()
+        location = request.backup.repository
         with explaining_lost_key(request.backup):
-            listed = await read_backups(request.backup.repository, request.secret, cache)
-        return VolumeReply(backups=tuple(b for b in listed if request.name in b.names))
+            if is_archive(location) or not request.with_spans:
+                listed = await read_backups(location, request.secret, cache)
+                return VolumeReply(backups=tuple(b for b in listed if request.name in b.names))
+            repository = Repository(location, request.secret, cache)
+            own = [backup for backup in await repository.backups() if request.name in backup.names]
+        reply = VolumeReply(backups=tuple(backup.listed for backup in own))
+        try:
+            return replace(reply, spans=tuple(await read_spans(repository, own)))
+        except FailedPrecondition as exc:  # the backups can be restored without their log
+            return replace(reply, warnings=(f"the database's log cannot be read: {exc.message}",))
 
     async def fetch(self, request: FetchVolumes) -> VolumeReply:
         """Unpack a backup into a snapshot of each of the volumes that it holds."""
         replaced = request.names if request.installs else ()
         await self._storage.require_only_tasks(replaced, running=True)
         async with self._storage.work_folder() as work:
-            backup, warnings = await self._unpack(request, work)
+            backup, warnings, replayed_to = await self._unpack(request, work)
             folders = await _unpacked_folders(request, work)
             # Check this now, before tasks are stopped in vain.
             await self._storage.require_only_tasks(replaced, running=True)
@@ -72,6 +89,7 @@ class VolumeRestores:
             names=tuple(folders),
             data_at=backup.data_at,
             postdated_to=backup.postdated_to,
+            replayed_to=replayed_to,
             warnings=tuple(warnings),
             record=BackupRecord(repository=request.backup.repository, backup_id=backup.id),
         )
@@ -98,15 +116,18 @@ class VolumeRestores:
             return _Unpacked(backup, [])
         repository = await self._repository(request)
         reader = BackupReader(repository, sources[0], self._storage.work_folder)
+        log = LogRecovery(self._storage, self._runner, repository, request)
         with explaining_lost_key(spec):
+            ident = await log.backup_for_moment(sources[0]) if log.has_moment else spec.backup_id
             chosen = await reader.choose(
-                spec.backup_id, for_restore=request.installs, refuted=request.refuted
+                ident, for_restore=request.installs, refuted=request.refuted
             )
         async with reader.explaining(chosen):
             warnings = await repository.restore(chosen, sources, work)
         if chosen.failure and request.installs:
             warnings.insert(0, choice.failure_warning(chosen.listed))
-        return _Unpacked(chosen.listed, warnings)
+        recovered = await log.bring_forward(chosen, reader.later_than(chosen), work)
+        return _Unpacked(chosen.listed, [*recovered.warnings, *warnings], recovered.replayed_to)
 
     async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:
         """Copy local volumes into the work folder, as if they were an unpacked backup."""

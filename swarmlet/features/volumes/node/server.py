@@ -25,6 +25,7 @@ from swarmlet.features.volumes.archive_stream import (
     TakeUpload,
 )
 from swarmlet.features.volumes.messages import (
+    STREAM_LOG,
     TRANSFER,
     VOLUME,
     ManagerRequest,
@@ -35,6 +36,10 @@ from swarmlet.features.volumes.messages import (
 )
 from swarmlet.features.volumes.node.backups import VolumeBackups
 from swarmlet.features.volumes.node.downloads import send_files, send_volume
+from swarmlet.features.volumes.node.postgres.backup_mode import BackupModes
+from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
+from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
+from swarmlet.features.volumes.node.postgres.receiver import LogReceivers
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restores import VolumeRestores
 from swarmlet.features.volumes.node.storage import VolumeStorage
@@ -75,10 +80,14 @@ class VolumeServer(NodePart):
         self._storage = VolumeStorage(engine, self._ledger)
         self._receiver = VolumeReceiver(self._storage)
         quiescer = VolumeQuiescer(self._storage, agent.pauser)
-        self._sender = VolumeSender(self._storage, quiescer, context.nodes)
+        modes = BackupModes(engine, self._storage)
+        self._sender = VolumeSender(self._storage, quiescer, modes, context.nodes)
         self._backups = VolumeBackups(engine, self._storage, agent.pauser, quiescer)
         verifier = VerificationRunner(engine, agent.puller, agent.payloads)
-        self._restores = VolumeRestores(self._storage, verifier.run)
+        self._programs = ProgramRunner(engine)
+        self._restores = VolumeRestores(self._storage, self._programs, verifier.run)
+        self._guards = DatabaseGuards(context, self._storage)
+        self._logs = LogReceivers(self._storage, self._programs)
         self._locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._running: dict[trio.CancelScope, Sequence[str]] = {}
         self._transfers = trio.CapacityLimiter(PARALLEL)
@@ -90,19 +99,27 @@ class VolumeServer(NodePart):
         self.protected: Collection[str] = self._ledger.protected
         context.nodes.handle(VOLUME, self._answer_manager)
         context.nodes.handle_stream(TRANSFER, self._serve_sender)
+        context.nodes.handle_stream(STREAM_LOG, self._logs.serve)
         context.nodes.handle_stream(READ_FILES, self._serve_archive)
         context.nodes.handle_stream(EXPORT_VOLUME, self._serve_archive)
         context.nodes.handle_stream(TAKE_UPLOAD, self._serve_archive)
 
     async def run(self) -> None:
-        """Remove the previous daemon's unfinished work, if this node has worked on volumes."""
-        await self._agent.wait_started()
-        if self._ledger.attempts or rpc.SNAPSHOTS in self._ledger.protected:
-            await self.sweep()
+        """Guard databases, and remove the previous daemon's unfinished work, if there is any."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._guards.run)  # at once: commits may be waiting
+            await self._agent.wait_started()
+            if self._ledger.attempts or rpc.SNAPSHOTS in self._ledger.protected:
+                await self.sweep()
+
+    async def before_leave(self, *, force: bool) -> bool:
+        await self._guards.dismiss_all()
+        return False
 
     async def sweep(self) -> None:
         while True:
             with suppress(SwarmletError, OSError):
+                await self._programs.sweep()
                 return await self._storage.sweep()
             await trio.sleep(_SWEEP_RETRY)
 
@@ -191,15 +208,22 @@ class VolumeServer(NodePart):
         if isinstance(request, rpc.ListBackups):
             return await self._restores.list_backups(request)
         if isinstance(request, PrefetchImages):
-            for task in request.tasks:
-                await self._agent.puller.fetch(task)
-                if request.must_start:
-                    await self._require_start(task)
-            return VolumeReply()
+            return await self._prefetch(request)
         fenced = request.trial if isinstance(request, VerifyBackup) else request
         async with self._fenced(_fences(fenced), fenced.attempt):
             reply = await self._handle_fenced(request)
         return reply
+
+    async def _prefetch(self, request: PrefetchImages) -> VolumeReply:
+        image = ""
+        for task in request.tasks:
+            await self._agent.puller.fetch(task)
+            if request.must_start:
+                await self._require_start(task)
+            # By its ID: the name of an image from the cluster's store has a port that may change.
+            name = await self._agent.puller.engine_name(task)
+            image = (await self._engine.image(name))["Id"] if request.names_image else ""
+        return VolumeReply(image=image)
 
     async def _require_start(self, task: Assignment) -> None:
         """Raise PreparationFailed if a task like this one could not start on this node."""
@@ -247,7 +271,7 @@ class VolumeServer(NodePart):
         elif isinstance(request, rpc.SendVolumes):
             self._receiver.forget_incoming(request.names)
             # A last pass does not queue: the tasks of a move are down until it ends.
-            async with nullcontext() if request.final else self._transfers:
+            async with nullcontext() if request.final and not request.is_live else self._transfers:
                 await self._sender.send(request)
             if request.final and not request.max_pause:  # the last pass of a move
                 await self._prevent_restarts(request.names)
@@ -277,47 +301,63 @@ class VolumeServer(NodePart):
         # A backup has a lock of its own. It would go on, and save half of the files as complete.
         replaced = request.volumes if isinstance(request, rpc.CleanVolumes) else request.names
         self._cancel(_background_fences(replaced, "backup"))
+        reply = VolumeReply()
         asides: list[str] = []
-        stamp = 0
-        warnings: tuple[str, ...] = ()
         if isinstance(request, rpc.InstallVolumes):
-            asides = await self._storage.install(request.names, request.snapshot, request.labels)
-            while request.discards and asides:
-                await self._remove(asides.pop(), snapshots_only=False)
-            # Above the old primary's stamp, so that its data never passes for this.
-            at_least = max(request.attempt, request.stamp + 1)
-            stamp = await self._storage.stamp(request.names, at_least)
-            self._ledger.protected.update(request.names)
-            warnings = tuple(
-                f"container {container_name(reader)} reads the earlier data until it is restarted"
-                for reader in await self._storage.running_users(request.names)
-                if not convert.task_id_of(reader)
-            )
+            reply, asides = await self._install(request)
         elif isinstance(request, rpc.CleanVolumes):
-            now = clock.wall_clock()  # one time for all, by which a restore finds them together
-            asides = [await self._release(name, request.moved_as, now) for name in request.volumes]
-            for name in request.names:
-                # A snapshot with a higher number is of a later operation, unknown to ``keep``.
-                await self._storage.prune(name, request.keep, before=request.attempt)
+            asides = await self._clean(request)
         elif isinstance(request, rpc.RemoveVolumes):
+            if not request.snapshots_only:
+                await self._guards.dismiss(request.names, request.attempt)
             for name in request.names:
                 await self._remove(name, snapshots_only=request.snapshots_only)
         await self._ledger.save()
         asides = list(filter(None, asides))
         if not asides:
-            return VolumeReply(stamp=stamp, warnings=warnings)
+            return reply
         log.warning("volume-data-set-aside", volumes=asides)
-        message = f"earlier data was set aside as volume {', '.join(asides)}"
-        return VolumeReply(message=message, stamp=stamp, warnings=warnings)
+        return replace(reply, message=f"earlier data was set aside as volume {', '.join(asides)}")
+
+    async def _install(self, request: rpc.InstallVolumes) -> tuple[VolumeReply, list[str]]:
+        """Returns the reply, and the volumes that keep the earlier data."""
+        await self._storage.require_no_writer(request.names)
+        replayed = await self._logs.take_over(request)
+        await self._guards.dismiss(request.names, request.attempt)
+        asides = await self._storage.install(request.names, request.snapshot, request.labels)
+        await self._logs.after_install(request.names, request.snapshot)
+        while request.discards and asides:
+            await self._remove(asides.pop(), snapshots_only=False)
+        # Above the old primary's stamp, so that its data never passes for this.
+        stamp = await self._storage.stamp(request.names, max(request.attempt, request.stamp + 1))
+        self._ledger.protected.update(request.names)
+        warnings = (
+            f"container {container_name(reader)} reads the earlier data until it is restarted"
+            for reader in await self._storage.running_users(request.names)
+            if not convert.task_id_of(reader)
+        )
+        return replace(replayed, stamp=stamp, warnings=(*replayed.warnings, *warnings)), asides
+
+    async def _clean(self, request: rpc.CleanVolumes) -> list[str]:
+        """Returns the volumes that keep data which was set aside, and "" for the others."""
+        await self._guards.dismiss(request.volumes, request.attempt)
+        now = clock.wall_clock()  # one time for all, by which a restore finds them together
+        asides = [await self._release(name, request, now) for name in request.volumes]
+        for name in request.names:
+            # A snapshot with a higher number is of a later operation, unknown to ``keep``.
+            await self._storage.prune(name, request.keep, before=request.attempt)
+            await self._logs.prune(name)
+        return asides
 
     async def _remove(self, name: str, *, snapshots_only: bool) -> None:
         if not snapshots_only:
             await self._storage.remove_containers(name, self._agent.log_keeper)
             await self._engine.remove_volume(name)
         await self._storage.prune(name)
+        await self._logs.prune(name)
         self._ledger.protected.discard(name)
 
-    async def _release(self, name: str, moved_as: int, now: Instant) -> str:
+    async def _release(self, name: str, request: rpc.CleanVolumes, now: Instant) -> str:
         """Remove a volume that now lives on another node. Unsent data is kept under a new name.
 
         A volume that a container still reads is left empty, because the engine would not remove it.
@@ -328,8 +368,12 @@ class VolumeServer(NodePart):
             is_free = await self._storage.remove_containers(name, logs, spare_readers=True)
             await trio.Path(folder).mkdir(exist_ok=True)  # a crash may have come after the rename
             # Files are deleted only if a scan proves that the new primary has got all of them.
-            if not await self._sender.has_moved(name, moved_as):
-                aside = await self._storage.set_aside(name, now)
+            if not await self._sender.has_moved(name, request.moved_as):
+                aside = await self._storage.set_aside(
+                    name, now, is_superseded=request.is_superseded
+                )
+            if aside and request.is_superseded:  # else each failover would leave a whole database
+                await self._storage.remove_superseded(name, but=aside)
             if is_free:
                 await self._engine.remove_volume(name)
             else:

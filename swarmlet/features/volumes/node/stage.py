@@ -8,14 +8,14 @@ import errno
 import os
 import shutil
 import stat
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.features.volumes.node.files import signature_of, walk
+from swarmlet.features.volumes.node.files import PathTest, signature_of, walk
 
 #: Bytes that are compared at a time, and written if they differ.
 _BLOCK: Final = 128 << 10
@@ -34,6 +34,13 @@ _UNSETTLED: Final = 0
 _Identity = tuple[int, int, int]
 
 
+class SavedFile(NamedTuple):
+    """A file as a snapshot has it."""
+
+    size: int
+    modified_at: int
+
+
 class Stage:
     """Makes the new folder ``target`` equal to ``source``. Methods raise OSError."""
 
@@ -45,6 +52,7 @@ class Stage:
         #: The inodes in the target whose content was copied. Other regular files are placeholders.
         self._filled: set[int] = set()
         self._may_change = True
+        self._saved: Mapping[bytes, SavedFile] = {}
 
     def add_placeholders(self, saved: Iterable[int]) -> None:
         """Begin the copy with the entries that still have one of these signatures."""
@@ -53,6 +61,19 @@ class Stage:
     def update(self, settled: Iterable[int]) -> None:
         """Copy all that has changed. Later updates skip what keeps a ``settled`` signature."""
         self._update(settled, has_content=True)
+
+    def mirror_saved(self, saved: Mapping[bytes, SavedFile], ignores: PathTest | None) -> None:
+        """Make the whole copy in one pass, with placeholders for the ``saved`` files as they were.
+
+        The result is of no one instant, so it suits only files that a log puts right.
+        """
+        self._saved = saved
+        self._update((), has_content=True, ignores=ignores)
+        for path in saved.keys() & self._signatures.keys():
+            target = self._in_target(path)
+            if _is(target, _is_file) and os.lstat(target).st_ino not in self._filled:
+                os.truncate(target, saved[path].size)
+                os.utime(target, ns=(saved[path].modified_at, saved[path].modified_at))
 
     def finish(self) -> None:
         """Make the last update, while nothing writes to the source."""
@@ -78,14 +99,16 @@ class Stage:
     def _in_target(self, path: bytes) -> bytes:
         return os.fsencode(self.target) + path.removeprefix(_TOP)
 
-    def _update(self, signatures: Iterable[int], *, has_content: bool) -> None:
+    def _update(
+        self, signatures: Iterable[int], *, has_content: bool, ignores: PathTest | None = None
+    ) -> None:
         trusted = {signature for signature in signatures}  # noqa: C416 - set() would hold the GIL
         self.target.mkdir(parents=True, exist_ok=True)
         found: dict[bytes, int] = {}
         folders = {_TOP: self.source.stat()}
         first_names: dict[_Identity, bytes] = {}
         copied: set[bytes] = set()
-        for path, status in walk(os.fsencode(self.source)):
+        for path, status in walk(os.fsencode(self.source), ignores):
             trio.from_thread.check_cancelled()
             signature = signature_of(path, status)
             is_folder = stat.S_ISDIR(status.st_mode)
@@ -101,7 +124,8 @@ class Stage:
             with self._unless_replaced():
                 if not is_current:
                     copied.add(path)
-                    self._copy(path, status, first_name, has_content=has_content)
+                    is_filled = has_content and path not in self._saved
+                    self._copy(path, status, first_name, has_content=is_filled)
                 if is_current or signature in trusted:
                     found[path] = signature
                 if is_folder:
@@ -144,8 +168,8 @@ class Stage:
             if not has_content:
                 os.truncate(target, status.st_size)
             elif not (first_name and inode in self._filled):
+                self._filled.add(inode)  # first: a file that vanishes now leaves no placeholder
                 _copy_content(source, target, status)
-                self._filled.add(inode)
         _copy_attributes(source, target, status)
 
 
@@ -160,6 +184,10 @@ def _parent(path: bytes) -> bytes:
 
 def _is_folder(status: os.stat_result) -> bool:
     return stat.S_ISDIR(status.st_mode)
+
+
+def _is_file(status: os.stat_result) -> bool:
+    return stat.S_ISREG(status.st_mode)
 
 
 def _is_lone_file(status: os.stat_result) -> bool:

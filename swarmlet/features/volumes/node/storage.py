@@ -27,7 +27,13 @@ from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VolumeOutdated
 from swarmlet.features.volumes.node import files
 from swarmlet.model.json_types import Json
-from swarmlet.model.volumes.requests import ASIDE_LABEL, SNAPSHOTS, VERIFY_LABEL, NodeVolume
+from swarmlet.model.volumes.requests import (
+    ASIDE_LABEL,
+    SNAPSHOTS,
+    SUPERSEDED_LABEL,
+    VERIFY_LABEL,
+    NodeVolume,
+)
 from swarmlet.runtime import clock, durable
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -135,7 +141,7 @@ class VolumeStorage:
             await self._engine.remove(container["Id"])
         return len(ended) == len(containers)
 
-    async def set_aside(self, name: str, at: Instant) -> str:
+    async def set_aside(self, name: str, at: Instant, *, is_superseded: bool = False) -> str:
         """Move the files of a volume into a new one; returns its name, or "" if there are none.
 
         Volumes that are set aside together get the same time ``at`` in their names.
@@ -149,12 +155,23 @@ class VolumeStorage:
         numbers = count(2)
         while await self.find(aside):
             aside = f"{stem}-{next(numbers)}"
-        await self._engine.create_volume(aside, {ASIDE_LABEL: name})
+        marks = {SUPERSEDED_LABEL: name} if is_superseded else {}
+        await self._engine.create_volume(aside, {ASIDE_LABEL: name} | marks)
         self._ledger.protected.add(aside)
         await self._ledger.save()  # before it has the data, so that no prune can take that
         await _rename(folder, await self.folder(aside))
         await trio.Path(folder).mkdir()
         return aside
+
+    async def remove_superseded(self, name: str, *, but: str) -> None:
+        """Remove what earlier failovers without a loss have set aside, unless it is in use."""
+        for volume in map(parse_volume, await self._engine.volumes()):
+            is_earlier = volume.labels.get(SUPERSEDED_LABEL) == name and volume.name != but
+            # A volume with a stamp has become the data of a service since.
+            if is_earlier and not await read_stamp(await self.folder(volume.name)):
+                if not await self._engine.volume_users([volume.name]):
+                    await self._engine.remove_volume(volume.name)
+                    self._ledger.protected.discard(volume.name)
 
     async def empty(self, name: str) -> None:
         """Remove a volume's files and its stamp."""
@@ -203,6 +220,14 @@ class VolumeStorage:
 
     async def data(self, name: str, snapshot: int | str = INCOMING) -> Path:
         return await self.root() / name / str(snapshot) / "data"
+
+    async def snapshot_numbers(self, name: str) -> list[int]:
+        entries = await _folder_entries(await self.root() / name)
+        return sorted(int(path.name) for path in entries if path.name.isdecimal())
+
+    async def log_folder(self, name: str) -> Path:
+        """Where the log of a database is received, whose copy this node has."""
+        return await self.root() / ".logs" / name
 
     async def restic_cache(self) -> Path:
         """Where restic keeps the indexes of repositories."""

@@ -19,6 +19,8 @@ from swarmlet.errors import FailedPrecondition, NotAllowed
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep, require_success
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.files import FileScan
+from swarmlet.features.volumes.node.postgres.backup_mode import BackupMode, BackupModes
+from swarmlet.features.volumes.node.postgres.receiver import note_source
 from swarmlet.features.volumes.node.quiesce import (
     LIVE_PASSES,
     PAUSE_ADVICE,
@@ -27,6 +29,7 @@ from swarmlet.features.volumes.node.quiesce import (
 )
 from swarmlet.features.volumes.node.storage import INCOMING, VolumeStorage
 from swarmlet.model.quantities import format_bytes
+from swarmlet.model.volumes.databases import DatabaseAccess
 from swarmlet.model.volumes.requests import ReceiveVolumes, SendVolumes, VolumeReply
 from swarmlet.rpc import bulk
 from swarmlet.rpc.core.messages import Peer
@@ -41,9 +44,11 @@ _RSYNC: Final = (
     *("--modify-window=-1", "--force", "--partial", "--blocking-io"),
 )
 _LISTED: Final = ("--ignore-times", "--from0", "--files-from=-", "--ignore-missing-args")
+_ONLY_DELETE: Final = ("--delete", "--delete-excluded", "--existing", "--ignore-existing")
 
 #: rsync's exit statuses if files shrink or vanish during a transfer.
-_FILES_CHANGED: Final = (23, 24)
+_NOT_ALL_READ: Final = 23
+_VANISHED: Final = 24
 
 #: The chroot keeps the sender inside the snapshot.
 _DAEMON_CONFIG: Final = """\
@@ -76,6 +81,7 @@ class VolumeReceiver:
         self._storage = storage
         self._grants: dict[str, tuple[str, int]] = {}
         self._lineages: dict[str, _Lineage] = {}
+        self._databases: dict[str, DatabaseAccess | None] = {}
 
     async def expect(self, request: ReceiveVolumes, fetched: Collection[int]) -> None:
         """Prepare to receive snapshots of volumes, and authorize the source node to send them.
@@ -93,6 +99,7 @@ class VolumeReceiver:
             token = old.token if old and old[:2] == origin else secrets.token_hex(16)
             self._lineages[name] = _Lineage(request.source, INCOMING, token)
             self._grants[name] = (request.source, request.attempt)
+            self._databases[name] = request.database
 
     def forget_incoming(self, names: Sequence[str]) -> None:
         """Revoke the sender's permission to write to the unfinished snapshots of these volumes."""
@@ -122,6 +129,7 @@ class VolumeReceiver:
             await files.flush(folder)
         elif step.action == "seal":
             self.forget_incoming([name])
+            await note_source(folder, name, lineage.source, self._databases[name])
             await self._storage.seal(name, step.attempt, step.labels)
             self._lineages[name] = lineage._replace(snapshot=str(step.attempt))
         return VolumeReply(token=lineage.token)
@@ -144,7 +152,10 @@ class VolumeReceiver:
 
 
 class VolumeSender:
-    def __init__(self, storage: VolumeStorage, quiescer: VolumeQuiescer, nodes: NodeCalls) -> None:
+    def __init__(
+        self, storage: VolumeStorage, quiescer: VolumeQuiescer, modes: BackupModes, nodes: NodeCalls
+    ) -> None:
+        self._modes = modes
         self._storage = storage
         self._quiescer = quiescer
         self._nodes = nodes
@@ -156,7 +167,8 @@ class VolumeSender:
     async def send(self, request: SendVolumes) -> None:
         """Bring the incoming snapshots of the target up to date."""
         files.require_program("rsync")
-        await self._quiescer.refuse_futile_pause(request.names, request.max_pause, "copy")
+        if not request.is_live:
+            await self._quiescer.refuse_futile_pause(request.names, request.max_pause, "copy")
         for name in request.names:
             reply = await self._send_step(request, TransferStep("token", name, request.attempt))
             token = reply.token
@@ -165,9 +177,26 @@ class VolumeSender:
                 # The target may no longer have what was sent, so no file may be skipped.
                 sent[request.target] = (token, ())
         if request.final:
-            await self._send_final(request)
-        else:
+            async with self._modes.entered(request.database) as mode:
+                await (self._send_database(request, mode) if mode else self._send_final(request))
+        elif not request.is_live:  # a database needs no short last pass, so one is enough
             await self._send_live(request)
+
+    async def _send_database(self, request: SendVolumes, mode: BackupMode) -> None:
+        """Complete a snapshot while its database runs. Its other volumes are read in passing."""
+        for name in request.names:
+            is_data = name == mode.volume
+            await self._live_pass(request, name, mode.ignores if is_data else None)
+            left_out = (f"--exclude={pattern}" for pattern in mode.patterns("/") if is_data)
+            folder = await self._storage.folder(name)
+            await self._rsync(request, name, folder, 0, *_ONLY_DELETE, *left_out)
+        async with self._storage.work_folder() as work:
+            listed = b"\0".join(await mode.close(work))
+            size = (await files.scan(work)).changed_size
+            options = (*_LISTED, "--no-implied-dirs")
+            await self._rsync(request, mode.volume, work, size, *options, listed=listed)
+        for name in request.names:
+            await self._seal(request, name)
 
     async def has_moved(self, name: str, snapshot: int) -> bool:
         """Whether a volume is unchanged since it was moved to another node as ``snapshot``."""
@@ -199,11 +228,13 @@ class VolumeSender:
                 f"so the tasks were not paused; {PAUSE_ADVICE}"
             )
 
-    async def _live_pass(self, request: SendVolumes, name: str) -> float:
+    async def _live_pass(
+        self, request: SendVolumes, name: str, ignores: files.PathTest | None = None
+    ) -> float:
         """Send a volume's changes while its tasks run. Returns the seconds that sending took."""
         folder = await self._storage.folder(name)
         token, signatures = self._sent[name][request.target]
-        scan = await files.scan(folder, signatures)
+        scan = await files.scan(folder, signatures, ignores)
         # A write to a mapped page that is dirty already sets no ctime. So a signature counts only
         # after a flush, for which the final pass has no time.
         if scan.changed:
@@ -229,11 +260,12 @@ class VolumeSender:
                 await self._send_changes(request, name, folder, quiesced.scans[name])
                 await self._rsync(request, name, folder, 0, "--delete")
         for name, scan in quiesced.scans.items():
-            labels = await self._storage.labels(name)
-            await self._send_step(
-                request, TransferStep("seal", name, request.attempt, labels=labels)
-            )
+            await self._seal(request, name)
             self._moved[name] = (request.attempt, scan.fingerprint)
+
+    async def _seal(self, request: SendVolumes, name: str) -> None:
+        labels = await self._storage.labels(name)
+        await self._send_step(request, TransferStep("seal", name, request.attempt, labels=labels))
 
     async def _send_changes(
         self, request: SendVolumes, name: str, folder: Path, scan: FileScan
@@ -264,7 +296,7 @@ class VolumeSender:
                 stdin=listed,
                 pass_fds=[fd],
                 silence=_IDLE_TIMEOUT,
-                allowed=() if request.final else _FILES_CHANGED,
+                allowed=_harmless_statuses(request),
             )
 
         step = TransferStep("rsync", name, request.attempt, size)
@@ -273,6 +305,13 @@ class VolumeSender:
             require_success(await TRANSFER.read_reply(stream, request.addr))
             await stream.send_all(b"!")  # the reply is read, so rsync may start
             await _run_on(stream, client)
+
+
+def _harmless_statuses(request: SendVolumes) -> tuple[int, ...]:
+    if not request.final:
+        return (_NOT_ALL_READ, _VANISHED)
+    # A database's log has the removal of a file, but not all of one that could not be read.
+    return (_VANISHED,) if request.is_live else ()
 
 
 async def _run_on(stream: TlsStream, program: Callable[[int], Awaitable[object]]) -> None:

@@ -14,7 +14,7 @@ import trio
 from swarmlet.errors import InvalidInput
 from swarmlet.features.volumes.archive_stream import ArchiveStream, TakeUpload, UploadReport
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.backups import TAR
+from swarmlet.features.volumes.node.capture import TAR
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.volumes.requests import RESTORE_ID_LABEL, RESTORED_LABEL

@@ -56,9 +56,10 @@ from swarmlet.model.volumes.records import (
     VolumeGroup,
     VolumeOperation,
 )
-from swarmlet.model.volumes.requests import ListBackups, ListedBackup
+from swarmlet.model.volumes.requests import ListBackups, VolumeReply
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.runtime.backoff import retry_on_conflict
+from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import formats
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.repositories import check_of
@@ -93,6 +94,8 @@ class _BackupBody(msgspec.Struct, rename="pascal"):
     #: That volume may exist. Its data is then set aside, or with ``discard`` deleted.
     replace: bool = False
     discard: bool = False
+    #: Restore a database to this moment, in seconds since 1970.
+    until: float = 0
 
 
 async def inspect_request(call: ApiCall) -> ApiResponse:
@@ -311,6 +314,23 @@ def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> Back
     return replace(spec, backup_id=body.backup)
 
 
+def _restore_spec(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> BackupSpec:
+    view = call.backend.view()
+    spec = _backup_spec(view, group, body)
+    if not body.until:
+        return spec
+    if view.format < formats.V0_6:
+        raise formats.older_manager("does not support volume restore --at")
+    if body.backup or labels.is_archive(spec.repository):
+        raise InvalidInput("a restore to a moment needs a repository, and picks its backup itself")
+    if not 0 < body.until * SECOND <= call.backend.now():
+        raise InvalidInput(
+            f"that moment is not in the past: it is now {format_time(call.backend.now())}",
+            advice="check its day and its time zone; without --at, you get the latest commits",
+        )
+    return replace(spec, until=Instant(round(body.until * 1e6) * 1000))
+
+
 # --- backups and restores -------------------------------------------------------------------------
 
 
@@ -350,7 +370,8 @@ async def list_backups(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}/backups``: the complete backups, the oldest first."""
     name, backup, reader = await backup_to_read(call, unpacks=False)
     group = call.backend.view().volumes.get(name) or VolumeGroup(names=(name,))
-    backups = await _read_backups(call, reader, name, backup, _LIST_TIMEOUT)
+    reply = await _read_backups(call, reader, name, backup, _LIST_TIMEOUT, with_spans=True)
+    backups = reply.backups
     verified_at = rfc3339(group.verified_at) if group.verified_id else ""
     record = group.backup_record(backup.repository)
     check = check_of(call.backend.view(), backup.repository, record.repository_id if record else "")
@@ -373,14 +394,21 @@ async def list_backups(call: ApiCall) -> ApiResponse:
         for other in group.backups
         if other not in (record, usual)
     ]
-    warnings: list[str] = []
+    spans = [{"From": rfc3339(span.start), "To": rfc3339(span.end)} for span in reply.spans]
+    warnings = list(reply.warnings)
     if backups:
-        warnings = checks.missing_latest(group, backup.repository, name, backups[-1])
+        warnings += checks.missing_latest(group, backup.repository, name, backups[-1])
     if record and not check.is_lost(record.backup_id):
         if not backups or checks.lacks_latest(record, name, backups[-1]):
             await report_damage(call, name, backup.repository, None)
     return ApiResponse(
-        {"Repository": backup.repository, "Backups": entries, "Notes": notes, "Warnings": warnings}
+        {
+            "Repository": backup.repository,
+            "Backups": entries,
+            "Spans": spans,
+            "Notes": notes,
+            "Warnings": warnings,
+        }
     )
 
 
@@ -425,15 +453,21 @@ def secret_for_node(call: ApiCall, backup: BackupSpec) -> bytes:
 
 
 async def _read_backups(
-    call: ApiCall, node_id: str, name: str, backup: BackupSpec, seconds: float
-) -> Sequence[ListedBackup]:
+    call: ApiCall,
+    node_id: str,
+    name: str,
+    backup: BackupSpec,
+    seconds: float,
+    *,
+    with_spans: bool = False,
+) -> VolumeReply:
     client = VolumeClient(call.backend.nodes())
     view = call.backend.view()
-    request = ListBackups(name, backup, secret_for_node(call, backup))
+    request = ListBackups(name, backup, secret_for_node(call, backup), with_spans)
     reason = "there is no answer"
     with trio.move_on_after(seconds):
         try:
-            return (await client.call(node_id, request)).backups
+            return await client.call(node_id, request)
         except ConnectionLost as exc:
             reason = f"{exc.message}; if it runs an older release, name another with --node"
         except SwarmletError as exc:
@@ -460,7 +494,7 @@ async def _volumes_in_backup(
 ) -> tuple[str, ...]:
     """The volumes in the backup that is to be restored; none if there is no such backup."""
     node_id = _reading_node(call, group, body)
-    backups = await _read_backups(call, node_id, call.params["name"], backup, seconds)
+    backups = (await _read_backups(call, node_id, call.params["name"], backup, seconds)).backups
     chosen = [b.names for b in backups if not b.id or b.id.startswith(backup.backup_id)]
     if not chosen:
         return ()
@@ -481,6 +515,8 @@ async def restore_volume(call: ApiCall) -> ApiResponse:
     stored = view.volumes.get(name) or VolumeGroup(names=(name,))
     node_id = body.node and find_node(view, body.node).id
     if re.fullmatch(labels.VOLUME_NAME, body.repository) and not body.name:
+        if body.until:
+            raise InvalidInput(f"volume {body.repository} has no log, so it has no earlier moments")
         _require_allowed(call, name, body=_BackupBody(name=body.repository))
         return await _restore_from_volume(call, stored, body.repository, node_id)
     _require_allowed(call, name, body=body)
@@ -498,7 +534,7 @@ async def restore_volume(call: ApiCall) -> ApiResponse:
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
         # In a deployer's view, another stack's volume would look vacant, and be asked for too.
         names = (name, *user_requests.restorable_with(call.unfiltered.view(), set(saved) - {name}))
-        backup = _backup_spec(view, group, body)
+        backup = _restore_spec(call, group, body)
         return user_requests.restore(view, group, _restore_operation(node_id, names, backup, ident))
 
     # A volume that was removed is known only by its backups.
@@ -524,7 +560,7 @@ async def _restore_as(
     view = call.backend.view()
     name = call.params["name"]
     _require_upgraded(view, "volume restore --as")
-    backup = _backup_spec(view, source, body)
+    backup = _restore_spec(call, source, body)
     saved = await _require_backup(call, source, backup, body)
     sources = {body.name: name} | {f"{body.name}-{n}": n for n in saved if n != name}
     way = f"choose another name; to replace its data: swarmlet volume restore --into {body.name}"
@@ -542,7 +578,7 @@ async def _restore_into(
     _require_valid_name(body.name)
     await volume_name(call, body.name)
     _require_upgraded(call.backend.view(), "volume restore --into")
-    backup = _backup_spec(call.backend.view(), source, body)
+    backup = _restore_spec(call, source, body)
     saved = await _require_backup(call, source, backup, body)
     group = call.backend.view().volumes.get(body.name) or await _locate(call, body.name)
     sources = refresh.sources_into(group, body.name, source, name, saved)

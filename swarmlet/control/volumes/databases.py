@@ -1,0 +1,312 @@
+"""Decides which copies of a database count as complete, and what its node is told.
+
+A copy is recorded as complete only after commits wait for it, and they cease to wait only after
+that record is gone. So a recorded copy has every acknowledged commit (docs/design/postgres.md).
+"""
+
+import posixpath
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from swarmlet.control.volumes import checks, settings
+from swarmlet.control.volumes.settings import has_referee
+from swarmlet.model.objects import Service
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.databases import (
+    DatabaseAccess,
+    DatabaseFinding,
+    DatabaseOrder,
+    DatabaseReport,
+    LogPlace,
+    LogReceiver,
+)
+from swarmlet.model.volumes.records import (
+    BackupSpec,
+    DatabaseRecord,
+    OperationKind,
+    OperationPhase,
+    VolumeCopy,
+    VolumeGroup,
+    slot_volumes,
+)
+from swarmlet.runtime.clock import Instant
+from swarmlet.state import formats, volumes
+from swarmlet.state.lookup import node_name
+from swarmlet.state.store import StoreView
+
+
+def service_of(view: StoreView, group: VolumeGroup) -> Service | None:
+    """The service whose label says that a group's volumes have its database."""
+    if group.shared or view.format < formats.V0_6:
+        return None
+    owners = filter(None, (view.service(service_id) for service_id, _ in group.owners))
+    return next((owner for owner in owners if labels.DATABASE.read(owner.spec.labels)), None)
+
+
+def with_record(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
+    """Begin the record of a database, or end the terms of one whose label is gone."""
+    record = group.database
+    if service := service_of(view, group):
+        record = record or DatabaseRecord(series=_series(now), service_id="")
+        return replace(group, database=replace(record, service_id=service.id))
+    if record and not (record.path and view.node(group.primary)):
+        group = replace(group, database=None)  # no node has settings to remove
+    return without_terms(group)
+
+
+def _series(number: int) -> str:
+    return f"{number:x}"
+
+
+def without_terms(group: VolumeGroup) -> VolumeGroup:
+    """No copy receives the log, or counts as complete, before it has got a new snapshot."""
+    return replace(group, copies=tuple(_in_term(copy, 0) for copy in group.copies))
+
+
+def as_new_history(group: VolumeGroup, number: int) -> VolumeGroup:
+    """Note that a database no longer continues its log. ``number`` is a time or a log's index."""
+    old = group.database
+    if old is None:
+        return group
+    record = DatabaseRecord(series=_series(number), service_id=old.service_id, path=old.path)
+    return replace(without_terms(group), database=record)
+
+
+def with_new_snapshot(
+    view: StoreView, group: VolumeGroup, copy: VolumeCopy, previous: VolumeCopy | None
+) -> VolumeCopy:
+    """A copy that was just made, with the term in which its node receives the log."""
+    if access(view, group) is None:
+        return copy
+    if previous and previous.term:
+        kept = _in_term(copy, previous.term, may_take_over=previous.may_take_over)
+        return replace(kept, is_complete=previous.is_complete)
+    return _in_next_term(view, group, copy)
+
+
+def _in_term(copy: VolumeCopy, term: int, *, may_take_over: bool = False) -> VolumeCopy:
+    return replace(copy, term=term, is_complete=False, may_take_over=may_take_over)
+
+
+def _in_next_term(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> VolumeCopy:
+    """The log's index makes the term unique, as long as one write begins only one."""
+    return _in_term(copy, view.index, may_take_over=has_referee(view, group.primary, copy.node_id))
+
+
+def access(view: StoreView, group: VolumeGroup) -> DatabaseAccess | None:
+    """What nodes need to copy or back up a group's database; None if they treat it as files."""
+    service = service_of(view, group)
+    record = group.database
+    if service is None or record is None or not record.path or record.error:
+        return None
+    # Another service's files may need the pause, as those of SQLite do.
+    is_alone = set(group.names) <= set(_volumes_of(group, service))
+    return DatabaseAccess(
+        service_id=service.id,
+        path=record.path,
+        series=record.series,
+        is_live=is_alone,
+    )
+
+
+def _volumes_of(group: VolumeGroup, service: Service) -> list[str]:
+    slot = dict(group.owners)[service.id]
+    return list(slot_volumes(service.spec.task_template, service.id, service.spec.name, slot))
+
+
+def is_unexamined(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a database's node has yet to say where its data is. A copy would pause it."""
+    record = group.database
+    if record is None or record.path or record.error or service_of(view, group) is None:
+        return False
+    return any(t.is_active and t.running_at for t in volumes.tasks_of(view, *group.names))
+
+
+# --- orders and reports -----------------------------------------------------------------------
+
+
+def takes_orders(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether the primary may be told about its receivers now."""
+    if group.database is None or group.empty or not settings.is_ready(view, group.primary):
+        return False
+    if service_of(view, group) is None and any(copy.term for copy in group.copies):
+        return False  # the record of a complete copy must end before the wait for it does
+    op = group.operation
+    # An install takes its copy off the list. An order without it would release the commits of a
+    # node that is about to be replaced, and it would acknowledge them beside the new one.
+    return op is None or not (
+        op.phase is OperationPhase.INSTALL or op.kind is OperationKind.FAILOVER
+    )
+
+
+def _saves_log(view: StoreView, group: VolumeGroup) -> bool:
+    has_backups = labels.REPOSITORY.name in volumes.group_labels(view, group)
+    return has_backups and not view.is_rehearsal and access(view, group) is not None
+
+
+def log_backups(view: StoreView, group: VolumeGroup) -> BackupSpec | None:
+    """The place of the backups that a database's log goes with; None while it has none."""
+    if not _saves_log(view, group):
+        return None
+    backup = settings.usual_backup_spec(view, group)
+    # The first backup creates the repository, beside which the log is kept.
+    return backup if backup and group.backup_record(backup.repository) else None
+
+
+def order(
+    view: StoreView, group: VolumeGroup, addrs: Mapping[str, str], secret: bytes, now: Instant
+) -> DatabaseOrder:
+    """The order for the primary. ``secret`` opens the place of :func:`log_backups`."""
+    record = group.database
+    assert record is not None
+    bare = DatabaseOrder(
+        names=group.names, attempt=group.version, service_id=record.service_id, path=record.path
+    )
+    service = service_of(view, group)
+    if service is None:
+        return replace(bare, is_over=True)
+    receivers = (
+        LogReceiver(
+            node_id=copy.node_id,
+            addr=addrs.get(copy.node_id, ""),
+            term=copy.term,
+            snapshot=copy.snapshot,
+            may_take_over=copy.may_take_over,
+        )
+        for copy in group.copies
+        if copy.term
+    )
+    return replace(
+        bare,
+        mounts=_mounts(group, service),
+        series=record.series,
+        receivers=tuple(receivers),
+        saves_log=_saves_log(view, group),
+        log_place=_log_place(view, group, secret, now),
+    )
+
+
+def _mounts(group: VolumeGroup, service: Service) -> dict[str, str]:
+    slot = dict(group.owners)[service.id]
+    mounts = {}
+    for mount in filter(labels.is_local_volume, service.spec.task_template.container.mounts):
+        name = labels.name_in_slot(mount.source, service.id, service.spec.name, slot)
+        subpath = mount.volume_options.subpath if mount.volume_options else ""
+        if name in group.names:
+            mounts[posixpath.normpath(mount.target)] = posixpath.join(name, subpath)
+    return mounts
+
+
+def _log_place(view: StoreView, group: VolumeGroup, secret: bytes, now: Instant) -> LogPlace | None:
+    backup = log_backups(view, group)
+    record = backup and group.backup_record(backup.repository)
+    if not (backup and record):
+        return None
+    return LogPlace(
+        repository=backup.repository,
+        repository_id=record.repository_id,
+        secret=secret,
+        backup_id=record.backup_id,
+        lost_hosts=checks.lost_hosts(view, now),
+    )
+
+
+def after_report(
+    view: StoreView, group: VolumeGroup, sent: DatabaseOrder, report: DatabaseReport, now: Instant
+) -> VolumeGroup:
+    """The group after its primary has answered an order."""
+    record = group.database
+    if record is None or not takes_orders(view, group) or sent.path != record.path:
+        return group
+    if sent.is_over:
+        return group if service_of(view, group) else replace(group, database=None)
+    if sent.series != record.series:
+        return group  # the report is about data that has been replaced since
+    finding = report.finding
+    if finding and finding.path not in {"", record.path}:
+        found = replace(group, database=replace(record, path=finding.path))
+        return _with_finding(as_new_history(found, now), finding)
+    if report.has_gone_back:
+        return as_new_history(group, now)
+    if finding:
+        group = _with_finding(group, finding)
+    return _with_log_report(view, _with_receivers_report(view, group, sent, report), report)
+
+
+def _with_finding(group: VolumeGroup, finding: DatabaseFinding) -> VolumeGroup:
+    assert group.database is not None
+    copy_error = finding.obstacle or group.database.copy_error
+    record = replace(group.database, error=finding.error, copy_error=copy_error)
+    return replace(without_terms(group) if finding.error else group, database=record)
+
+
+def event_of(view: StoreView, before: VolumeGroup, after: VolumeGroup) -> str:
+    """The warning for what a report has changed, which outlasts the problem; "" for none."""
+    in_step = {copy.node_id for copy in after.copies if copy.is_complete}
+    is_used = any(task.is_active for task in volumes.tasks_of(view, *after.names))
+    for copy in before.copies:
+        if copy.is_complete and copy.node_id not in in_step and is_used:
+            return f"commits no longer wait for the copy on {node_name(view, copy.node_id)}"
+    if after.owed_since != before.owed_since:
+        return "the database's log does not follow its latest backup, so a new one is made"
+    return ""
+
+
+def _with_receivers_report(
+    view: StoreView, group: VolumeGroup, sent: DatabaseOrder, report: DatabaseReport
+) -> VolumeGroup:
+    assert group.database is not None
+    asked = {receiver.term for receiver in sent.receivers}
+    for copy in group.copies:
+        if copy.term not in asked:
+            continue
+        reported = _reported(view, group, copy, report)
+        error = report.failures.get(copy.term, "")
+        if reported == copy and error in {"", group.database.copy_error}:
+            continue
+        record = group.database
+        if error or reported.is_complete:
+            record = replace(record, copy_error=error)
+        # Only one, because of :func:`_in_next_term`. The next report has the others again.
+        copies = tuple(reported if other == copy else other for other in group.copies)
+        return replace(group, copies=copies, database=record)
+    return group
+
+
+def _reported(
+    view: StoreView, group: VolumeGroup, copy: VolumeCopy, report: DatabaseReport
+) -> VolumeCopy:
+    """A copy after a report. A new term releases the commits that wait for it."""
+    is_required = copy.term in report.required
+    is_used = any(task.is_active for task in volumes.tasks_of(view, *group.names))
+    must_end = (
+        copy.term in report.lost
+        # The database's node has stopped waiting, or somebody has changed its settings.
+        or (copy.is_complete and not is_required)
+        # Else a plain container on the volume of a stopped service could not commit.
+        or (is_required and not is_used)
+        or copy.may_take_over != has_referee(view, group.primary, copy.node_id)
+    )
+    if must_end:
+        return _in_next_term(view, group, copy)
+    if copy.term in report.failures and settings.is_ready(view, copy.node_id):
+        return _in_term(copy, 0)  # the database may no longer have the log that it lacks
+    return replace(copy, is_complete=True) if copy.term in report.complete else copy
+
+
+def _with_log_report(view: StoreView, group: VolumeGroup, report: DatabaseReport) -> VolumeGroup:
+    record = group.database
+    assert record is not None
+    backup = log_backups(view, group)
+    if backup is None:
+        return replace(group, database=replace(record, log_error="", unreached_backup=""))
+    if report.log_error is None:
+        return group
+    unreached = report.unreached_backup if group.is_latest(report.unreached_backup) else ""
+    # Once for each backup: a user may cancel the new one.
+    if unreached not in {"", record.unreached_backup}:
+        group = replace(group, owed_since=group.owed_since or view.index)
+    # A store may word its error differently each time. That is not worth a write.
+    error = record.log_error if record.log_error and report.log_error else report.log_error
+    return replace(group, database=replace(record, log_error=error, unreached_backup=unreached))

@@ -1,0 +1,1 @@
+"""A node's work for a PostgreSQL in its volumes (docs/design/postgres.md)."""

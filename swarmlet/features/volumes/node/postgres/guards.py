@@ -1,0 +1,262 @@
+"""The databases of which this node is the primary, and their orders in ``databases.json``."""
+
+import math
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.features.base import FeatureContext
+from swarmlet.features.volumes.messages import GUARD_DATABASE, SHIP_LOG, GuardDatabase
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.postgres.folder import DataFolder
+from swarmlet.features.volumes.node.postgres.guard import DatabaseGuard
+from swarmlet.features.volumes.node.postgres.server import find_container, find_server
+from swarmlet.features.volumes.node.postgres.shipper import LogShipper
+from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.volumes.databases import DatabaseOrder, DatabaseReport, volume_of
+from swarmlet.runtime import durable
+from swarmlet.runtime.wakeup import Wakeup
+
+log = structlog.get_logger(__name__)
+
+FILE: Final = "databases.json"
+
+#: Seconds for which an answer to the leader waits for news.
+ANSWER_WITHIN: Final = 3.0
+
+_SUPERSEDED: Final = "a later order has taken over"
+
+
+class _OrdersFile(msgspec.Struct):
+    format: int = 1
+    orders: list[DatabaseOrder] = []
+
+
+class _Guarded:
+    """One database, with its two kinds of work."""
+
+    def __init__(self, guard: DatabaseGuard, shipper: LogShipper) -> None:
+        self.guard = guard
+        self.shipper = shipper
+        self.scope = trio.CancelScope()
+        self.has_ended = trio.Event()
+
+    async def run(self) -> None:
+        try:
+            with self.scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self.guard.run)
+                    nursery.start_soon(self.shipper.run)
+        finally:
+            self.has_ended.set()
+
+    def report(self) -> DatabaseReport | None:
+        report = self.guard.report()
+        if report is None or self.guard.order.log_place is None:
+            return report
+        return replace(
+            report,
+            log_error=self.shipper.error,
+            unreached_backup=self.shipper.unreached_backup,
+            has_gone_back=self.shipper.has_gone_back,
+        )
+
+
+class DatabaseGuards:
+    """Methods raise SwarmletError or OSError."""
+
+    def __init__(self, context: FeatureContext, storage: VolumeStorage) -> None:
+        self._engine = context.engine
+        self._nodes = context.nodes
+        self._ledger = context.agent.volume_ledger
+        self._directory = context.directory
+        self._storage = storage
+        self._guarded: dict[str, _Guarded] = {}
+        self._to_start, self._starts = trio.open_memory_channel[_Guarded](math.inf)
+        self._lock = trio.Lock()
+        self._is_loaded = False
+        self._changes = Wakeup()
+        context.nodes.handle(GUARD_DATABASE, self._answer)
+        context.nodes.handle(SHIP_LOG, self._ship_now)
+
+    @property
+    def _path(self) -> Path:
+        return self._directory / FILE
+
+    async def run(self) -> None:
+        """Go on with the orders of the daemon before this one, and run those that come."""
+        async with trio.open_nursery() as nursery:
+            if self._ledger.attempts:  # each order leaves a fencing token
+                async with self._lock:
+                    await self._load()
+            async for guarded in self._starts:
+                nursery.start_soon(guarded.run)
+
+    async def _load(self) -> None:
+        if self._is_loaded:
+            return
+        self._is_loaded = True
+        try:
+            stored = msgspec.json.decode(await trio.Path(self._path).read_bytes(), type=_OrdersFile)
+        except FileNotFoundError:
+            return
+        except (OSError, msgspec.DecodeError) as exc:  # the leader repeats its orders
+            log.warning("database-orders-not-read", path=str(self._path), reason=str(exc))
+            return
+        for order in stored.orders:
+            # An older order would release the receivers of a later one that was not saved.
+            if not self._is_superseded(order):
+                self._start(order)
+
+    async def _save(self) -> None:
+        orders = [_as_stored(guarded.guard.order) for guarded in self._guarded.values()]
+        data = msgspec.json.encode(_OrdersFile(orders=orders))
+        await trio.to_thread.run_sync(durable.replace_file, self._path, data)
+
+    def _start(self, order: DatabaseOrder) -> _Guarded:
+        notify = self._changes.notify
+        guard = DatabaseGuard(self._engine, self._nodes, self._storage, order, notify)
+        guarded = _Guarded(
+            guard, LogShipper(self._storage, guard.folder, lambda: guard.order, notify)
+        )
+        self._guarded[volume_of(order.path)] = guarded
+        self._to_start.send_nowait(guarded)
+        return guarded
+
+    def _is_superseded(self, order: DatabaseOrder) -> bool:
+        return self._ledger.attempts.get(_fence(volume_of(order.path)), 0) > order.attempt
+
+    # --- orders ---------------------------------------------------------------------------------
+
+    async def _answer(self, request: GuardDatabase, _caller: str) -> DatabaseReport:
+        """Follow an order, and reply as soon as there is news for the leader."""
+        order = request.order
+        if not order.path:
+            container = await find_container(self._engine, order.service_id, order.names)
+            return DatabaseReport(finding=container and container.finding(order.mounts))
+        try:
+            with trio.CancelScope(shield=True):  # the leader hangs up when it has a newer order
+                guarded = await self._follow(order)
+        except OSError as exc:
+            raise FailedPrecondition(f"the database's settings cannot be changed: {exc}") from exc
+        if guarded is None:
+            return DatabaseReport()
+        with trio.move_on_after(ANSWER_WITHIN):
+            while guarded.report() in (None, request.known):
+                await self._changes.wait()
+        if report := guarded.report():
+            return report
+        raise FailedPrecondition("the database's folder cannot be read")
+
+    async def _follow(self, order: DatabaseOrder) -> _Guarded | None:
+        volume = volume_of(order.path)
+        async with self._lock:
+            await self._load()
+            # A former leader's order lacks later terms, and would release their receivers.
+            if self._is_superseded(order):
+                raise FailedPrecondition(_SUPERSEDED)
+            guarded = self._guarded.get(volume)
+            if guarded and (guarded.guard.order.path != order.path or order.is_over):
+                await self._dismiss(volume)
+                guarded = None
+            is_new = guarded is None or _content(guarded.guard.order) != _content(order)
+            if is_new:
+                await self._raise_fence(volume, order.attempt)
+            if order.is_over:
+                await self._release(order)
+                return None
+            if guarded is None:
+                guarded = self._start(order)
+                await self._save_or_warn()
+                return guarded
+            earlier = guarded.guard.order
+            guarded.guard.follow(order)
+            if _log_of(earlier) != _log_of(order):
+                guarded.shipper.wake()
+            if is_new:
+                await self._save_or_warn()
+            return guarded
+
+    async def _save_or_warn(self) -> None:
+        """A full disk must not keep the commits waiting for a receiver that is lost."""
+        try:
+            await self._save()
+        except OSError as exc:
+            log.warning("database-orders-not-saved", path=str(self._path), reason=str(exc))
+            with suppress(OSError):  # else the next daemon would follow an older order
+                await trio.Path(self._path).unlink()
+
+    async def _raise_fence(self, volume: str, attempt: int) -> None:
+        attempts = self._ledger.attempts
+        attempts[_fence(volume)] = max(attempts.get(_fence(volume), 0), attempt)
+        await self._ledger.save()
+
+    async def _ship_now(self, volume: str, _caller: str) -> None:
+        if guarded := self._guarded.get(volume):
+            await guarded.shipper.ship_now()
+
+    # --- the end --------------------------------------------------------------------------------
+
+    async def dismiss(self, names: Collection[str], attempt: int) -> None:
+        """Leave ordinary databases in volumes whose tasks have ended, and refuse earlier orders."""
+        async with self._lock:
+            await self._load()
+            for volume in sorted(self._guarded.keys() & set(names)):
+                await self._raise_fence(volume, attempt + 1)
+                await self._dismiss(volume)
+
+    async def dismiss_all(self) -> None:
+        """Before this node leaves. Its servers are not told: a copy may be taking over."""
+        async with self._lock:
+            await self._load()
+            for volume in list(self._guarded):
+                await self._dismiss(volume)
+
+    async def _dismiss(self, volume: str) -> None:
+        guarded = self._guarded.pop(volume)
+        guarded.scope.cancel()
+        await guarded.has_ended.wait()
+        try:
+            await files.in_own_thread((await guarded.guard.folder()).make_ordinary)
+        except (SwarmletError, OSError) as exc:  # it must not keep the data from being set aside
+            if not isinstance(exc, NotFound):
+                log.warning("database-settings-left", volume=volume, reason=str(exc))
+        await self._save_or_warn()
+
+    async def _release(self, order: DatabaseOrder) -> None:
+        """Remove swarmlet's settings from a database that may go on running."""
+        volume = volume_of(order.path)
+        top = await self._storage.find(volume)
+        if top is None:
+            return
+        folder = DataFolder(top, order.path)
+        await files.in_own_thread(folder.make_ordinary)
+        container = await find_container(self._engine, order.service_id, [volume])
+        server = container and await find_server(self._engine, container, folder)
+        if server:
+            await server.reload()
+
+
+def _fence(volume: str) -> str:
+    return f"{volume}/database"
+
+
+def _as_stored(order: DatabaseOrder) -> DatabaseOrder:
+    """Without the secret of the backups, which stays in memory."""
+    return replace(order, log_place=None)
+
+
+def _content(order: DatabaseOrder) -> DatabaseOrder:
+    return replace(_as_stored(order), attempt=0)
+
+
+def _log_of(order: DatabaseOrder) -> tuple[str, ...]:
+    place = order.log_place
+    return (order.series, place.repository, place.backup_id) if place else ()

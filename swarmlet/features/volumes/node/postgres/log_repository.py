@@ -1,0 +1,146 @@
+"""The restic repository with the log of one database, below that of its backups.
+
+It is a repository of its own, because the log cannot wait for the locks of other volumes' backups.
+Its password is the key of the outer one, so whoever can open the backups can open their log.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Self
+from urllib.parse import quote, unquote
+
+import msgspec
+import trio
+
+from swarmlet.features.volumes.node import damage, files
+from swarmlet.features.volumes.node.postgres.folder import DataFolder
+from swarmlet.features.volumes.node.restic import (
+    Backup,
+    Repository,
+    RepositoryMissing,
+    Snapshot,
+    SnapshotSummary,
+)
+from swarmlet.model.volumes import wal
+from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
+from swarmlet.model.volumes.log_pieces import LogBase, LogPiece
+from swarmlet.runtime.clock import Instant
+
+#: The one folder of each piece.
+FOLDER: Final = "wal"
+
+
+class _MasterKey(msgspec.Struct):
+    encrypt: str
+
+
+async def backup_tags(database: DatabaseAccess | None, top: Path) -> list[str]:
+    """The tags that say where a backup has its database, and which log follows it.
+
+    ``top`` has the files of the database's volume. Raises FailedPrecondition or OSError.
+    """
+    assert database is not None
+    last = await files.in_own_thread(DataFolder(top, database.path).last_segment)
+    series = last.series(database.series)
+    return [f"pgdata:{quote(database.path)}", f"series:{series}", f"segment:{last.name}"]
+
+
+def database_path(backup: Backup) -> str:
+    """The data folder of the database in a backup, with its volume; "" if it has none."""
+    return unquote(dict(backup.database).get("pgdata", ""))
+
+
+def base_of(backup: Backup) -> LogBase | None:
+    segment = dict(backup.database).get("segment", "")
+    if not wal.SEGMENT.fullmatch(segment):
+        return None
+    return LogBase(backup.id, backup.data_at, dict(backup.database).get("series", ""), segment)
+
+
+def bases_of(backups: Iterable[Backup], volume: str) -> list[LogBase]:
+    """The backups that have a database in this volume, the latest last."""
+    own = (backup for backup in backups if volume_of(database_path(backup)) == volume)
+    return list(filter(None, map(base_of, own)))
+
+
+class LogRepository:
+    """Methods raise FailedPrecondition or OSError."""
+
+    def __init__(self, repository: Repository) -> None:
+        self._repository = repository
+
+    @classmethod
+    async def below(cls, backups: Repository, volume: str) -> Self:
+        key = msgspec.json.decode(await backups.read_master_key(), type=_MasterKey)
+        return cls(backups.below(f"log/{volume}", key.encrypt))
+
+    async def create(self) -> None:
+        """Create the repository, unless it is there."""
+        await self._repository.open(create=True)
+
+    async def pieces(self) -> list[LogPiece]:
+        """All pieces; none if the store clearly says that there is no such repository."""
+        with suppress(RepositoryMissing):
+            return list(filter(None, map(_piece_of, await self._repository.snapshots())))
+        return []
+
+    async def save(self, piece: LogPiece, parent: str, top: Path) -> LogPiece:
+        """Save the files in ``FOLDER`` below ``top`` as a piece, and return it with its ID."""
+        tags = {
+            "series": piece.series,
+            "first": piece.first,
+            "last": piece.last,
+            "at": piece.at,
+            "branched": piece.branched_at,
+            "backup": piece.backup_id,
+        }
+        output = await self._repository.run(
+            *("backup", "--json", "--quiet", FOLDER),
+            f"--parent={parent}" if parent else "--force",
+            *(f"--tag={kind}:{value}" for kind, value in tags.items()),
+            cwd=top,
+        )
+        return piece._replace(id=SnapshotSummary.of(output).snapshot_id)
+
+    async def unpack(self, pieces: Sequence[LogPiece], work: Path) -> Path:
+        """Write the segments of a chain into one folder below ``work``, and return that."""
+        target = trio.Path(work, "pieces")
+        await target.mkdir()
+        for piece in pieces:
+            folder = trio.Path(work, piece.id)
+            async with files.keeping_reserve(work):
+                argv = ("restore", "--verify", "--no-lock", piece.id, f"--target={folder}")
+                await self._repository.run(*argv)
+            if await (folder / FOLDER).is_symlink():
+                continue  # anybody may have written the piece, and the link may lead anywhere
+            for file in await (folder / FOLDER).iterdir():
+                await file.rename(target / file.name)  # a later piece has more of a segment
+        return Path(target)
+
+    async def remove(self, idents: Collection[str]) -> None:
+        await self._repository.remove(sorted(idents), prunes=True)
+
+    async def damaged(self, pieces: Collection[LogPiece], work: damage.WorkFolder) -> set[str]:
+        """Mend the index, so that lost data is saved again. Returns the pieces that lack some."""
+        if await damage.inspect(self._repository) is None:
+            return set()
+        async with damage.inspecting(self._repository, work) as inspector:
+            return await inspector.damaged([piece.id for piece in pieces], await inspector.repair())
+
+
+def _piece_of(snapshot: Snapshot) -> LogPiece | None:
+    def text(kind: str) -> str:
+        return "".join(snapshot.values(kind))
+
+    if not (wal.SEGMENT.fullmatch(text("first")) and wal.SEGMENT.fullmatch(text("last"))):
+        return None
+    return LogPiece(
+        id=snapshot.id,
+        series=text("series"),
+        first=text("first"),
+        last=text("last"),
+        at=Instant(snapshot.number("at") or 0),
+        branched_at=Instant(snapshot.number("branched") or 0),
+        backup_id=text("backup"),
+    )

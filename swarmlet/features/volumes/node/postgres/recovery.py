@@ -1,0 +1,166 @@
+"""Brings the database of an unpacked backup forward to a moment, or to the end of its saved log."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.messages import RequestRefused
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.postgres import log_repository, replay
+from swarmlet.features.volumes.node.postgres.folder import DataFolder
+from swarmlet.features.volumes.node.postgres.log_repository import LogRepository
+from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
+from swarmlet.features.volumes.node.restic import Backup, Repository
+from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.volumes import log_pieces
+from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
+from swarmlet.model.volumes.labels import DATABASE
+from swarmlet.model.volumes.log_pieces import END_OF_LOG, LogPiece, LogSpan
+from swarmlet.model.volumes.requests import FetchVolumes
+from swarmlet.runtime.clock import Instant, format_time
+
+
+class Recovered(NamedTuple):
+    #: The time up to which the log was replayed; 0 if none was.
+    replayed_to: Instant = Instant(0)
+    warnings: tuple[str, ...] = ()
+
+
+def _database_volume(backups: Sequence[Backup]) -> str:
+    """The volume with the database in the latest of these backups that has one; "" for none."""
+    paths = filter(None, map(log_repository.database_path, reversed(backups)))
+    return volume_of(next(paths, ""))
+
+
+async def read_spans(repository: Repository, backups: Sequence[Backup]) -> list[LogSpan]:
+    """The times to which some backups can be brought. Raises FailedPrecondition or OSError."""
+    volume = _database_volume(backups)
+    if not volume:
+        return []
+    pieces = await (await LogRepository.below(repository, volume)).pieces()
+    usable = (backup for backup in backups if not backup.failure)
+    return log_pieces.spans(log_repository.bases_of(usable, volume), pieces)
+
+
+class LogRecovery:
+    """The part of one restore or verification that concerns the log.
+
+    Methods raise SwarmletError or OSError.
+    """
+
+    def __init__(
+        self,
+        storage: VolumeStorage,
+        runner: ProgramRunner,
+        repository: Repository,
+        request: FetchVolumes,
+    ) -> None:
+        self._storage = storage
+        self._runner = runner
+        self._repository = repository
+        self._request = request
+        spec = request.backup
+        is_backup_alone = request.installs and spec.backup_id and not spec.until
+        #: The moment that is asked for; 0 for a backup as it is.
+        self._until = Instant(0) if is_backup_alone else spec.until or END_OF_LOG
+        self._listed: tuple[LogRepository, list[LogPiece]] | None = None
+
+    @property
+    def has_moment(self) -> bool:
+        return 0 < self._until < END_OF_LOG
+
+    async def _log(self, volume: str) -> tuple[LogRepository, list[LogPiece]]:
+        if self._listed is None:
+            repository = await LogRepository.below(self._repository, volume)
+            self._listed = repository, await repository.pieces()
+        return self._listed
+
+    async def backup_for_moment(self, name: str) -> str:
+        """The ID of the latest backup of a volume from which the log reaches the moment."""
+        listed = await self._repository.backups()
+        usable = [
+            backup
+            for backup in listed
+            if name in backup.names and not (backup.failure or backup.id in self._request.refuted)
+        ]
+        volume = _database_volume(usable)
+        if not volume:
+            raise RequestRefused(f"no backup of volume {name} has a database's log")
+        _, pieces = await self._log(volume)
+        bases = log_repository.bases_of(usable, volume)
+        for base in reversed(bases):
+            chain = log_pieces.chain_from(base, pieces)
+            if base.data_at <= self._until and log_pieces.up_to(chain, self._until):
+                return base.backup_id
+        spans = "; ".join(map(str, log_pieces.spans(bases, pieces)[-5:])) or "none"
+        raise RequestRefused(
+            f"the saved log does not reach {format_time(self._until)}; the latest times that can "
+            f"be restored are: {spans}"
+        )
+
+    async def bring_forward(self, backup: Backup, later: Sequence[Backup], work: Path) -> Recovered:
+        """Replay the log onto a backup that is unpacked in ``work``, as far as was asked."""
+        base = log_repository.base_of(backup)
+        path = log_repository.database_path(backup)
+        if base is None or volume_of(path) not in await files.in_own_thread(lambda: _volumes(work)):
+            return Recovered()
+        folder = DataFolder(work / volume_of(path) / "_data", path)
+        await files.in_own_thread(folder.make_ordinary)
+        if not self._until:
+            return Recovered()
+        database = self._request.database
+        if database is None or not database.image:
+            return self._without_log(f"no service with the label {DATABASE.name} mounts it")
+        # A verification of an earlier backup needs no log that a later one replaces.
+        end = later[0].data_at if later and not self._request.installs else self._until
+        try:
+            _, pieces = await self._log(volume_of(path))
+            chain = log_pieces.chain_from(base, pieces)
+            needed = log_pieces.up_to(chain, end) or chain
+            if needed:
+                await self._replay(database, folder, needed)
+        except FailedPrecondition as exc:
+            way = f"for the backup without later commits, use --backup {backup.id[:8]}"
+            raise FailedPrecondition(f"{exc.message}; {way}") from exc
+        if self.has_moment:
+            return Recovered(self._until)
+        reached = max(backup.data_at, needed[-1].at) if needed else backup.data_at
+        if end == END_OF_LOG and log_pieces.has_gap(base, pieces):
+            return self._at_gap(reached)
+        return Recovered(reached) if needed else self._without_log("none of them is saved")
+
+    async def _replay(
+        self, database: DatabaseAccess, folder: DataFolder, pieces: Sequence[LogPiece]
+    ) -> None:
+        volume = volume_of(folder.path)
+        repository, _ = await self._log(volume)
+        name = replay.container_name(f"{self._request.attempt}-{self._request.names[0]}")
+        async with self._storage.work_folder() as work:
+            log = await repository.unpack(pieces, work)
+            run = replay.Replay(self._runner, database, folder, work)
+            async with files.keeping_reserve(work):
+                shortfall = await run.run(name, log, self._until if self.has_moment else None)
+        if shortfall:
+            raise FailedPrecondition(shortfall)
+
+    def _without_log(self, reason: str) -> Recovered:
+        if self.has_moment:
+            raise RequestRefused(
+                f"the database's log cannot be replayed without its image: {reason}; deploy that "
+                "first, if need be with no replica"
+            )
+        return Recovered(warnings=(f"any commits since that backup are left out: {reason}",))
+
+    def _at_gap(self, reached: Instant) -> Recovered:
+        text = f"the database's log has a gap after {format_time(reached)}"
+        if not self._request.installs:
+            raise FailedPrecondition(text)
+        return Recovered(reached, (f"{text}, so later commits are missing",))
+
+
+def _volumes(work: Path) -> list[str]:
+    """The volumes that are unpacked in a folder. A link would lead out of it."""
+    root = work.resolve()
+    folders = (entry / "_data" for entry in root.iterdir())
+    return [path.parent.name for path in folders if path.resolve() == path and path.is_dir()]

@@ -1,0 +1,156 @@
+"""The pieces in which a database's log is stored beside its backups, and the moments they reach.
+
+A *series* is one history of one database: a restore begins another. Each piece begins with the
+segment at which the one before it has ended, because that segment was not full then.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from swarmlet.model.volumes.wal import place_of, timeline_of
+from swarmlet.runtime.clock import SECOND, Instant, format_time
+
+#: As the moment of a restore: as late as the log goes.
+END_OF_LOG: Final = Instant(2**63 - 1)
+
+#: So long, the log stays although its backup has expired, if an earlier backup leads to it.
+#: Otherwise a second backup on one day would cost the moments before it.
+_RECENT: Final = 7 * 86_400 * SECOND
+
+#: So long, a piece stays although a later one has replaced it: a restore may be reading it.
+_IN_USE: Final = 600 * SECOND
+
+
+class LogBase(NamedTuple):
+    """A backup onto which the log can be replayed."""
+
+    backup_id: str
+    data_at: Instant
+    series: str
+    #: The last segment that the backup has itself.
+    segment: str
+
+
+class LogPiece(NamedTuple):
+    """A snapshot with the segments from ``first`` to ``last``, and all commits before ``at``."""
+
+    id: str
+    series: str
+    first: str
+    last: str
+    at: Instant
+    #: When the timeline of ``last`` began; 0 for the database's first.
+    branched_at: Instant = Instant(0)
+    #: The latest backup when it was saved. It expires with that one.
+    backup_id: str = ""
+
+
+class LogSpan(msgspec.Struct, frozen=True):
+    """A time to any second of which a database can be restored."""
+
+    start: Instant
+    end: Instant
+
+    def __str__(self) -> str:
+        return f"{format_time(self.start)} to {format_time(self.end)}"
+
+
+def without_superseded(pieces: Iterable[LogPiece]) -> list[LogPiece]:
+    """The pieces in the order of the log, except those of which a later one has all."""
+    ordered = sorted(pieces, key=lambda piece: (piece.last, piece.at))
+    latest = {(piece.series, timeline_of(piece.last), piece.first): piece for piece in ordered}
+    kept = set(latest.values())
+    return [piece for piece in ordered if piece in kept]
+
+
+def later_than(base: LogBase, pieces: Iterable[LogPiece]) -> list[LogPiece]:
+    """The pieces that have log from after a backup, whether or not a gap lies between."""
+    return [
+        piece
+        for piece in without_superseded(pieces)
+        if piece.series == base.series
+        # A node that was cut off goes on saving the timeline that a failover has ended.
+        if timeline_of(piece.last) >= timeline_of(base.segment)
+        if place_of(piece.last) >= place_of(base.segment)
+    ]
+
+
+def chain_from(base: LogBase, pieces: Iterable[LogPiece]) -> list[LogPiece]:
+    """The pieces that follow a backup without a gap, in the order in which they are unpacked."""
+    chain = []
+    reached = place_of(base.segment)
+    for piece in later_than(base, pieces):
+        if place_of(piece.first) <= reached:
+            chain.append(piece)
+            reached = place_of(piece.last)
+    return chain
+
+
+def has_gap(base: LogBase, pieces: Collection[LogPiece]) -> bool:
+    """Whether the newest log cannot be reached from a backup."""
+    return later_than(base, pieces)[-1:] != chain_from(base, pieces)[-1:]
+
+
+def up_to(chain: Sequence[LogPiece], moment: Instant) -> list[LogPiece] | None:
+    """The start of a chain that has all commits before a moment; None if it ends earlier."""
+    # What the former node has saved after a failover lacks the commits of the new one.
+    in_use = (timeline_of(piece.last) for piece in chain if piece.branched_at <= moment)
+    timeline = max(in_use, default="")
+    for count, piece in enumerate(chain, start=1):
+        if piece.at >= moment and timeline_of(piece.last) >= timeline:
+            return list(chain[:count])
+    return None
+
+
+def resume_points(base: LogBase | None, pieces: Collection[LogPiece]) -> list[str]:
+    """The segments with which the next piece could begin, the best first.
+
+    ``base`` is the latest backup, and ``pieces`` are those of its series.
+    """
+    points = []
+    if base:
+        chain = chain_from(base, pieces)
+        points.append(chain[-1].last if chain else base.segment)
+    # Behind a gap, the log goes on for the sake of the backup that is about to be made.
+    return [*points, *(piece.last for piece in without_superseded(pieces)[-1:])]
+
+
+def segments_from(starts: Iterable[str], present: Sequence[str]) -> list[str]:
+    """A database's segments from the first of ``starts`` that it still has; else only its last."""
+    oldest = min(map(place_of, present))
+    for start in starts:
+        if place_of(start) >= oldest and start <= present[-1]:
+            return [segment for segment in present if segment >= start]
+    return [present[-1]]
+
+
+def spans(bases: Iterable[LogBase], pieces: Collection[LogPiece]) -> list[LogSpan]:
+    """The times that can be restored, the earliest first."""
+    found: list[LogSpan] = []
+    for base in sorted(bases, key=lambda base: base.data_at):
+        chain = chain_from(base, pieces)
+        if not chain or chain[-1].at <= base.data_at:
+            continue
+        span = LogSpan(base.data_at, chain[-1].at)
+        if found and span.start <= found[-1].end:
+            earlier = found.pop()
+            span = LogSpan(earlier.start, max(earlier.end, span.end))
+        found.append(span)
+    return found
+
+
+def expired(bases: Sequence[LogBase], pieces: Collection[LogPiece], now: Instant) -> set[str]:
+    """The IDs of the pieces that no backup needs. ``bases`` are all that exist, the latest last."""
+    kept: set[LogPiece] = set()
+    for base in bases:
+        chain = chain_from(base, pieces)
+        own = [count for count, p in enumerate(chain, start=1) if p.backup_id == base.backup_id]
+        # Its chain begins with pieces from before the database's node has learnt of the backup.
+        kept.update(chain if base == bases[-1] else chain[: max(own, default=0)])
+        kept.update(piece for piece in chain if now - piece.at < _RECENT)
+    # A backup that is still being made needs the log since its start, also behind a gap.
+    made_at = bases[-1].data_at if bases else 0
+    kept.update(piece for piece in without_superseded(pieces) if piece.at >= made_at)
+    return {piece.id for piece in pieces if piece not in kept and now - piece.at > _IN_USE}

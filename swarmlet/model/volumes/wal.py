@@ -1,0 +1,97 @@
+"""What swarmlet reads of PostgreSQL's write-ahead log: the names of its files, and page headers.
+
+The log is cut into *segments*. A segment's name is its *timeline*, which grows with each replay,
+and then its place in the log. Both have a fixed length, so names are compared as text.
+"""
+
+import re
+import struct
+from typing import Final, NamedTuple
+
+SEGMENT: Final = re.compile(r"[0-9A-F]{24}")
+
+#: The file that says where a timeline has branched off from the earlier ones.
+HISTORY: Final = re.compile(r"[0-9A-F]{8}\.history")
+
+#: The suffix of the segment that ``pg_receivewal`` is still writing.
+PARTIAL: Final = ".partial"
+
+#: The header of each page: its position in the log, and the bytes left of an earlier record.
+_PAGE_HEADER: Final = struct.Struct("=8xQI4x")
+
+#: A segment's first page goes on with the database's ID, and the sizes of segments and pages.
+FIRST_HEADER: Final = struct.Struct("=8xQ8xQII")
+
+_ALIGNMENT: Final = 8
+_PAGE_SIZES: Final = frozenset(1 << bits for bits in range(10, 17))
+
+
+class SegmentHeader(NamedTuple):
+    #: The ID that ``initdb`` has given to the database.
+    system: int
+    position: int
+    page_size: int
+
+
+class SegmentEnd(NamedTuple):
+    """How far a segment is written."""
+
+    length: int
+    #: A position up to which all records are whole, in the last page on which one begins; or 0.
+    position: int
+
+
+def timeline_of(segment: str) -> str:
+    return segment[:8]
+
+
+def place_of(segment: str) -> str:
+    return segment[8:]
+
+
+def header_of(segment: str, data: bytes) -> SegmentHeader | None:
+    """None for a file that is not written yet. PostgreSQL gives old files new names in advance."""
+    if len(data) < FIRST_HEADER.size:
+        return None
+    position, system, size, page_size = FIRST_HEADER.unpack_from(data)
+    expected = (int(segment[8:16], 16) << 32) + int(segment[16:], 16) * size
+    if position != expected or page_size not in _PAGE_SIZES:
+        return None
+    return SegmentHeader(system, position, page_size)
+
+
+def end_of(segment: str, data: bytes) -> SegmentEnd:
+    """Find the last written page. It counts also behind a hole, which a replay must not hide."""
+    header = header_of(segment, data)
+    if header is None:
+        return SegmentEnd(0, 0)
+    length = 0
+    for offset in reversed(range(0, len(data) - _PAGE_HEADER.size, header.page_size)):
+        position, continued = _PAGE_HEADER.unpack_from(data, offset)
+        if position != header.position + offset:
+            continue
+        page = data[offset : offset + header.page_size].rstrip(b"\0")
+        length = length or offset + len(page)
+        first_record = _PAGE_HEADER.size if offset else FIRST_HEADER.size
+        first_record += -(-continued // _ALIGNMENT) * _ALIGNMENT
+        if first_record < len(page):
+            # A record that ends with the page before has its end at this page's start.
+            return SegmentEnd(length, position + first_record if continued else position)
+    return SegmentEnd(length, 0)
+
+
+def parse_position(text: str) -> int:
+    """Parse a position as PostgreSQL prints it, such as ``1/A4F0``. Raises ValueError."""
+    high, low = text.split("/")
+    return (int(high, 16) << 32) + int(low, 16)
+
+
+def format_position(position: int) -> str:
+    return f"{position >> 32:X}/{position & 0xFFFFFFFF:X}"
+
+
+def branch_point(history: str, timeline: str) -> int:
+    """The position at which a history file has left a timeline; 0 if it does not name it."""
+    number = int(timeline, 16)
+    match = re.search(rf"(?m)^{number}\t([0-9A-F]+/[0-9A-F]+)", history)
+    return parse_position(match[1]) if match else 0
