@@ -27,7 +27,13 @@ POSTGRES_DATA: Final = "/var/lib/postgresql/data"
 POSTGRES_ENV: Final = ("TZ=UTC", f"PGDATA={POSTGRES_DATA}", f"PATH={POSTGRES_HOME}/bin:/bin")
 POSTGRES_USER: Final = 70
 
-_POSTGRES_PROGRAMS: Final = ("postgres", "initdb", "psql", "pg_isready", "pg_dump", "pg_amcheck")
+_POSTGRES_PROGRAMS: Final = (
+    *("postgres", "initdb", "psql", "pg_isready", "pg_dump", "pg_amcheck"),
+    *("pg_receivewal", "pg_controldata", "pg_waldump", "pg_basebackup", "pgbench"),
+)
+_POSTGRES_MODULES: Final = ("plpgsql", "dict_snowball", "amcheck", "libpqwalreceiver")
+#: The shell has these built in. As files, they also work as the command of a container.
+_POSTGRES_TOOLS: Final = ("sed", "cp", "false")
 _POSTGRES_UNUSED: Final = re.compile(r"/\d+/(man|extension/(?!plpgsql|amcheck))")
 
 #: Like the official image, it takes POSTGRES_DB, and clients in the network need the password.
@@ -68,9 +74,10 @@ def postgres_image() -> bytes:
 def postgres_root(start: str) -> bytes:
     """A root file system with PostgreSQL, and the script ``start`` as /start."""
     programs = [POSTGRES_HOME / "bin" / name for name in _POSTGRES_PROGRAMS]
-    modules = [POSTGRES_HOME / f"lib/{name}.so" for name in ("plpgsql", "dict_snowball", "amcheck")]
+    modules = [POSTGRES_HOME / f"lib/{name}.so" for name in _POSTGRES_MODULES]
     shared = (Path(f"/usr/share/postgresql/{POSTGRES_HOME.name}"), Path("/usr/share/zoneinfo/UTC"))
     files = {path: path for path in (*programs, *modules, *libraries(programs), *shared)}
+    files |= {Path("/bin") / name: BUSYBOX for name in _POSTGRES_TOOLS}
     user = f"postgres:x:{POSTGRES_USER}:{POSTGRES_USER}::/tmp:/bin/sh\n"
     owners = dict.fromkeys((POSTGRES_DATA[1:], "var/run/postgresql", "tmp"), POSTGRES_USER)
     return root_archive(files, _POSTGRES_UNUSED, {"etc/passwd": user, "start": start}, owners)
