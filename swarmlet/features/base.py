@@ -67,6 +67,9 @@ class NodePart:
         """
         return False
 
+    async def after_leave(self) -> None:
+        """Undo what stays behind in users' data, once the tasks have stopped. Must not fail."""
+
 
 class AgentParts(Protocol):
     session: AgentSession

@@ -307,7 +307,9 @@ class MembershipOperations:
     async def _leave_locked(self, identity: Identity, *, force: bool) -> None:
         if not force:
             raise SwarmLocked(messages.LEAVING_LOCKED)
-        await self._membership_state.build_membership(identity).agent.abandon()
+        membership = self._membership_state.build_membership(identity)
+        await membership.agent.abandon()
+        await _after_leave(membership)
         await self._membership_state.end(keeps_data=False)
         log.info("left-cluster", locked=True)
 
@@ -446,6 +448,12 @@ async def leave_cluster(membership: Membership, *, notify_managers: bool = True)
         log.warning("raft-member-not-removed", reason=str(exc) or "no leader confirmed it in time")
     await membership.send_goodbye(GoodbyeReason.LEAVE)
     await membership.agent.tear_down(notify_managers=notify_managers)
+    await _after_leave(membership)
+
+
+async def _after_leave(membership: Membership) -> None:
+    for part in membership.features.parts:
+        await part.after_leave()
 
 
 # One manager continues alone after a permanent loss of quorum. The intent is saved first, so a

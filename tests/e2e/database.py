@@ -38,6 +38,7 @@ class Database:
 
         task = eventually(only_task, f"db on {host}", within=WITHIN)
         self.host, self.container = host, task["Status"]["ContainerStatus"]["ContainerID"]
+        self.task_id = task["ID"]
 
     def run(self, *words):
         def enter():

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control.sidecars.status import suits_group
-from swarmlet.control.volumes import default_policy, notes, settings
+from swarmlet.control.volumes import databases, default_policy, notes, settings
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model import budgets
 from swarmlet.model.access.roles import Caller
@@ -23,6 +23,7 @@ from swarmlet.model.risks import ACCEPTED, Risk, RiskKind
 from swarmlet.model.specs import Mount, Role, stack_of
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.anchors import is_anchor
+from swarmlet.model.volumes.databases import looks_like_postgres
 from swarmlet.model.volumes.default_policy import SETTING as DEFAULT_POLICY
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.runtime.clock import Instant
@@ -261,8 +262,20 @@ def _one_disk(view: StoreView, data: Sequence[_Data]) -> Risk | None:
         return None
     single.sort(key=lambda each: bool(each.group.backed_up_at))  # a total loss is named first
     cost = "the writes since the last backup" if single[0].group.backed_up_at else "that data"
+    if single[0].group.backed_up_at and databases.log_backups(view, single[0].group):
+        cost = "the commits of the last minute"
     title = f"{_volumes(single, 'is', 'are')} on one disk only, whose loss costs {cost}"
+    if any(map(_postgres_of, single)):
+        title += f"; with {labels.DATABASE.name}=postgres and a copy, PostgreSQL loses no commit"
     return Risk(kind=RiskKind.ONE_DISK, title=title, advice=_copy_advice(view, single))
+
+
+def _postgres_of(data: _Data) -> Service | None:
+    """The service that runs a PostgreSQL on some data, unless a label has named it as one."""
+    if labels.DATABASE.name in data.labels:
+        return None
+    owners = (owner for owner in data.owners if not owner.spec.is_job)
+    return next((o for o in owners if looks_like_postgres(o.spec.task_template.container)), None)
 
 
 def _lacks_copies(view: StoreView, data: _Data) -> bool:
@@ -292,6 +305,8 @@ def _copy_advice(view: StoreView, single: Sequence[_Data]) -> str:
 
 
 def _set_copies(view: StoreView, data: _Data, copies: int) -> str:
+    if copies > 1 and (postgres := _postgres_of(data)):
+        return _update(postgres, f"{labels.DATABASE.flag} postgres {labels.COPIES.flag} {copies}")
     return _update(data.owners[0], _with_policy(view, data, f"{labels.COPIES.flag} {copies}"))
 
 

@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from swarmlet.control.budgets import Gate
-from swarmlet.control.volumes import default_policy, left_data, own_places, protection
+from swarmlet.control.volumes import databases, default_policy, left_data, own_places, protection
 from swarmlet.control.volumes.settings import has_other_data, is_lost
 from swarmlet.model.cron import NEVER
 from swarmlet.model.naming import AS_COMPOSE_LABEL
@@ -32,6 +32,11 @@ from swarmlet.state.task_claims import may_run
 MAX_GROUPS: Final = 10
 
 NEEDS_UPGRADE: Final = "volumes are managed only when all managers run this release of swarmlet"
+
+_NO_REFEREE: Final = (
+    "takes over only by your command: for that to be automatic, the managers must keep their "
+    "majority when either node is lost"
+)
 
 _PHASES: Final = {
     OperationPhase.PREPARE: "copying data",
@@ -61,6 +66,7 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
     if len(view.nodes()) > 1 and not _is_managed_by_other(view, spec):
         for text in _unmanaged_warnings(view, spec):
             yield SpecNotice(text, NoticeCause.VOLUME_UNMANAGED)
+    yield from map(SpecNotice, _database_warnings(view, spec))
     if spec.task_template.container.mounts:
         yield from map(SpecNotice, _writer_warnings(view, spec))
     if not labels.is_opted_out(spec.labels):
@@ -189,6 +195,7 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     yield from progress(view, group)
     yield from _waiting_lines(view, group)
     yield from _copy_lines(view, group)
+    yield from _database_lines(view, group)
     done = (result for result in group.results if result.message and not result.failures)
     for result in filter(None, (*done, group.refusal)):
         yield f"{result.message} ({format_time(result.at)})"
@@ -202,6 +209,27 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
             yield "no next backup: the schedule is never due"
         else:
             yield f"next backup at {schedule.format_time(due)}"
+
+
+def _database_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
+    access = databases.access(view, group)
+    if access is None:
+        return
+    if not access.is_live:
+        yield "copies and backups pause the tasks, because another service has a volume of its own"
+    for copy in (copy for copy in group.copies if copy.is_complete):
+        line = f"commits wait for the copy on node {node_name(view, copy.node_id)}"
+        yield line if copy.may_take_over else f"{line}, which {_NO_REFEREE}"
+
+
+def _database_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    """What the cluster or other services keep the label of a database from doing."""
+    if not labels.DATABASE.read(spec.labels):
+        return
+    if labels.COPIES.get(spec.labels, 1) > 1 and len(view.nodes()) == 2:
+        yield f"in a cluster of two machines, the database's copy {_NO_REFEREE}"
+    if any(network.target == "host" for network in spec.effective_networks):
+        yield "a database in the host's network is only paused and copied like other files"
 
 
 def pause_limit(view: StoreView, group: VolumeGroup) -> int:

@@ -144,10 +144,22 @@ def newest_first(view: StoreView, group: VolumeGroup) -> list[VolumeSource]:
         sources += _backups(view, group)
     # What lacks a volume comes last, however new it is: that volume would start empty.
     sources.sort(key=lambda source: (not source.lacks, source.data_at), reverse=True)
+    if group.database:  # what counts is how far the log goes, not the time of the files
+        sources.sort(key=lambda source: (not source.lacks, _log_rank(group, source)), reverse=True)
     if settings.is_ready(view, group.found_on):
         # It has the last confirmed stamp, so every copy and backup was made from it.
         sources.insert(0, VolumeSource(kind=SourceKind.VOLUME, node_id=group.found_on))
     return sources
+
+
+def _log_rank(group: VolumeGroup, source: VolumeSource) -> int:
+    """2 for a copy with a database's last commits, 1 for backups that lack a minute, else 0."""
+    record = group.database
+    if source.kind is SourceKind.BACKUP:
+        is_saved = record and record.path and not (record.error or record.log_error)
+        return int(bool(is_saved) and not (source.backup_id or source.is_unreadable))
+    is_complete = any(c.is_complete and c.node_id == source.node_id for c in group.copies)
+    return 2 if is_complete and source.kind is SourceKind.COPY else 0
 
 
 def _copies(group: VolumeGroup) -> Iterator[VolumeSource]:
@@ -239,10 +251,14 @@ def ways_to_data(view: StoreView, group: VolumeGroup) -> str:
         command = takeover_command(view, group, group.found_on)
         return f"to use the newest data, which is on {node_name(view, group.found_on)}: {command}"
     ways = [
-        f"from {title_of(view, source)}: {command_for(view, group, source)}"
+        f"from {title_of(view, source)}{_log_note(group, source)}: {command_for(view, group, source)}"
         for source in newest_first(view, group)[:_MAX_ADVISED]
     ]
     return f"to start {'; or '.join(ways)}" if ways else ""
+
+
+def _log_note(group: VolumeGroup, source: VolumeSource) -> str:
+    return ", with the database's log since" if _log_rank(group, source) else ""
 
 
 def recovery_advice(view: StoreView, group: VolumeGroup) -> str:

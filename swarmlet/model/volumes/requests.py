@@ -26,6 +26,9 @@ RESTORE_ID_LABEL: Final = "swarmlet.restore-id"
 #: Label of the container and the volumes that verify a backup.
 VERIFY_LABEL: Final = "swarmlet.verifies"
 
+#: Label of the containers that receive or replay a database's log.
+PROGRAM_LABEL: Final = "swarmlet.database-program"
+
 #: The folder of snapshots. An engine lists it as a volume if it is in the engine's volume folder.
 SNAPSHOTS: Final = "swarmlet-snapshots"
 

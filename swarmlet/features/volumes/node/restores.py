@@ -12,7 +12,7 @@ from swarmlet.features.volumes.messages import VerifyBackup
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.capture import TAR
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
-from swarmlet.features.volumes.node.postgres.recovery import LogRecovery, read_spans
+from swarmlet.features.volumes.node.postgres.moments import LogRestore, read_spans
 from swarmlet.features.volumes.node.reading import BackupReader, explaining_lost_key
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
@@ -116,7 +116,7 @@ class VolumeRestores:
             return _Unpacked(backup, [])
         repository = await self._repository(request)
         reader = BackupReader(repository, sources[0], self._storage.work_folder)
-        log = LogRecovery(self._storage, self._runner, repository, request)
+        log = LogRestore(self._storage, self._runner, repository, request)
         with explaining_lost_key(spec):
             ident = await log.backup_for_moment(sources[0]) if log.has_moment else spec.backup_id
             chosen = await reader.choose(

@@ -112,9 +112,8 @@ class VolumeServer(NodePart):
             if self._ledger.attempts or rpc.SNAPSHOTS in self._ledger.protected:
                 await self.sweep()
 
-    async def before_leave(self, *, force: bool) -> bool:
+    async def after_leave(self) -> None:
         await self._guards.dismiss_all()
-        return False
 
     async def sweep(self) -> None:
         while True:

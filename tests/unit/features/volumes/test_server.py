@@ -58,6 +58,9 @@ class FolderEngine:
         shutil.rmtree(self.folder(name).parent)
         del self.labels[name]
 
+    async def containers(self, **_filters):
+        return []
+
     async def volume_users(self, _names):
         return self.users
 
@@ -72,7 +75,9 @@ def pauser_of(engine, ledger=None):
 def server_of(engine, nodes=None, try_service=None):
     ledger = VolumeLedger(engine.root / "volumes.json")
     agent = mock.AsyncMock(volume_ledger=ledger, pauser=pauser_of(engine, ledger))
-    context = feature_context(engine=engine, agent=agent, nodes=nodes or mock.Mock())
+    context = feature_context(
+        engine=engine, agent=agent, nodes=nodes or mock.Mock(), directory=engine.root
+    )
     with mock.patch.object(server, "VerificationRunner", return_value=mock.Mock(run=try_service)):
         return server.VolumeServer(context)
 

@@ -50,6 +50,9 @@ _PATIENCE_WITHOUT_TCP: Final = 900.0
 #: Seconds by which the end of a connection may come before that of its server.
 _SETTLE: Final = 0.3
 
+#: Seconds for which a daemon that stops tries to release the commits.
+_EXIT_TIME: Final = 3.0
+
 #: The first and the longest pause in seconds before a receiver is tried again.
 _RETRY: Final = (0.5, 5.0)
 
@@ -176,8 +179,17 @@ class DatabaseGuard:
                             await self._write_settings(server.folder)
                         await self._pause()
                 nursery.cancel_scope.cancel()
+        except BaseException:
+            await self._release_before_exit(server)
+            raise
         finally:
             self._server = None
+
+    async def _release_before_exit(self, server: PostgresServer) -> None:
+        """The log travels through this daemon. Without it, only a failover would end the wait."""
+        self._lost.update(self._required or ())
+        with trio.move_on_after(_EXIT_TIME, shield=True), suppress(SwarmletError, OSError):
+            await self._write_settings(server.folder)
 
     def _follow_receivers(
         self, nursery: trio.Nursery, server: PostgresServer, senders: dict[int, trio.CancelScope]

@@ -45,17 +45,20 @@ class _Guarded:
     def __init__(self, guard: DatabaseGuard, shipper: LogShipper) -> None:
         self.guard = guard
         self.shipper = shipper
-        self.scope = trio.CancelScope()
-        self.has_ended = trio.Event()
+        self._scope = trio.CancelScope()
+        self._running = trio.Lock()
 
     async def run(self) -> None:
-        try:
-            with self.scope:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self.guard.run)
-                    nursery.start_soon(self.shipper.run)
-        finally:
-            self.has_ended.set()
+        with self._scope:
+            async with self._running, trio.open_nursery() as nursery:
+                nursery.start_soon(self.guard.run)
+                nursery.start_soon(self.shipper.run)
+
+    async def stop(self) -> None:
+        """Return when its work has ended, or will never begin."""
+        self._scope.cancel()
+        async with self._running:
+            pass
 
     def report(self) -> DatabaseReport | None:
         report = self.guard.report()
@@ -82,6 +85,7 @@ class DatabaseGuards:
         self._to_start, self._starts = trio.open_memory_channel[_Guarded](math.inf)
         self._lock = trio.Lock()
         self._is_loaded = False
+        self._has_left = False
         self._changes = Wakeup()
         context.nodes.handle(GUARD_DATABASE, self._answer)
         context.nodes.handle(SHIP_LOG, self._ship_now)
@@ -160,7 +164,7 @@ class DatabaseGuards:
         async with self._lock:
             await self._load()
             # A former leader's order lacks later terms, and would release their receivers.
-            if self._is_superseded(order):
+            if self._is_superseded(order) or self._has_left:
                 raise FailedPrecondition(_SUPERSEDED)
             guarded = self._guarded.get(volume)
             if guarded and (guarded.guard.order.path != order.path or order.is_over):
@@ -213,7 +217,8 @@ class DatabaseGuards:
                 await self._dismiss(volume)
 
     async def dismiss_all(self) -> None:
-        """Before this node leaves. Its servers are not told: a copy may be taking over."""
+        """Leave ordinary databases when this node has left, and take no further order."""
+        self._has_left = True
         async with self._lock:
             await self._load()
             for volume in list(self._guarded):
@@ -221,8 +226,7 @@ class DatabaseGuards:
 
     async def _dismiss(self, volume: str) -> None:
         guarded = self._guarded.pop(volume)
-        guarded.scope.cancel()
-        await guarded.has_ended.wait()
+        await guarded.stop()
         try:
             await files.in_own_thread((await guarded.guard.folder()).make_ordinary)
         except (SwarmletError, OSError) as exc:  # it must not keep the data from being set aside

@@ -10,9 +10,7 @@ import trio
 from swarmlet.engine.client import Engine, read_output
 from swarmlet.errors import SwarmletError
 from swarmlet.model.volumes.databases import DatabaseAccess
-
-#: The label of these containers, by which a daemon finds those of the one before it.
-LABEL: Final = "swarmlet.database-program"
+from swarmlet.model.volumes.requests import PROGRAM_LABEL
 
 #: Timeout in seconds for the removal of a container.
 _REMOVAL_TIMEOUT: Final = 60.0
@@ -103,7 +101,7 @@ class ProgramRunner:
         """Remove the containers of an earlier daemon. Runs once."""
         async with self._sweep_lock:
             if not self._is_swept:
-                for container in await self._engine.containers(labels=[LABEL]):
+                for container in await self._engine.containers(labels=[PROGRAM_LABEL]):
                     await self._engine.remove(container["Id"])
                 self._is_swept = True
 
@@ -119,7 +117,7 @@ def _body(database: DatabaseAccess, program: Program, declared: Iterable[str]) -
         "Env": [f"{name}={value}" for name, value in program.variables.items()],
         "User": f"{uid}:{gid}",
         "WorkingDir": "/",
-        "Labels": {LABEL: ""},
+        "Labels": {PROGRAM_LABEL: ""},
         "Healthcheck": {"Test": ["NONE"]},
         "OpenStdin": True,
         "HostConfig": {

@@ -54,7 +54,7 @@ exec pg_receivewal --synchronous --no-loop --no-password --status-interval=1 \
 """
 
 
-class LogSource(msgspec.Struct, frozen=True, kw_only=True):
+class SnapshotSource(msgspec.Struct, frozen=True, kw_only=True):
     """The node that has sent a snapshot of a database, and may send the log that follows it."""
 
     node_id: str
@@ -68,13 +68,15 @@ async def note_source(
     """Before a snapshot is completed: record whether a log follows it, and from which node."""
     file = trio.Path(data.with_name(_SOURCE_FILE))
     if database and volume_of(database.path) == volume:
-        await file.write_bytes(msgspec.json.encode(LogSource(node_id=node_id, database=database)))
+        await file.write_bytes(
+            msgspec.json.encode(SnapshotSource(node_id=node_id, database=database))
+        )
     else:
         await file.unlink(missing_ok=True)  # of an earlier try
 
 
 class _Snapshot(NamedTuple):
-    source: LogSource
+    source: SnapshotSource
     folder: DataFolder
 
 
@@ -103,7 +105,7 @@ class LogReceivers:
             text = await trio.Path(data.with_name(file)).read_bytes()
         except FileNotFoundError:
             return None
-        source = msgspec.json.decode(text, type=LogSource)
+        source = msgspec.json.decode(text, type=SnapshotSource)
         return _Snapshot(source, DataFolder(data, source.database.path))
 
     # --- receiving ------------------------------------------------------------------------------
@@ -265,8 +267,9 @@ class LogReceivers:
             return VolumeReply()
         access = database if database.image else snapshot.source.database
         async with self._storage.work_folder() as work:
-            run = replay.Replay(self._runner, access, snapshot.folder, work)
-            shortfall = await run.run(replay.container_name(volume), claimed)
+            name = replay.container_name(volume)
+            run = replay.Replay(self._runner, access, snapshot.folder, work, name)
+            shortfall = await run.run(claimed)
         if shortfall and database.must_be_complete:
             raise FailedPrecondition(f"the copy lacks commits: {shortfall}")
         if shortfall:

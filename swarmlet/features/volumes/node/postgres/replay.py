@@ -7,6 +7,7 @@ position at which it has stopped is compared with the last one that the files ha
 import datetime as dt
 import os
 import posixpath
+import re
 import shutil
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Final, NamedTuple
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.postgres.folder import LOG, DataFolder, Directory, opened
-from swarmlet.features.volumes.node.postgres.programs import Program, ProgramRunner
+from swarmlet.features.volumes.node.postgres.programs import Program, ProgramEnd, ProgramRunner
 from swarmlet.model.volumes import postgres_settings, wal
 from swarmlet.model.volumes.databases import DatabaseAccess
 from swarmlet.runtime.clock import SECOND, Instant
@@ -25,6 +26,22 @@ from swarmlet.runtime.clock import SECOND, Instant
 _SCRIPT: Final = """\
 tracks=$(pg_controldata | sed -n 's/^track_commit_timestamp setting: *//p')
 exec postgres --single -c track_commit_timestamp="$tracks" "$@" template1 </dev/null
+"""
+
+#: PostgreSQL stops at the first commit after a moment. But DROP DATABASE deletes the files before
+#: it commits. So this prints where such a statement begins, if no commit would stop PostgreSQL
+#: before it. It takes the moment, a timeline, and the positions between which to look.
+_FIND_DROP: Final = r"""
+moment=$1 timeline=$2 start=$3 end=$4
+dump() { pg_waldump -p /swarmlet/log -t "$timeline" -s "$start" -e "$end" "$@" 2>/dev/null; }
+last_commit() { dump -r Transaction "$@" | sed -n 's/.*desc: COMMIT \([^U]*\) UTC.*/\1/p' | sed '$!d'; }
+for drop in $(dump -r Database | sed -n 's/.*tx: *\([0-9]*\),.*desc: DROP .*/\1/p'); do
+  committed=$(last_commit -x "$drop")
+  [ -z "$committed" ] || [ "$committed" \> "$moment" ] || continue
+  first=$(dump -x "$drop" -n 1 | sed -n 's/.* lsn: \([^,]*\),.*/\1/p')
+  [ "$(last_commit -e "$first")" \> "$moment" ] || echo "before $first"
+  break
+done
 """
 
 #: The service's own settings may name files that are not there, or ask for all of the memory.
@@ -50,7 +67,17 @@ _NO_LATER_COMMIT: Final = "recovery ended before configured recovery target was 
 
 class _LogEnd(NamedTuple):
     timeline: str
+    #: All records before this position are whole.
     position: int
+    #: The position up to which the files are written.
+    written: int
+
+
+class Moment(NamedTuple):
+    """A time to stop at, and a segment that was begun before it."""
+
+    at: Instant
+    segment: str
 
 
 def container_name(volume: str) -> str:
@@ -58,25 +85,34 @@ def container_name(volume: str) -> str:
 
 
 class Replay:
-    """One replay onto a folder that nothing else uses. Methods raise SwarmletError or OSError."""
+    """One replay onto a folder that nothing else uses, in a container called ``name``.
+
+    Methods raise SwarmletError or OSError.
+    """
 
     def __init__(
-        self, runner: ProgramRunner, database: DatabaseAccess, folder: DataFolder, work: Path
+        self,
+        runner: ProgramRunner,
+        database: DatabaseAccess,
+        folder: DataFolder,
+        work: Path,
+        name: str,
     ) -> None:
+        self._name = name
         self._runner = runner
         self._database = database
         self._folder = folder
         self._work = work
 
-    async def run(self, name: str, log: Path, until: Instant | None = None) -> str:
-        """Replay the segments in ``log`` in a container of this ``name``, and begin a timeline.
+    async def run(self, log: Path, moment: Moment | None = None) -> str:
+        """Replay the segments in ``log``, and begin a new timeline.
 
         Returns why the replay has ended too early; "" if it has not.
         """
         end = await files.in_own_thread(partial(self._prepare, log))
-        if until is not None and await self._recover(name, _target(until)):
+        if moment and await self._recover(await self._target(moment, end)):
             return ""
-        await self._recover(name, {})
+        await self._recover({})
         reached = await files.in_own_thread(partial(self._end_of, end.timeline))
         if reached >= end.position:
             return ""
@@ -85,25 +121,46 @@ class Replay:
             f"{wal.format_position(reached)}, before {wal.format_position(end.position)}"
         )
 
-    async def _recover(self, name: str, target: dict[str, str]) -> bool:
+    async def _target(self, moment: Moment, end: _LogEnd) -> dict[str, str]:
+        """The settings with which PostgreSQL stops at a moment."""
+        seconds, rest = divmod(moment.at, SECOND)
+        time = dt.datetime.fromtimestamp(seconds, dt.UTC).replace(microsecond=rest // 1000)
+        text = f"{time:%Y-%m-%d %H:%M:%S.%f}"
+        start = await files.in_own_thread(partial(self._start_of, moment.segment, end.timeline))
+        if start is not None:
+            positions = map(wal.format_position, (start, end.written))
+            ended = await self._run(_FIND_DROP, [text, str(int(end.timeline, 16)), *positions])
+            if found := re.search(r"(?m)^before (\w+/\w+)$", ended.output):
+                return {"recovery_target_lsn": found[1], "recovery_target_inclusive": "off"}
+        return {"recovery_target_time": f"{text}+00"}
+
+    async def _recover(self, target: dict[str, str]) -> bool:
         """Run PostgreSQL. False if the log has no commit after the target."""
-        settings = (f"--{key}={value}" for key, value in (_SETTINGS | target).items())
+        settings = [f"--{key}={value}" for key, value in (_SETTINGS | target).items()]
+        end = await self._run(_SCRIPT, settings)
+        if end.status and not ("recovery_target_time" in target and _NO_LATER_COMMIT in end.output):
+            raise FailedPrecondition(f"the database's log cannot be replayed: {end.complaint}")
+        return not end.status
+
+    async def _run(self, script: str, arguments: list[str]) -> ProgramEnd:
+        data = posixpath.join("/swarmlet/data", self._folder.inner)
         program = Program(
-            name=name,
-            script=_SCRIPT,
-            arguments=list(settings),
-            variables={
-                "PGDATA": posixpath.join("/swarmlet/data", self._folder.inner),
-                "LC_ALL": "C",
-            },
+            name=self._name,
+            script=script,
+            arguments=arguments,
+            variables={"PGDATA": data, "LC_ALL": "C", "TZ": "UTC"},
             writable={"/swarmlet/data": self._folder.top},
             readable={"/swarmlet/log": self._work / "log", "/etc/passwd": self._work / "passwd"},
             owner=await files.in_own_thread(self._folder.owner),
         )
-        end = await self._runner.run(self._database, program)
-        if end.status and not (target and _NO_LATER_COMMIT in end.output):
-            raise FailedPrecondition(f"the database's log cannot be replayed: {end.complaint}")
-        return not end.status
+        return await self._runner.run(self._database, program)
+
+    def _start_of(self, segment: str, timeline: str) -> int | None:
+        """The position at which the prepared log of a timeline begins, from a segment on."""
+        with opened(self._work / "log") as log:
+            segments = log.written_segments()
+        later = (name for name in segments if name >= max(segment, timeline))
+        return next((segments[name].position for name in later), None)
 
     def _prepare(self, source: Path) -> _LogEnd:
         uid, gid = self._folder.owner()
@@ -137,12 +194,6 @@ class Replay:
             return wal.branch_point(log.read_text(f"{newest}.history"), timeline)
 
 
-def _target(moment: Instant) -> dict[str, str]:
-    seconds, rest = divmod(moment, SECOND)
-    time = dt.datetime.fromtimestamp(seconds, dt.UTC).replace(microsecond=rest // 1000)
-    return {"recovery_target_time": f"{time:%Y-%m-%d %H:%M:%S.%f}+00"}
-
-
 def _useful_segments(log: Directory, own: Directory) -> list[str]:
     """The files of a log, except those of which the data folder has more. These would hide it."""
     own_names = own.written_segments()
@@ -159,8 +210,12 @@ def _useful_segments(log: Directory, own: Directory) -> list[str]:
 
 def _end_of_log(log: Directory) -> _LogEnd:
     """The position that a replay must reach. One record can fill several segments."""
-    for name in reversed(log.written_segments()):
+    for name, header in reversed(log.written_segments().items()):
         segment = name.removesuffix(wal.PARTIAL)
-        if position := wal.end_of(segment, log.read(name)).position:
-            return _LogEnd(wal.timeline_of(segment), position)
-    return _LogEnd("0", 0)
+        end = wal.end_of(segment, log.read(name))
+        if end.position:
+            # The last record may end with zeros, which look unwritten.
+            pages = -(-end.length // header.page_size)
+            written = header.position + pages * header.page_size
+            return _LogEnd(wal.timeline_of(segment), end.position, written)
+    return _LogEnd("0", 0, 0)

@@ -43,7 +43,7 @@ async def read_spans(repository: Repository, backups: Sequence[Backup]) -> list[
     return log_pieces.spans(log_repository.bases_of(usable, volume), pieces)
 
 
-class LogRecovery:
+class LogRestore:
     """The part of one restore or verification that concerns the log.
 
     Methods raise SwarmletError or OSError.
@@ -138,9 +138,10 @@ class LogRecovery:
         name = replay.container_name(f"{self._request.attempt}-{self._request.names[0]}")
         async with self._storage.work_folder() as work:
             log = await repository.unpack(pieces, work)
-            run = replay.Replay(self._runner, database, folder, work)
+            run = replay.Replay(self._runner, database, folder, work, name)
+            moment = replay.Moment(self._until, pieces[-1].first) if self.has_moment else None
             async with files.keeping_reserve(work):
-                shortfall = await run.run(name, log, self._until if self.has_moment else None)
+                shortfall = await run.run(log, moment)
         if shortfall:
             raise FailedPrecondition(shortfall)
 

@@ -1,0 +1,303 @@
+"""A PostgreSQL with the label ``volumes.database``: its copy, its log, and the way out."""
+
+import datetime as dt
+import json
+import os
+import re
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.e2e import database, postgres
+from tests.e2e.cluster import eventually
+from tests.needs import needs
+
+pytestmark = [*database.MARKS, *needs("jq")]
+
+#: The only manager has neither the database nor its copy, so the copy may take over.
+HOSTS = (1, 2)
+
+MANUAL = Path(__file__).parents[3] / "docs" / "postgres.md"
+PASSWORD = "open sesame"
+DATA = "/var/lib/postgresql/data"
+
+
+class Postgres(database.Database):
+    """The service ``app_db``. Its task is in ``host`` and ``container`` after each wait."""
+
+    def __init__(self, cluster, folder):
+        super().__init__(cluster, folder)
+        self.backups = folder / "backups"
+
+    def create(self, *options):
+        self.cli(
+            *("service", "create", "-d", "--no-resolve-image", "--name=app_db"),
+            *(f"--mount=src=app_data,dst={DATA}", "--stop-signal=SIGINT"),
+            *("--constraint=node.role==worker", "--volume-database=postgres", *options),
+            *("--health-cmd=pg_isready -h 127.0.0.1", "--health-interval=1s"),
+            *("--health-start-period=5m", postgres.IMAGE),
+        )
+        self.wait_running()
+        self.sql("create table t (id bigserial primary key)")
+
+    def wait_running(self):
+        def host_of_task():
+            names = {node["ID"]: name for name, node in self.cluster.nodes().items()}
+            hosts = [names[task["NodeID"]] for task in self.cluster.running("app_db")]
+            return len(hosts) == 1 and hosts[0]
+
+        self.wait_on(eventually(host_of_task, "one task runs", within=database.WITHIN))
+
+    @property
+    def other_host(self):
+        return "w2" if self.host == "w1" else "w1"
+
+    def sql(self, *statements):
+        return self.run("psql", "-qAt", *(f"--command={text}" for text in statements)).strip()
+
+    def why(self):
+        return self.cli("service", "why", "app_db")
+
+    def wait_says(self, text):
+        eventually(lambda: text in self.why(), text, within=database.WITHIN, seen=self.why)
+
+    def wait_protected(self):
+        self.wait_says(f"commits wait for the copy on node {self.other_host}")
+
+    def engine_folder(self, host):
+        return Path(self.cluster.engine(host, "info", "-f", "{{.DockerRootDir}}").stdout.strip())
+
+    def moment(self):
+        """A time after all commits so far, and before all later ones."""
+        time.sleep(0.01)
+        now = dt.datetime.now(dt.UTC)
+        time.sleep(0.01)
+        return f"{now:%Y-%m-%d %H:%M:%S.%f} UTC"
+
+    def ask_plain_container(self, host, source, *statements, options=(), mounts=()):
+        """Start the image without swarmlet on a volume or a folder, and return an answer."""
+        ident = self.cluster.engine(
+            *(host, "run", "-d", "--network=none", f"--volume={source}:{DATA}", *mounts),
+            *(postgres.IMAGE, "postgres", *options),
+        ).stdout.strip()
+
+        def ask(*texts):
+            words = ("timeout", "60", "psql", "-qAt", *(f"--command={text}" for text in texts))
+            return self.cluster.engine(host, "exec", ident, *words, check=False)
+
+        try:
+            eventually(
+                lambda: ask("select pg_is_in_recovery()").stdout.strip() == "f",
+                "the plain container takes writes",
+                seen=lambda: self.cluster.engine(host, "logs", ident).stderr,
+            )
+            answer = ask("create table written ()", "drop table written", *statements)
+            assert answer.returncode == 0, answer
+            return answer.stdout.strip()
+        finally:
+            self.cluster.engine(host, "rm", "-f", ident)
+
+
+@pytest.fixture(scope="module")
+def with_image(hosts, tmp_path_factory):
+    postgres.write_root(root := tmp_path_factory.mktemp("image") / "root.tar")
+    for host in hosts.hosts:
+        hosts.engine(host, "import", *postgres.CHANGES, str(root), postgres.IMAGE)
+    root.unlink()
+    hosts.docker("m1", "secret", "create", "backup", "-", stdin=f"RESTIC_PASSWORD={PASSWORD}\n")
+    return hosts
+
+
+@pytest.fixture
+def db(request, with_image, tmp_path):
+    yield (own := Postgres(with_image, tmp_path))
+    if not request.node.get_closest_marker("spoils_cluster"):
+        with_image.swarmlet("m1", "service", "rm", "app_db", check=False)
+        with_image.wait_no_containers("app_db")
+        remove = ("volume", "rm", "--yes", "--force", "app_data")
+        eventually(lambda: not with_image.swarmlet("m1", *remove, check=False).returncode, "rm")
+        assert not own.cli("volume", "ls", "-q", "-f", "name=app_data").count("app_data\n")
+
+
+def with_backups(db):
+    db.create(f"--backup-to={db.backups}", "--backup-secret=backup")
+    db.cli("volume", "backup", "app_data")
+    eventually(lambda: spans(db), "the log is saved", within=database.WITHIN, seen=db.why)
+
+
+def spans(db):
+    return db.cluster.client("m1", timeout=180).get("/swarmlet/volumes/app_data/backups")["Spans"]
+
+
+def ids(db):
+    return db.sql("select string_agg(id::text, ' ' order by id) from t")
+
+
+# --- with a copy ----------------------------------------------------------------------------------
+
+
+@pytest.mark.usefixtures("default_timers")
+def test_a_power_cut_loses_no_commit_and_the_old_machine_returns_as_the_copy(db):
+    db.create("--volume-copies=2", "--volume-copy-every=5s")
+    for _ in range(2):  # the second time, onto the machine that has returned
+        db.wait_protected()
+        lost = db.host
+        with db.writes():
+            eventually(lambda: len(db.acknowledged()) > 150, "copies are made beside the writes")
+            db.cluster.playground.kill(lost)
+            db.wait_on(db.other_host)
+        assert db.acknowledged() <= db.rows()
+        assert f"took over from {lost} with all commits" in db.why()
+        db.cluster.playground.start(lost)
+        db.cluster.wait_all_ready()
+    db.wait_protected()
+    assert "writes-lost" not in db.cluster.swarmlet("m1", "status", "--json", check=False).stdout
+    for host in ("w1", "w2"):
+        ledger = db.engine_folder(host).with_name("swarmlet") / "volumes.json"
+        assert not json.loads(ledger.read_text())["pauses"]
+
+
+@pytest.mark.usefixtures("default_timers")
+def test_a_database_that_is_cut_off_acknowledges_nothing_that_the_copy_lacks(db):
+    db.create("--volume-copies=2")
+    db.wait_protected()
+    cut = db.host
+    with db.writes():
+        db.cluster.playground.cut(cut)
+        db.wait_on(db.other_host)
+        db.sql("create table after_the_failover ()")
+        db.cluster.playground.heal(cut)
+        db.wait_protected()  # so the old task has ended, and can acknowledge no more
+    assert db.acknowledged() <= db.rows()
+    (aside,) = db.cli("volume", "ls", "-q", "-f", "name=aside", "-f", f"node={cut}").split()[-1:]
+    assert db.ask_plain_container(cut, aside, "select 'commits'") == "commits"
+
+
+@pytest.mark.usefixtures("default_timers")
+def test_commits_go_on_without_a_lost_copy_which_then_does_not_take_over(db):
+    db.create("--volume-copies=2")
+    db.wait_protected()
+    db.cluster.playground.cut(db.other_host)
+    db.sql("insert into t values (1)")
+    db.wait_says("the database is unprotected")
+    db.cluster.playground.kill(db.host)
+    db.cluster.playground.heal(db.other_host)
+    db.wait_says("would not take over: it is not known to have all commits")
+    db.cluster.playground.start(db.host)
+    db.cluster.wait_all_ready()
+    db.wait_protected()
+    db.wait_running()
+    assert ids(db) == "1"
+
+
+@pytest.mark.spoils_cluster
+@pytest.mark.usefixtures("default_timers")
+def test_a_copy_whose_log_lacks_a_file_does_not_take_over(db):
+    db.create("--volume-copies=2")
+    db.wait_protected()
+    for number in range(1, 5):
+        db.sql(f"insert into t values ({number})", "select pg_switch_wal()")
+    db.sql("insert into t values (5)")
+    db.cluster.playground.kill(db.host)
+    log = db.engine_folder(db.other_host) / "swarmlet-snapshots/.logs/app_data/log"
+    sorted(log.iterdir())[-3].unlink()
+    db.wait_says("the copy lacks commits: the database's log has a gap")
+    assert not [task for task in db.cluster.running("app_db") if task["ID"] != db.task_id]
+
+
+def test_without_the_label_or_the_service_the_database_is_an_ordinary_one(db):
+    db.create("--volume-copies=2")
+    db.wait_protected()
+    container = db.container
+    update = ("service", "update", "-d", "--no-resolve-image")
+    db.cli(*update, "--label-rm=swarmlet.volumes.database", "app_db")
+    own = "select count(*) from pg_settings where sourcefile like '%auto.conf'"
+    eventually(lambda: db.sql(own) == "0", "the settings are gone")
+    db.sql("insert into t values (1)")
+
+    db.cli(*update, "--volume-database=postgres", "app_db")
+    db.wait_protected()
+    db.wait_running()
+    assert db.container == container
+    db.cli("service", "rm", "app_db")
+    db.cluster.wait_no_containers("app_db")
+    settings = db.engine_folder(db.host) / "volumes/app_data/_data/postgresql.auto.conf"
+    eventually(lambda: "swarmlet" not in settings.read_text(), "no commit waits")
+    assert db.ask_plain_container(db.host, "app_data", "select id from t") == "1"
+
+
+# --- with backups ---------------------------------------------------------------------------------
+
+
+def test_a_restore_reaches_any_second_also_one_before_an_earlier_restore(db):
+    with_backups(db)
+    db.sql("create database shop", "insert into t values (1)")
+    first = db.moment()
+    db.sql("insert into t values (2)", "select pg_switch_wal()")
+    second = db.moment()
+    db.sql("drop database shop")  # it deletes files before it commits
+    db.sql("delete from t")
+
+    db.cli("volume", "restore", f"--at={second}", "--as=app_old", "app_data")
+    query = "select count(*) from t"
+    assert db.ask_plain_container(db.host, "app_old", "\\c shop", "\\c postgres", query) == "2"
+    db.cli("volume", "rm", "--yes", "app_old")
+
+    db.cli("volume", "restore", "--yes", f"--at={first}", "app_data")
+    db.wait_running()
+    assert ids(db) == "1"
+    eventually(lambda: len(spans(db)) == 2, "the new history is saved", within=database.WITHIN)
+    db.sql("insert into t values (3)")
+    assert "its log was replayed" in db.cli("volume", "verify", "app_data")
+    db.cli("volume", "restore", "--yes", "app_data")
+    db.wait_running()
+    assert ids(db) == "1 3"
+
+    db.cli("volume", "restore", "--yes", f"--at={second}", "app_data")
+    db.wait_running()
+    assert ids(db) == "1 2"
+    early = ("volume", "restore", "--yes", "--at=1h", "app_data")
+    assert "the saved log does not reach" in db.cluster.swarmlet("m1", *early, check=False).stderr
+
+
+def test_plain_restic_and_postgres_reach_a_moment_as_the_manual_says(db, tmp_path):
+    with_backups(db)
+    db.sql("insert into t values (1)", "select pg_switch_wal()", "insert into t values (2)")
+    moment = db.moment()
+    db.sql("delete from t")
+    db.cli("volume", "verify", "app_data")  # it has the last commits saved
+
+    variables = os.environ | {"RESTIC_REPOSITORY": str(db.backups), "RESTIC_PASSWORD": PASSWORD}
+    variables["RESTIC_CACHE_DIR"] = str(tmp_path / "cache")
+    listing = ("restic", "snapshots", "--json", "--tag=volume:app_data")
+    (backup,) = json.loads(subprocess.check_output(listing, env=variables))
+    tags = dict(tag.partition(":")[::2] for tag in backup["tags"])
+    variables |= {"BACKUP": backup["id"], "SERIES": tags["series"], "SEGMENT": tags["segment"]}
+    script = re.search(r"```sh\n(.*?)```", MANUAL.read_text(), re.DOTALL)[1]
+    subprocess.run(("sh", "-ec", script), env=variables, cwd=tmp_path, check=True)
+    settings = (
+        "restore_command=cp /wal/%f %p",
+        "hot_standby=off",
+        "recovery_target_action=promote",
+    )
+    answer = db.ask_plain_container(
+        "w1",
+        tmp_path / "restored/app_data/_data",
+        "select count(*) from t",
+        options=[f"--{setting}" for setting in (*settings, f"recovery_target_time={moment}")],
+        mounts=[f"--volume={tmp_path}/restored/wal:/wal"],
+    )
+    assert answer == "2"
+
+
+def test_a_tar_file_of_a_running_database_starts_without_its_log(db, tmp_path):
+    db.create("--volume-copies=2")
+    db.wait_protected()
+    with db.writes():
+        before = db.acknowledged()
+        db.cli("volume", "backup", f"--to={tmp_path}/db.tar", "app_data")
+    subprocess.run(("tar", "-xf", "db.tar"), cwd=tmp_path, check=True)
+    rows = db.ask_plain_container("w1", tmp_path / "app_data/_data", "select id from t")
+    assert before <= set(rows.split())
