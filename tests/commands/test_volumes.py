@@ -1,5 +1,6 @@
 """The commands for the volumes of all nodes."""
 
+import pytest
 from swarmlet.features.volumes.node import verification
 
 from tests.sim.cluster.keeper import BACKUPS, writer_spec
@@ -18,3 +19,42 @@ def test_a_failed_verification_shows_its_commands_output_as_plain_text(cluster, 
     result = cli("volume", "verify", "data")
     assert result.status == 1
     assert "  why:  one / two\n" in result.err
+
+
+@pytest.fixture
+def backed_up(cluster):
+    wait(cluster.world.keeper.create_password)
+    cluster.create(writer_spec("db", "data", BACKUPS))
+    cluster.sleep(2)
+    cluster.ok("volume", "backup", "data")
+    cluster.sleep(2)
+
+
+@pytest.mark.usefixtures("backed_up")
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        (("--at=",), "--at is empty"),
+        (("--at=1431",), "is not a time"),
+        (("--at=noon",), "is not a time"),
+        (("--at=2099-01-01 14:31:07",), "not in the past"),
+        (("--at=1s", "--backup=tuesday"), "--at does not go with --backup"),
+        (("--at=1s",), "no backup of volume data has a database's log"),
+        (("--at=yesterday 14:31:07", "--as=old"), "no backup of volume data has a database's log"),
+    ],
+)
+def test_a_moment_that_cannot_be_restored_changes_nothing(cluster, cli, options, error):
+    tasks = [task["ID"] for task in cluster.get("/tasks")]
+    result = cli("volume", "restore", "--yes", *options, "data")
+    assert result.status
+    assert error in result.err
+    assert [task["ID"] for task in cluster.get("/tasks")] == tasks
+
+
+@pytest.mark.usefixtures("backed_up")
+def test_an_older_manager_is_not_asked_for_a_moment_that_it_would_overlook(cluster, cli):
+    listing = cluster.get("/swarmlet/volumes/data/backups")
+    del listing["Spans"]
+    cluster.script("GET /swarmlet/volumes/data/backups", (200, listing))
+    assert "has no --at" in cli("volume", "restore", "--yes", "--at=1s", "data").err
+    assert not cluster.sent("POST /swarmlet/volumes/data/restore")

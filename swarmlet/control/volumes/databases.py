@@ -6,6 +6,7 @@ that record is gone. So a recorded copy has every acknowledged commit (docs/desi
 
 import posixpath
 from collections.abc import Mapping
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -34,6 +35,9 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
+
+#: As the unreached backup of a database that has none yet.
+_NO_BACKUP: Final = "none"
 
 
 def service_of(view: StoreView, group: VolumeGroup) -> Service | None:
@@ -248,7 +252,7 @@ def event_of(view: StoreView, before: VolumeGroup, after: VolumeGroup) -> str:
     for copy in before.copies:
         if copy.is_complete and copy.node_id not in in_step and is_used:
             return f"commits no longer wait for the copy on {node_name(view, copy.node_id)}"
-    if after.owed_since != before.owed_since:
+    if after.owed_since != before.owed_since and log_backups(view, after):
         return "the database's log does not follow its latest backup, so a new one is made"
     return ""
 
@@ -299,8 +303,14 @@ def _with_log_report(view: StoreView, group: VolumeGroup, report: DatabaseReport
     record = group.database
     assert record is not None
     backup = log_backups(view, group)
-    if backup is None:
+    if not _saves_log(view, group):
         return replace(group, database=replace(record, log_error="", unreached_backup=""))
+    if backup is None:
+        # Else nothing would be saved until the schedule's first backup.
+        if report.finding is None or record.unreached_backup == _NO_BACKUP:
+            return group
+        record = replace(record, unreached_backup=_NO_BACKUP)
+        return replace(group, database=record, owed_since=group.owed_since or view.index)
     if report.log_error is None:
         return group
     unreached = report.unreached_backup if group.is_latest(report.unreached_backup) else ""

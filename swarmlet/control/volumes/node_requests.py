@@ -79,6 +79,8 @@ def replaying_service(view: StoreView, group: VolumeGroup, op: VolumeOperation) 
         return None
     if op.backup is None or not op.backup.repository:
         return None
+    if op.kind is Kind.RESTORE and op.backup.is_without_log:
+        return None  # it must work without the image, too
     # The original's first: it has the version of PostgreSQL that has written the log.
     groups = [*source_groups(view, group, op), group]
     return next(filter(None, (databases.service_of(view, each) for each in groups)), None)
@@ -89,7 +91,10 @@ def _database(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> Datab
         return DatabaseAccess() if replaying_service(view, group, op) else None
     if op.kind is Kind.FAILOVER and (group.database or op.has_all_commits):
         return DatabaseAccess(must_be_complete=op.has_all_commits)  # the copy knows the rest
-    return databases.access(view, group) if op.kind in {Kind.COPY, Kind.BACKUP} else None
+    access = databases.access(view, group) if op.kind in {Kind.COPY, Kind.BACKUP} else None
+    if access and op.backup and not op.backup.pause:
+        return replace(access, is_live=True)  # no other service's files need a pause either
+    return access
 
 
 def secret_of(view: StoreView, backup: BackupSpec) -> bytes:
@@ -202,11 +207,14 @@ def _backup_request(
     has_default = backup.retention == DEFAULT and keeps_by_default(view, group)
     if has_default or check.damage:  # what a damaged repository has may be the last that is whole
         backup = replace(backup, retention=None, keep=0)
+    # A task may start meanwhile. Without the command or the backup mode of a database, only the
+    # pause gives consistent data.
+    if (backup.command and not container) or databases.access(view, group):
+        backup = replace(backup, pause=True)
     return rpc.BackUpVolumes(
         names=op.names,
         attempt=op.attempt,
-        # A task may start meanwhile. Without the command, only the pause gives consistent data.
-        backup=replace(backup, pause=True) if backup.command and not container else backup,
+        backup=backup,
         secret=secret_of(view, backup),
         container=container,
         max_pause=_max_pause(view, group),

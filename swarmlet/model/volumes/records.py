@@ -73,6 +73,11 @@ class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     #: backup gets all of its log, and a backup that is named gets none.
     until: Instant = Instant(0)
 
+    @property
+    def is_without_log(self) -> bool:
+        """Whether a restore takes the backup as it is."""
+        return bool(self.backup_id) and not self.until
+
 
 #: A group records its latest backup in this many repositories at most.
 MAX_REPOSITORIES: Final = 8

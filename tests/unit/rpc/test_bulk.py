@@ -53,6 +53,12 @@ async def test_a_relay_carries_both_directions_at_once_and_to_their_end(stream):
             assert b"".join([piece async for piece in trio.SocketStream(own)]) == data
 
 
+async def test_a_relay_with_a_limit_ends_when_its_peer_stays_silent(stream):
+    near, far = socket.socketpair()
+    with near, far, pytest.raises(TimeoutError, match="silent"):
+        await bulk.relay(stream, near, silence=0.01)
+
+
 async def test_cancellation_wakes_a_thread_that_waits_for_bytes():
     near, far = socket.socketpair()
     woke, token = threading.Event(), trio.lowlevel.current_trio_token()

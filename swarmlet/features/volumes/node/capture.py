@@ -167,7 +167,7 @@ class VolumeCapture:
         names = request.names
         after = earlier[-1].rank if earlier else Instant(0)
         tags = []
-        if request.database and request.backup.pause:  # a log cannot mend files that are torn
+        if request.database:
             top = await self._storage.folder(volume_of(request.database.path))
             tags = await backup_tags(request.database, top)
         save = partial(repository.save, after=after, own_tags=tags)

@@ -188,6 +188,17 @@ def test_the_advised_copies_end_the_risk_and_keep_the_policy():
     )
 
 
+def test_the_risk_of_one_disk_names_the_setting_for_a_postgres():
+    world = cluster()
+    made = service("db")
+    template = made.spec.task_template
+    template = replace(template, container_spec=replace(template.container, image="postgres:17"))
+    deploy(world, replace(made, spec=replace(made.spec, task_template=template)))
+    risk = risks(world)["one-disk"]
+    assert "swarmlet.volumes.database=postgres" in risk.title
+    assert risk.advice.endswith("--volume-database postgres --volume-copies 2 name-db")
+
+
 def test_no_copy_is_advised_that_no_node_could_take():
     world, _ = with_database(on="n1")
     advice = risks(world)["one-disk"].advice

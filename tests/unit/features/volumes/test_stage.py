@@ -67,6 +67,18 @@ async def test_only_the_files_that_change_take_room(copy):
     assert await files.in_own_thread(copy.count_placeholders) == 1
 
 
+async def test_a_mirror_of_a_snapshot_has_its_files_as_they_were_and_copies_newer_ones(copy):
+    put(copy.source / "new", "two")
+    put(copy.source / "log/ignored", "three")
+    saved = {b"./file": stage.SavedFile(5000, 7), b"./removed": stage.SavedFile(1, 1)}
+    await files.in_own_thread(partial(copy.mirror_saved, saved, lambda p: p.startswith(b"./log/")))
+    placeholder = (copy.target / "file").stat()
+    assert (placeholder.st_size, placeholder.st_mtime_ns, placeholder.st_blocks) == (5000, 7, 0)
+    assert sorted(path.name for path in copy.target.rglob("*")) == ["file", "log", "new"]
+    assert (copy.target / "new").read_text() == "two"
+    assert await files.in_own_thread(copy.count_placeholders) == 1
+
+
 async def test_the_last_update_writes_only_what_differs_and_also_new_holes(copy):
     size = 16 * stage._BLOCK
     (large := copy.source / "large").write_bytes(b"x" * size)

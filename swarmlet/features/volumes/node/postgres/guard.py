@@ -4,6 +4,7 @@ The database's file of settings is the only record of the receivers for which co
 leaves that file only when an order lacks it, unless its copy may not take over by itself.
 """
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -39,8 +40,9 @@ from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
-#: Seconds between two looks at the database's files, and between two readings of its settings.
+#: Seconds between two looks at the database's files, for its container, and at its settings.
 _TICK: Final = 0.5
+_SEARCH_EVERY: Final = 5.0
 _EXAMINE_EVERY: Final = 60.0
 
 #: Seconds for which a new server may refuse swarmlet; and one that may still run its first scripts.
@@ -101,6 +103,7 @@ class DatabaseGuard:
         self._on_change = on_change
         self._wakeup = Wakeup()
         self._settings_lock = trio.Lock()
+        self._folder: DataFolder | None = None
         self._server: PostgresServer | None = None
         self._finding: DatabaseFinding | None = None
         #: The user's own ``wal_keep_size`` in MB, once it is known.
@@ -132,15 +135,22 @@ class DatabaseGuard:
         )
 
     async def folder(self) -> DataFolder:
-        return DataFolder(await self._storage.folder(volume_of(self.order.path)), self.order.path)
+        path = self.order.path
+        self._folder = self._folder or DataFolder(await self._storage.folder(volume_of(path)), path)
+        return self._folder
 
     async def run(self) -> None:
+        searched_at = -math.inf
         while True:
             try:
                 folder = await self.folder()
                 await self._write_settings(folder)
-                if server := await self._find_server(folder):
-                    await self._guard(server)
+                # The file spares the engine a question each tick while the service is stopped.
+                may_run = await trio.to_thread.run_sync(folder.ready_server) is not None
+                if may_run or trio.current_time() - searched_at > _SEARCH_EVERY:
+                    searched_at = trio.current_time()
+                    if server := await self._find_server(folder):
+                        await self._guard(server)
             except (SwarmletError, OSError) as exc:
                 log.debug("database-not-reached", volume=self.order.path, reason=str(exc))
             await self._pause()
@@ -184,6 +194,7 @@ class DatabaseGuard:
             raise
         finally:
             self._server = None
+            self._note(None)  # the next server may have other settings
 
     async def _release_before_exit(self, server: PostgresServer) -> None:
         """The log travels through this daemon. Without it, only a failover would end the wait."""

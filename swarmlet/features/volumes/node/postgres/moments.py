@@ -1,6 +1,7 @@
 """Brings the database of an unpacked backup forward to a moment, or to the end of its saved log."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import log_pieces
 from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
 from swarmlet.model.volumes.labels import DATABASE
-from swarmlet.model.volumes.log_pieces import END_OF_LOG, LogPiece, LogSpan
+from swarmlet.model.volumes.log_pieces import END_OF_LOG, LogBase, LogPiece, LogSpan
 from swarmlet.model.volumes.requests import FetchVolumes
 from swarmlet.runtime.clock import Instant, format_time
 
@@ -61,7 +62,7 @@ class LogRestore:
         self._repository = repository
         self._request = request
         spec = request.backup
-        is_backup_alone = request.installs and spec.backup_id and not spec.until
+        is_backup_alone = request.installs and spec.is_without_log
         #: The moment that is asked for; 0 for a backup as it is.
         self._until = Instant(0) if is_backup_alone else spec.until or END_OF_LOG
         self._listed: tuple[LogRepository, list[LogPiece]] | None = None
@@ -108,7 +109,7 @@ class LogRestore:
         folder = DataFolder(work / volume_of(path) / "_data", path)
         await files.in_own_thread(folder.make_ordinary)
         if not self._until:
-            return Recovered()
+            return await self._without_asking_for_log(base, volume_of(path))
         database = self._request.database
         if database is None or not database.image:
             return self._without_log(f"no service with the label {DATABASE.name} mounts it")
@@ -144,6 +145,14 @@ class LogRestore:
                 shortfall = await run.run(log, moment)
         if shortfall:
             raise FailedPrecondition(shortfall)
+
+    async def _without_asking_for_log(self, base: LogBase, volume: str) -> Recovered:
+        """Say what a user leaves out who has named a backup, perhaps as other advice has told."""
+        with suppress(FailedPrecondition):  # a backup is named when its log cannot be read
+            for span in log_pieces.spans([base], (await self._log(volume))[1]):
+                way = f"use --at '{format_time(span.end)}' in place of --backup"
+                return Recovered(warnings=(f"for the commits since that backup, {way}",))
+        return Recovered()
 
     def _without_log(self, reason: str) -> Recovered:
         if self.has_moment:

@@ -1,0 +1,101 @@
+"""Which moments the saved pieces of a database's log reach, and which pieces expire."""
+
+from swarmlet.model.volumes import log_pieces
+from swarmlet.model.volumes.log_pieces import LogBase, LogPiece, LogSpan
+from swarmlet.runtime.clock import SECOND
+
+from tests.fakes.wal import segment_name
+
+DAY = 86_400 * SECOND
+
+
+def base(number, at, ident="b", series="s", timeline=1):
+    return LogBase(ident, at, series, segment_name(number, timeline))
+
+
+def piece(first, last, at, timeline=1, **fields):
+    """``first`` is in the first timeline unless it is a name."""
+    start = first if isinstance(first, str) else segment_name(first)
+    fields = {"series": "s", "backup_id": "b"} | fields
+    return LogPiece(id=str(at), first=start, last=segment_name(last, timeline), at=at, **fields)
+
+
+def times(pieces):
+    return [each.at for each in pieces]
+
+
+def test_a_chain_has_only_the_latest_of_the_pieces_that_replace_each_other():
+    pieces = [piece(1, 2, 5), piece(2, 3, 20), piece(2, 5, 30), piece(5, 5, 40), piece(5, 5, 50)]
+    assert times(log_pieces.chain_from(base(3, 10), pieces)) == [30, 50]
+
+
+def test_a_piece_that_begins_behind_the_last_segment_is_behind_a_gap():
+    """The last segment of a piece is not full, so even the very next one is too late."""
+    pieces = [piece(3, 4, 20), piece(5, 6, 40), piece(6, 7, 50)]
+    first, second = base(3, 10), base(6, 35, "second")
+    assert times(log_pieces.chain_from(first, pieces)) == [20]
+    assert log_pieces.has_gap(first, pieces)
+    assert not log_pieces.has_gap(second, pieces)
+    assert log_pieces.spans([first, second], pieces) == [LogSpan(10, 20), LogSpan(35, 50)]
+    assert log_pieces.up_to(log_pieces.chain_from(first, pieces), 30) is None
+
+
+def test_the_log_of_another_history_is_never_used():
+    assert log_pieces.chain_from(base(3, 10), [piece(3, 4, 20, series="restored")]) == []
+
+
+def test_the_spans_of_backups_with_an_unbroken_log_are_one():
+    pieces = [piece(3, 4, 20), piece(4, 7, 50)]
+    assert log_pieces.spans([base(3, 10), base(6, 35, "second")], pieces) == [LogSpan(10, 50)]
+
+
+def test_a_moment_after_a_failover_is_not_served_by_the_node_that_was_cut_off():
+    old = [piece(3, 4, 20), piece(4, 9, 90)]
+    new = [piece(4, 5, 60, 2, branched_at=50), piece(segment_name(5, 2), 6, 80, 2, branched_at=50)]
+    chain = log_pieces.chain_from(base(3, 10), [*new, *old])
+    assert times(log_pieces.up_to(chain, 15)) == [20]
+    assert times(log_pieces.up_to(chain, 55)) == [20, 90, 60]
+    assert log_pieces.up_to(chain, 85) is None
+    assert log_pieces.spans([base(3, 10)], chain) == [LogSpan(10, 80)]
+    assert times(log_pieces.chain_from(base(5, 70, timeline=2), chain)) == [60, 80]
+
+
+def test_a_new_primary_saves_all_of_its_timeline_however_far_the_old_one_has_got():
+    present = [segment_name(4), *(segment_name(number, 2) for number in (4, 5, 6))]
+    assert log_pieces.segments_from([segment_name(5)], present) == present[1:]
+
+
+def test_saving_goes_on_from_the_best_segment_that_the_database_still_has():
+    starts = log_pieces.resume_points(base(3, 10), [piece(3, 4, 20), piece(6, 7, 40)])
+    names = list(map(segment_name, range(10)))
+    assert log_pieces.segments_from(starts, names[2:]) == names[4:]
+    assert log_pieces.segments_from(starts, names[5:]) == names[7:]
+    assert log_pieces.segments_from(starts, names[8:]) == names[9:]
+
+
+def daily_pieces(days):
+    return [piece(day, day + 1, day * DAY + 2, backup_id=str(day)) for day in range(1, days + 1)]
+
+
+def test_the_log_expires_with_the_backup_before_it():
+    kept = [base(day, day * DAY, str(day)) for day in (3, 19, 20)]
+    pieces = daily_pieces(20)
+    expired = log_pieces.expired(kept, pieces, 40 * DAY)
+    left = [each.backup_id for each in pieces if each.id not in expired]
+    assert left == ["2", "3", "18", "19", "20"]  # each backup's last segment begins the day before
+
+
+def test_the_log_of_the_last_week_stays_although_its_own_backup_has_expired():
+    kept = [base(day, day * DAY, str(day)) for day in (1, 5)]
+    assert not log_pieces.expired(kept, daily_pieces(5), 6 * DAY)
+
+
+def test_the_log_for_a_backup_that_is_still_being_made_stays():
+    pieces = [piece(3, 4, 20), piece(1, 2, 30, series="restored")]
+    assert not log_pieces.expired([base(3, 10)], pieces, DAY)
+
+
+def test_a_replaced_piece_stays_while_a_restore_may_be_reading_it():
+    pieces = [piece(3, 3, 20), piece(3, 4, 30)]
+    assert log_pieces.expired([base(3, 10)], pieces, 60 * SECOND) == set()
+    assert log_pieces.expired([base(3, 10)], pieces, DAY) == {"20"}

@@ -1,0 +1,38 @@
+"""How far PostgreSQL's log is written, by the headers of its pages."""
+
+from swarmlet.model.volumes import wal
+
+from tests.fakes.wal import PAGE, SIZE, SYSTEM, page, segment, segment_name
+
+NAME = segment_name(3)
+START = 3 * SIZE
+
+
+def test_a_file_that_postgres_has_only_renamed_is_not_written():
+    assert wal.header_of(NAME, segment(3)) == (SYSTEM, START, PAGE)
+    for data in (segment(1), bytes(SIZE), b""):
+        assert wal.header_of(NAME, data) is None
+        assert wal.end_of(NAME, data) == (0, 0)
+
+
+def test_old_pages_behind_the_new_ones_do_not_count():
+    data = segment(3)[: 2 * PAGE] + segment(1)[2 * PAGE :]
+    assert wal.end_of(NAME, data) == (PAGE + 24 + len(b"record"), START + PAGE)
+
+
+def test_a_page_behind_a_hole_counts_so_that_a_replay_cannot_hide_the_hole():
+    data = page(START) + bytes(PAGE) + page(START + 2 * PAGE)
+    assert wal.end_of(NAME, data).position == START + 2 * PAGE
+
+
+def test_a_replay_need_not_reach_into_a_record_whose_end_is_missing():
+    unfinished = page(START + 2 * PAGE, b"x" * (PAGE - 24), continued=5000)
+    data = page(START) + page(START + PAGE, b"end of one" + bytes(6) + b"next", 10) + unfinished
+    assert wal.end_of(NAME, data) == (3 * PAGE, START + PAGE + 24 + 16)
+
+
+def test_a_history_names_where_each_timeline_was_left():
+    history = "1\t0/3000158\tno recovery target specified\n\n10\t1A/F0\tbefore LSN 1A/F0\n"
+    assert wal.branch_point(history, "00000001") == 0x3000158
+    assert wal.format_position(wal.branch_point(history, "0000000A")) == "1A/F0"
+    assert wal.branch_point(history, "00000002") == 0
