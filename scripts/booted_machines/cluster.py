@@ -30,7 +30,7 @@ class Cluster:
     def __init__(self, folder: Folder) -> None:
         self.machines = [Machine(folder, name) for name in MACHINES]
         self.manager, self.worker = self.machines
-        self._folder = folder
+        self.folder = folder
         self._socket = folder.run / "manager.sock"
         self._tunnel: subprocess.Popen[bytes] | None = None
         self._is_deployed = False
@@ -71,19 +71,22 @@ class Cluster:
     def _open_tunnel(self) -> None:
         self._socket.unlink(missing_ok=True)
         forward = f"{self._socket}:/run/swarmlet/swarmlet.sock"
-        command = [str(self._folder.run / "ssh"), "-N", "-L", forward, self.manager.name]
+        command = [str(self.folder.run / "ssh"), "-N", "-L", forward, self.manager.name]
         self._tunnel = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
         steps.wait_until("ssh forwards the manager's socket", self._socket.exists, within=90)
 
+    def allow_for_emulation(self) -> None:
+        if not has_kvm():  # emulation makes all about ten times slower
+            self.swarmlet("update", "--suspect-after=10s", "--down-after=30s")
+
     def deploy(self) -> None:
         """Deploy the application unless that was done, and wait until it works."""
         if not self._is_deployed:
             steps.say("deploying the application …")
-            if not has_kvm():  # emulation makes all about ten times slower
-                self.swarmlet("update", "--suspect-after=10s", "--down-after=30s")
-            archive = self._folder.run / "busybox.tar"
+            self.allow_for_emulation()
+            archive = self.folder.run / "busybox.tar"
             if not images.build_busybox(archive):
                 raise steps.StepFailed("the image needs the package busybox-static")
             self.swarmlet("image", "push", f"--input={archive}", IMAGE)

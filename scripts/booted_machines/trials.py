@@ -4,9 +4,10 @@ import itertools
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Final, NamedTuple
 
-from scripts.booted_machines import clients, steps
+from scripts.booted_machines import clients, postgres, steps
 from scripts.booted_machines.cluster import IMAGE, Cluster
 from scripts.booted_machines.machine import Machine
 
@@ -120,6 +121,30 @@ def power_cut(cluster: Cluster) -> Iterator[Verdict]:
     yield Verdict(secret in cluster.swarmlet("secret", "ls", "--quiet"), "the secret exists")
 
 
+def postgres_copy(cluster: Cluster) -> Iterator[Verdict]:
+    """The power is cut while PostgreSQL commits, and only the machine of its copy comes back."""
+    manager, worker = cluster.machines
+    postgres.deploy(cluster)
+    insert = partial(postgres.query, cluster, "INSERT INTO t DEFAULT VALUES RETURNING id")
+    with clients.steady_client(insert) as rows:
+        steps.wait_until("the database has 20 rows", lambda: len(rows.answers) >= 20)
+        cluster.cut_power()
+    manager.switch_on()
+    manager.wait_for_boot()
+    take_over = ("volume", "move", postgres.VOLUME, manager.name, f"--from={manager.name}")
+    steps.wait_until("the copy takes over", lambda: cluster.swarmlet(*take_over))
+    select = partial(postgres.query, cluster, "SELECT id FROM t")
+    steps.wait_until("the database answers", partial(postgres.query, cluster, "SELECT 1"))
+    lost = set(rows.answers) - set(select().split())
+    evidence = f"{len(lost)} of {len(rows.answers)} lost"
+    yield Verdict(not lost, "the copy has all acknowledged commits", evidence)
+    worker.switch_on()
+    worker.wait_for_boot()
+    postgres.wait_for_copy(cluster, worker.name)
+    yield Verdict(bool(insert()), "the old machine returns as the copy, and commits go on")
+    cluster.swarmlet("service", "rm", postgres.SERVICE)
+
+
 def memory(cluster: Cluster) -> Iterator[Verdict]:
     """On each machine, a task without a limit keeps the memory full."""
     cluster.deploy()
@@ -221,6 +246,7 @@ TRIALS: Final[dict[str, Callable[[Cluster], Iterator[Verdict]]]] = {
     "reboot-worker": reboot_worker,
     "reboot-both": reboot_both,
     "power-cut": power_cut,
+    "postgres-copy": postgres_copy,
     "memory": memory,
     "processor": processor,
     "killed-backup": killed_backup,

@@ -84,7 +84,8 @@ class Postgres(database.Database):
         ).stdout.strip()
 
         def ask(*texts):
-            words = ("timeout", "60", "psql", "-qAt", *(f"--command={text}" for text in texts))
+            psql = ("sh", "-c", 'timeout 60 psql -qAt "$@"', "sh")
+            words = (*psql, *(f"--command={text}" for text in texts))
             return self.cluster.engine(host, "exec", ident, *words, check=False)
 
         try:
@@ -123,7 +124,7 @@ def db(request, with_image, tmp_path):
 
 def with_backups(db):
     db.create(f"--backup-to={db.backups}", "--backup-secret=backup")
-    db.cli("volume", "backup", "app_data")
+    db.wait_says("backed up as")
     eventually(lambda: spans(db), "the log is saved", within=database.WITHIN, seen=db.why)
 
 

@@ -28,20 +28,19 @@ tracks=$(pg_controldata | sed -n 's/^track_commit_timestamp setting: *//p')
 exec postgres --single -c track_commit_timestamp="$tracks" "$@" template1 </dev/null
 """
 
-#: PostgreSQL stops at the first commit after a moment. But DROP DATABASE deletes the files before
-#: it commits. So this prints where such a statement begins, if no commit would stop PostgreSQL
-#: before it. It takes the moment, a timeline, and the positions between which to look.
+#: PostgreSQL stops before the first commit after a moment. But DROP DATABASE destroys before it
+#: commits. So if the log has one, this prints where to stop instead: after the last commit before
+#: the moment. It takes the moment, a timeline, and the positions between which to look.
 _FIND_DROP: Final = r"""
 moment=$1 timeline=$2 start=$3 end=$4
 dump() { pg_waldump -p /swarmlet/log -t "$timeline" -s "$start" -e "$end" "$@" 2>/dev/null; }
-last_commit() { dump -r Transaction "$@" | sed -n 's/.*desc: COMMIT \([^U]*\) UTC.*/\1/p' | sed '$!d'; }
-for drop in $(dump -r Database | sed -n 's/.*tx: *\([0-9]*\),.*desc: DROP .*/\1/p'); do
-  committed=$(last_commit -x "$drop")
-  [ -z "$committed" ] || [ "$committed" \> "$moment" ] || continue
-  first=$(dump -x "$drop" -n 1 | sed -n 's/.* lsn: \([^,]*\),.*/\1/p')
-  [ "$(last_commit -e "$first")" \> "$moment" ] || echo "before $first"
-  break
-done
+[ -n "$(dump -r Database | sed -n '/desc: DROP /p')" ] || exit 0
+dump -n 1 | sed -n 's/.* lsn: \([^,]*\),.*/before \1/p'
+commit='s/.* lsn: \([^,]*\),.*desc: COMMIT[^-]* \([0-9]*-[^U]*\) UTC.*/\1 \2/p'
+dump -r Transaction | sed -n "$commit" | {
+  while read -r position time && ! [ "$time" \> "$moment" ]; do last=$position; done
+  [ -z "${last-}" ] || echo "after $last"
+}
 """
 
 #: The service's own settings may name files that are not there, or ask for all of the memory.
@@ -130,8 +129,9 @@ class Replay:
         if start is not None:
             positions = map(wal.format_position, (start, end.written))
             ended = await self._run(_FIND_DROP, [text, str(int(end.timeline, 16)), *positions])
-            if found := re.search(r"(?m)^before (\w+/\w+)$", ended.output):
-                return {"recovery_target_lsn": found[1], "recovery_target_inclusive": "off"}
+            for side, position in re.findall(r"(?m)^(before|after) (\w+/\w+)$", ended.output)[-1:]:
+                is_inclusive = "on" if side == "after" else "off"
+                return {"recovery_target_lsn": position, "recovery_target_inclusive": is_inclusive}
         return {"recovery_target_time": f"{text}+00"}
 
     async def _recover(self, target: dict[str, str]) -> bool:
