@@ -8,7 +8,6 @@ import subprocess
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -49,32 +48,29 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
         pass  # a script must not begin, and then find no cluster
     is_shell = not command
     refusals: list[str] = []
-    on_nodes = node_folders.written_folders(app)
-    changed_before = _changed_data_folders(app, on_nodes)
+    cluster = data_marks.DataMarks(app, ".").cluster
+    changed_before = _changed_data_folders(cluster)
     if is_shell:
         app.note(f"In this shell, docker means the cluster at {app.path}. Leave it with exit.")
         command = (os.environ.get("SHELL") or "sh",)
     with tempfile.TemporaryDirectory(prefix="swarmlet-") as name:
         address = Path(name, "docker.sock")
-        cluster = data_marks.DataMarks(app, ".").cluster
         environment = docker_stand_ins.install(
             Path(name), address, _with_this_cluster(app), cluster
         )
-        node_folders.begin_notes(app, Path(name), on_nodes)
-        began = Path(name, REFUSALS).stat().st_ctime_ns
+        node_folders.begin_notes(app, Path(name))
         with _listen(address) as listener:
             relay = (listener, app.client, refusals)
             threading.Thread(target=script_relay.serve, args=relay, daemon=True).start()
             status = _run(command, environment)
         refusals += Path(name, REFUSALS).read_text(errors="replace").splitlines()
-        for folder, place in node_folders.read_notes(Path(name)).places.items():
-            if _has_change_since(folder, began):
-                on_nodes[folder] = place
+        not_on_nodes = node_folders.local_changes(app, Path(name))
     # Scripts hide the errors of Docker's client, and then report a successful restore.
     missed = [] if is_shell else [f"a step was refused: {each}" for each in dict.fromkeys(refusals)]
     # Unlike compose start, docker start does not see a backup that was unpacked here.
-    changed = _changed_data_folders(app, on_nodes) - changed_before
+    changed = _changed_data_folders(cluster) - changed_before
     missed += (advice for advice, _ in sorted(changed))
+    missed += not_on_nodes
     for warning in missed:
         app.warn(warning)
     if missed and status == 0 and not is_shell:
@@ -85,15 +81,8 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
     click.get_current_context().exit(status)
 
 
-def _has_change_since(folder: str, time_ns: int) -> bool:
-    with suppress(OSError):
-        return any(file.lstat().st_ctime_ns >= time_ns for file in data_marks.files_in(folder))
-    return False
-
-
-def _changed_data_folders(app: App, on_nodes: Mapping[str, str]) -> set[tuple[str, str]]:
+def _changed_data_folders(cluster: str) -> set[tuple[str, str]]:
     """Advice and fingerprint for this project's data folders with files that are only here."""
-    cluster = data_marks.DataMarks(app, ".").cluster
     stored = dict(data_marks.stored_above("."))
     for file, mark in data_marks.stored_below(".", depth=_PROJECT_DEPTH):
         # A backup of a whole project has marks too, and its files are meant to stay here.
@@ -107,10 +96,6 @@ def _changed_data_folders(app: App, on_nodes: Mapping[str, str]) -> set[tuple[st
             if files != mark.files:
                 advice = Advice(mark.stack, str(file.parent.parent))
                 changed.add((advice.changed_here(mark.path), files))
-    for folder, place in on_nodes.items():
-        if packing.look_at(folder).has_files:
-            advice_for_node = node_folders.describe_local_change(folder, place)
-            changed.add((advice_for_node, data_marks.fingerprint(folder)))
     return changed
 
 

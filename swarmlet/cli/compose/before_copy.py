@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.cli.compose.node_folders import read_notes, why_copy_misses_data
+from swarmlet.cli.compose.node_folders import read_notes, why_step_misses_data
 from swarmlet.cli.copy_sources import sources_of
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stacks.data_marks import (
@@ -95,11 +95,12 @@ def _run_swarmlet(words: list[str]) -> int:
 def main(cluster: str, refusals: str, program: str, *words: str) -> int:
     """A refusal also goes into the file ``refusals``, since scripts hide errors."""
     sources = sources_of(program, words)
-    if program == "rm":
+    removes = program == "rm"
+    reason = why_step_misses_data(read_notes(Path(refusals).parent), sources, removes=removes)
+    if not reason and removes:
         note_removals(cluster, sources)
-        return 0
-    reason = why_copy_misses_data(read_notes(Path(refusals).parent), sources)
-    reason = reason or fetch_sources(cluster, sources, _run_swarmlet)
+    elif not reason:
+        reason = fetch_sources(cluster, sources, _run_swarmlet)
     if reason:
         console.echo(f"error: {program} did not run: {reason}", err=True)
         with Path(refusals).open("ab") as file:

@@ -1,12 +1,13 @@
-"""Keeps a script on a laptop from taking a path such as ``/mnt/photos`` for that of the nodes.
+"""Keeps a script from taking a path such as ``/mnt/photos`` for the same path of another machine.
 
 Services keep their data in a node's folder, so a local archive of that path would lack it.
 """
 
 import os
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import islice, product
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.services import list_services
+from swarmlet.cli.stacks.data_marks import files_in
 from swarmlet.cli.stand_in import SCRIPT_FOLDER
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.system_paths import is_system_path, is_within
@@ -23,52 +25,39 @@ from swarmlet.model.volumes.anchors import anchor_of, is_anchor
 #: The file of the notes, in the folder that the steps of a script share.
 _NOTES: Final = "node-folders"
 
+#: What may stand between the words of a path, the likeliest first.
+_SEPARATORS: Final = ("/", "-", "_", ".", "/.", " ")
+
+#: The spellings that are tried for one anchor, since each copy of a script waits for that.
+_MOST_SPELLINGS: Final = 10_000
+
 
 class Notes(msgspec.Struct, frozen=True):
-    #: The :func:`written_folders` that the script's services had at its start, or have got since.
+    """The folders of other machines that services had at a script's start, or have got since."""
+
+    #: The folder in which the script was started.
+    start: str
+    #: By the clock of the files, in nanoseconds.
+    began: int
+    #: The folders that Compose projects write to, each with a ``SERVICE:PATH`` for it.
     places: dict[str, str] = {}
-    #: The names of the cluster's anchors. After ``down``, only they tell of a folder.
-    anchors: tuple[str, ...] = ()
-
-
-def written_folders(app: App) -> dict[str, str]:
-    """The nodes' folders that Compose projects write to, each with a ``SERVICE:PATH`` for it."""
-    if _runs_on_node(app):
-        return {}
-    return {
-        mount.source: f"{service.spec.name}:{mount.target}"
-        for service in list_services(app)
-        if AS_COMPOSE_LABEL in service.spec.labels
-        for mount in service.spec.task_template.container.mounts
-        if mount.type == "bind" and not mount.read_only and _may_be_meant(mount.source)
-    }
-
-
-def _runs_on_node(app: App) -> bool:
-    """Whether the command runs on a node, where a path may be the services' own folder."""
-    return isinstance(app.path, Path)
-
-
-def _may_be_meant(folder: str) -> bool:
-    """False for system paths, and for a folder around the script's own, such as ``/home``."""
-    return not is_system_path(folder) and not Path.cwd().is_relative_to(folder)
+    #: By its key, the node of each anchor. After ``down``, only they tell of a folder.
+    anchors: dict[str, str] = {}
 
 
 # --- the notes of a script ------------------------------------------------------------------------
 
 
-def begin_notes(app: App, script_folder: Path, places: Mapping[str, str]) -> None:
-    volumes = () if _runs_on_node(app) else app.client.get("/swarmlet/volumes")["Volumes"]
-    anchors = tuple(filter(is_anchor, (volume["Name"] for volume in volumes)))
-    _write(script_folder, Notes(dict(places), anchors))
+def begin_notes(app: App, script_folder: Path) -> None:
+    notes = Notes(str(Path.cwd()), began=script_folder.stat().st_ctime_ns)
+    _write(script_folder, _with_present_folders(app, notes))
 
 
 def note_deployment(app: App) -> None:
     """Tell a running script's next steps of the nodes' folders that its services now have."""
     if name := os.environ.get(SCRIPT_FOLDER):
         with suppress(OSError):  # a step in the background may outlive its script
-            notes = read_notes(Path(name))
-            _write(Path(name), replace(notes, places=notes.places | written_folders(app)))
+            _write(Path(name), _with_present_folders(app, read_notes(Path(name))))
 
 
 def read_notes(script_folder: Path) -> Notes:
@@ -81,43 +70,111 @@ def _write(script_folder: Path, notes: Notes) -> None:
     draft.replace(script_folder / _NOTES)
 
 
+def _with_present_folders(app: App, notes: Notes) -> Notes:
+    own_node = _own_node(app)
+    anchors = {
+        volume["Name"].rpartition("_")[2]: volume["Node"]
+        for volume in app.client.get("/swarmlet/volumes")["Volumes"]
+        if is_anchor(volume["Name"]) and volume["NodeID"] != own_node
+    }
+    places = {
+        mount.source: f"{service.spec.name}:{mount.target}"
+        for service in list_services(app)
+        if AS_COMPOSE_LABEL in service.spec.labels
+        for mount in service.spec.task_template.container.mounts
+        if mount.type == "bind" and not mount.read_only
+        # On a node, a path is the services' own folder, unless their anchor is on another one.
+        if not own_node or anchor_of(mount.source).key in anchors
+    }
+    return replace(notes, places=notes.places | places, anchors=notes.anchors | anchors)
+
+
+def _own_node(app: App) -> str:
+    """The ID of the node on which the command runs; "" on any other machine."""
+    return app.client.get("/info")["Swarm"]["NodeID"] if isinstance(app.path, Path) else ""
+
+
+# --- which folders are meant ----------------------------------------------------------------------
+
+
+def _folders(notes: Notes, near: str) -> list[str]:
+    """The folders of the notes. Those that only an anchor has are looked for from ``near``."""
+    known = {anchor_of(folder).key for folder in notes.places}
+    anchored = (_folder_of(key, Path(near)) for key in notes.anchors.keys() - known)
+    return [
+        folder
+        for folder in sorted({*notes.places, *filter(None, anchored)})
+        # A folder around the script's own, such as /home, would refuse each of its copies.
+        if not is_system_path(folder) and not is_within(notes.start, folder)
+    ]
+
+
+def _folder_of(key: str, near: Path) -> str:
+    """The path of an anchor, whose key has only that path's last words and its hash; or ""."""
+    tried = islice(_spellings(_words_in(key), near), _MOST_SPELLINGS)
+    return next((path for path in tried if anchor_of(path).key == key), "")
+
+
+def _spellings(words: list[str], near: Path) -> Iterator[str]:
+    """The paths with these words that begin with a part of ``near``, the longest part first."""
+    for first, top in product(range(len(words), -1, -1), map(str, (near, *near.parents))):
+        rest = words[first:]
+        if _words_in(anchor_of("/".join([top, *rest])).key) != words:
+            continue
+        choices = [_SEPARATORS if index else ("/", "/.") for index in range(len(rest))]
+        for separators in product(*choices):
+            yield top.rstrip("/") + "".join(map(str.__add__, separators, rest))
+
+
+def _words_in(key: str) -> list[str]:
+    return key.split("-")[:-1]
+
+
 # --- messages -------------------------------------------------------------------------------------
 
 
-def why_copy_misses_data(notes: Notes, sources: Iterable[str]) -> str:
-    """The reason to refuse a copy of these paths, as they were typed; "" if there is none."""
-    for source in map(os.path.abspath, filter(None, sources)):
-        for folder, place in notes.places.items():
+def why_step_misses_data(notes: Notes, sources: Iterable[str], *, removes: bool) -> str:
+    """The reason to refuse a copy or a removal of these paths, as typed; "" if there is none."""
+    typed = list(filter(None, sources))
+    for source in dict.fromkeys([*map(os.path.abspath, typed), *map(os.path.realpath, typed)]):
+        for folder in _folders(notes, source):
             if is_within(source, folder) or is_within(folder, source):
-                return _refusal(folder, f"swarmlet cp {shlex.quote(place)} FOLDER")
-        if folder := _anchored_folder(notes.anchors, Path(source)):
-            return _refusal(folder, "swarmlet compose cp SERVICE:PATH FOLDER")
+                fetch = f"swarmlet cp {_place(notes, folder)} FOLDER"
+                way_out = f"while its service runs, fetch it with {fetch}"
+                return (
+                    f"the data of {folder} is on {_node(notes, folder)}, and not on this machine; "
+                    f"{'remove it there' if removes else way_out}"
+                )
     return ""
 
 
-def _anchored_folder(anchors: tuple[str, ...], source: Path) -> str:
-    """The source, or a folder above it or directly in it, that has an anchor; "" if none has."""
-    if not anchors:
-        return ""
-    folders = [source, *source.parents]
-    with suppress(OSError):
-        folders += filter(Path.is_dir, source.iterdir())
-    for folder in filter(_may_be_meant, map(str, folders)):
-        if any(name.endswith(f"_{anchor_of(folder).key}") for name in anchors):
-            return folder
-    return ""
+def local_changes(app: App, script_folder: Path) -> list[str]:
+    """A warning for each folder that an ended script has filled here, and not on its node."""
+    notes = _with_present_folders(app, read_notes(script_folder))
+    return [
+        f"services use {folder} of {_node(notes, folder)}, and do not get its changes here; "
+        "for a restore, stop them and replace the folder there; to add its files to theirs while "
+        f"they run: swarmlet cp {shlex.quote(f'{folder}/.')} {_place(notes, folder)}"
+        for folder in _folders(notes, notes.start)
+        if _was_filled_since(folder, notes.began)
+    ]
 
 
-def _refusal(folder: str, command: str) -> str:
-    return (
-        f"the data of {folder} is on a node, and not on this machine; "
-        f"while its service runs, fetch it with {command}"
-    )
+def _was_filled_since(folder: str, time_ns: int) -> bool:
+    """An empty folder does not count, since install scripts create it for Docker."""
+    for file in files_in(folder):
+        # The files of a backup that is moved into place keep their times, but its folder does not.
+        for path in (file, *(above for above in file.parents if is_within(str(above), folder))):
+            with suppress(OSError):
+                if path.lstat().st_ctime_ns >= time_ns:
+                    return True
+    return False
 
 
-def describe_local_change(folder: str, place: str) -> str:
-    files = shlex.quote(f"{folder}/.")
-    return (
-        f"services use {folder} of a node, and do not get its changes here; "
-        f"to add its files to theirs while they run: swarmlet cp {files} {shlex.quote(place)}"
-    )
+def _node(notes: Notes, folder: str) -> str:
+    name = notes.anchors.get(anchor_of(folder).key)
+    return f"node {name}" if name else "a node"
+
+
+def _place(notes: Notes, folder: str) -> str:
+    return shlex.quote(notes.places.get(folder, "SERVICE:PATH"))

@@ -429,62 +429,79 @@ def test_a_script_above_its_project_cannot_unpack_a_backup_unnoticed(shop, insta
     assert seen(shop) == MONDAY
 
 
-def test_a_script_on_a_laptop_neither_archives_nor_restores_a_nodes_folder_in_silence(
-    shop, compose, monkeypatch
-):
-    photos = shop.folder.parent / "photos"
-    mount(f"{photos}:/photos")
+@pytest.fixture
+def photos(shop, compose, monkeypatch):
+    """A node's folder that a service writes to. Scripts run on a laptop."""
+    folder = shop.folder.parent / "srv" / "my-app" / ".photos"
+    mount(f"{folder}:/photos")
     compose("up -d")
-    put(photos, {})
     monkeypatch.setattr(Client, "connection_after", mock.MagicMock())
     monkeypatch.setattr(as_docker.script_relay, "serve", mock.Mock())
+    monkeypatch.setattr(node_folders, "_own_node", lambda _: "")
+    return folder
 
-    def copying(source):
+
+@pytest.fixture
+def script(shop, monkeypatch):
+    """Runs a script whose steps are functions, or the lines of copies. Returns its errors."""
+
+    def run_script(*steps, status=1):
         def run(_command, environment):
-            refusals = Path(environment["PATH"].partition(os.pathsep)[0], REFUSALS)
-            return before_copy_main("", str(refusals), "tar", "cf", "x.tar", source)
+            shared = environment["PATH"].partition(os.pathsep)[0]
+            with mock.patch.dict(shop.cluster.env, {SCRIPT_FOLDER: shared}):
+                for step in steps:
+                    if isinstance(step, str):
+                        before_copy_main("", f"{shared}/{REFUSALS}", *step.split())
+                    else:
+                        step()
+            return 0
 
-        return run
+        monkeypatch.setattr(as_docker, "_run", run)
+        return shop.run("as-docker ./script.sh", status).err
 
-    monkeypatch.setattr(as_docker, "_run", copying("../photos"))
-    shop.run("as-docker ./on-the-node.sh")
-    monkeypatch.setattr(node_folders, "_runs_on_node", lambda _: False)
-    assert "swarmlet cp shop_db:/photos FOLDER" in shop.run("as-docker ./backup.sh", 1).err
-    monkeypatch.setattr(as_docker, "_run", copying("compose.yml"))
-    shop.run("as-docker ./other.sh")
-    monkeypatch.setattr(as_docker, "_run", lambda *_: put(photos, MONDAY) or 0)
-    assert "do not get its changes here" in shop.run("as-docker ./restore.sh", 1).err
+    return run_script
 
+
+def test_a_script_on_a_laptop_neither_archives_nor_restores_a_nodes_folder(photos, script):
+    script(lambda: put(photos, {}), "tar cf x.tar compose.yml", "rm -r build", status=0)
+    Path("link").symlink_to(photos)
+    for source in (photos, "link/"):
+        assert "swarmlet cp shop_db:/photos FOLDER" in script(f"tar cf x.tar {source}")
+    assert "is on node n1, and not on this machine; remove it there" in script(f"rm -r {photos}/*")
+    assert "do not get its changes here" in script(lambda: put(photos, MONDAY))
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+def test_a_script_on_a_node_archives_only_the_folders_of_that_node(
+    shop, photos, script, monkeypatch, has_data
+):
+    holder = shop.cluster.get("/info")["Swarm"]["NodeID"]
+    monkeypatch.setattr(node_folders, "_own_node", lambda _: holder if has_data else "another")
+    said = script(f"tar cf x.tar {photos}", status=0 if has_data else 1)
+    assert ("is on node n1" in said) != has_data
+
+
+def test_a_nodes_folder_is_known_after_down(compose, photos, script, monkeypatch):
     compose("down")
-    for source in ("../photos", "../photos/table", ".."):
-        monkeypatch.setattr(as_docker, "_run", copying(source))
-        assert f"the data of {photos} is on a node" in shop.run("as-docker ./backup.sh", 1).err
-    monkeypatch.setattr(as_docker, "_run", copying("compose.yml"))
-    shop.run("as-docker ./other.sh")
+    refusal = f"the data of {photos} is on node n1"
+    for source in (photos / "table", photos, photos.parent, photos.parent.parent):
+        assert refusal in script(f"tar cf x.tar {source}")
+    script(f"tar cf x.tar compose.yml {photos.parent.parent}/my", status=0)
+    assert "do not get its changes here" in script(lambda: put(photos, MONDAY))
+    assert refusal in script(lambda: monkeypatch.chdir(photos), "tar cf x.tar .")
 
 
 @pytest.mark.parametrize("restores", [True, False])
-def test_a_script_learns_of_a_nodes_folder_from_its_own_up(shop, compose, monkeypatch, restores):
-    photos = shop.folder.parent / "photos"
-    mount(f"{photos}:/photos")
-    put(photos, {"old": "file"})
-    compose("up -d")
+def test_a_script_learns_of_a_nodes_folder_from_its_own_up(shop, compose, photos, script, restores):
+    videos = photos.with_name("videos")
+    backup = shop.folder.parent / "backup"
+    put(backup if restores else videos, MONDAY)
+    mount(f"{videos}:/videos")
     compose("down")
-    monkeypatch.setattr(Client, "connection_after", mock.MagicMock())
-    monkeypatch.setattr(as_docker.script_relay, "serve", mock.Mock())
-    monkeypatch.setattr(node_folders, "_runs_on_node", lambda _: False)
-
-    def run(_command, environment):
-        folder = environment["PATH"].partition(os.pathsep)[0]
-        if restores:
-            put(photos, MONDAY)
-        shop.cluster.env[SCRIPT_FOLDER] = folder
-        compose("up -d")
-        return before_copy_main("", f"{folder}/{REFUSALS}", "tar", "cf", "x.tar", str(photos))
-
-    monkeypatch.setattr(as_docker, "_run", run)
-    said = shop.run("as-docker ./install.sh", 1).err
-    assert "while its service runs, fetch it with swarmlet cp shop_db:/photos FOLDER" in said
+    steps = [lambda: backup.rename(videos)] if restores else []
+    videos.parent.mkdir(parents=True, exist_ok=True)
+    said = script(*steps, lambda: compose("up -d"), f"tar cf x.tar {videos}")
+    assert "while its service runs, fetch it with swarmlet cp shop_db:/videos FOLDER" in said
     assert ("do not get its changes here" in said) == restores
 
 
