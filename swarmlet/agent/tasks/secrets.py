@@ -26,6 +26,7 @@ import trio
 from swarmlet.agent.tasks.mount_folders import MountFolders
 from swarmlet.errors import PreparationFailed
 from swarmlet.model import templates
+from swarmlet.model.file_archives import read_archive
 from swarmlet.model.secret_files import ContainerFile, files_of
 from swarmlet.model.specs import ContainerSpec
 from swarmlet.model.template_expansion import TemplateContext
@@ -33,6 +34,9 @@ from swarmlet.model.templates import TemplateLookup
 from swarmlet.rpc.core.messages import Assignment, Payloads
 
 _SHARED: Final = "shared"
+
+#: Bytes. A larger file is no password, and unpacking it at each failed check would stall the node.
+_LARGEST_MASKED: Final = 64 << 10
 
 
 class FileMount(NamedTuple):
@@ -85,9 +89,11 @@ class PayloadStore:
         for file in files_of(task.spec.container):
             if file.kind == "secret":
                 try:
-                    values.append(self._link(task, file).read_text(errors="replace"))
+                    data = self._link(task, file).read_bytes()
                 except OSError:
                     return None
+                data = _only_file_in(data) if file.is_archive else data
+                values.append(data.decode(errors="replace"))
         return values
 
     # --- files ----------------------------------------------------------------------------------
@@ -221,6 +227,15 @@ class PayloadStore:
         with suppress(FileNotFoundError):
             if shared.stat().st_nlink == 1:
                 shared.unlink()
+
+
+def _only_file_in(archive: bytes) -> bytes:
+    """What a container reads of a packed secret, as of a Compose file; nothing for a folder."""
+    with suppress(ValueError):
+        if len(archive) <= _LARGEST_MASKED:
+            top = read_archive(archive)[0]
+            return top.data if len(top.data) <= _LARGEST_MASKED else b""
+    return b""
 
 
 def _decode_for_template(data: bytes) -> str:
