@@ -40,7 +40,7 @@ _WORK: Final = frozenset({"POST"})
 #: The allowed methods by resource and action. Starts, stops and removals are left to the task.
 MAY_ASK: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
     "containers": {
-        **dict.fromkeys(("json", "logs", "top", "stats"), _READ_METHODS),
+        **dict.fromkeys(("json", "logs", "top", "stats", "export"), _READ_METHODS),
         "archive": _READ_METHODS | {"PUT"},
         **dict.fromkeys(("attach", "exec", "resize", "wait"), _WORK),
     },

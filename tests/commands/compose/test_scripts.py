@@ -2,6 +2,7 @@
 
 import json
 import os
+import tarfile
 from urllib.parse import quote
 
 import pytest
@@ -9,6 +10,8 @@ import trio
 from msgspec.structs import replace
 from swarmlet.api import local_user
 from swarmlet.api.http.exchange import Exchange, HttpRequest
+from swarmlet.cli.errors import CliError
+from swarmlet.client.api import Client
 from swarmlet.control.volumes.whereabouts import Whereabouts
 from swarmlet.engine.client import Engine
 from swarmlet.features.volumes import locator
@@ -140,6 +143,31 @@ def test_a_script_finds_containers_by_composes_names_on_any_node(script, shop):
     assert not create(script, labels={CREATED_LABEL: "1"}).ok
     shop.run(f"service update -d --label-add {CONTAINER_NAME_LABEL}=front shop_db")
     assert "shop_db and shop_web have" in script("GET /containers/front/json").body
+
+
+def test_export_writes_the_archive_of_the_chosen_container_or_no_file(
+    api, shop, compose, monkeypatch
+):
+    for machine in shop.cluster.machines.values():
+        for container in machine.engine.running():
+            (machine.engine.files.folder(container) / container["Id"]).touch()
+    queues = {each["Name"].split(".")[1]: each for each in shop.containers("queue")}
+    for words, container in (("db", *shop.containers("db")), ("--index 2 queue", queues["2"])):
+        compose(f"export -o files.tar {words}")
+        with tarfile.open("files.tar") as archive:
+            assert archive.getnames() == [container["Id"]]
+    assert "no container number 3" in compose("export -o other.tar --index 3 queue", 3).err
+    assert "no plain file" in compose("export -o . db", 2).err
+
+    stream = Client.stream
+
+    def cut(*arguments):
+        yield next(stream(*arguments))[:512]
+        raise CliError("the connection was lost")
+
+    monkeypatch.setattr(Client, "stream", cut)
+    compose("export -o other.tar db", 1)
+    assert not (shop.folder / "other.tar").exists()
 
 
 def test_the_network_that_a_script_creates_serves_its_compose_file(script, shop, compose):

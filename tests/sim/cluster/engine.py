@@ -197,7 +197,8 @@ class MachineEngine(FakeEngine):
         return self.root / "volumes" / volume / "_data"
 
     async def _answer(self, method: str, path: str, query: dict, body: bytes) -> tuple:
-        if path.startswith("/containers/") and path.endswith("/archive"):
+        if path.startswith("/containers/") and path.endswith(("/archive", "/export")):
+            query = {"path": "/"} | query
             return self.files.answer(self._find(path.split("/")[2]), method, query, body)
         return await super()._answer(method, path, query, body)
 
