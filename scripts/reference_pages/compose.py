@@ -23,6 +23,7 @@ _DIFFERENCES: Final = {
     "`create`, `up --no-start`": "They fail for a service that exists with other settings. "
     "A created service has no container until it starts.",
     "`down -v`": "It asks first; in scripts, add `--yes`.",
+    "`export`": "It needs an admin.",
     "`kill`": "`KILL` and `TERM` stop a service within its `stop_grace_period`. "
     "Other signals need `sh` in the image.",
     "`logs`": "It also shows earlier containers, even after `down -v`; `--since` leaves them out. "
@@ -31,7 +32,8 @@ _DIFFERENCES: Final = {
     "It lists no one-off and no sleeping service, and heeds `psFormat` only under `as-docker`.",
     "`restart`, `start`": "They make a new container, so files outside volumes are lost. "
     "So does `up` for a service that has ended.",
-    "`run`": "It always removes its container. While a service runs, a second copy of its program "
+    "`run`": "It always removes its container, so `--name` has no effect, and it leaves no orphan. "
+    "It runs no hooks. While a service runs, a second copy of its program "
     "gets its data [read-only](../one-offs.md#volumes).",
     "`run -t`, `exec -t`": "On a pipe they run without a terminal, where Compose's `run` fails.",
     "`run -v`": "A local path is [copied there and back](../compose.md#one-offs-with-local-files).",
@@ -49,6 +51,9 @@ _DIFFERENCES: Final = {
     "`stop` add Compose's `Container NAME Started` and `Stopped`. Elsewhere, a failure has one of "
     "swarmlet's [exit statuses](commands.md#exit-status), and not always 1.",
     "`up --wait-timeout`": "It also counts the time to pull images and create containers.",
+    "`post_start`, `pre_stop`": "[The node runs them](../compose.md#hooks), and shows their output "
+    "only after a failure. A failed `post_start` counts as a crash, and a failed `pre_stop` "
+    "prevents no stop. `privileged` is refused.",
     "an edited file": "A program sees it only after `up` or `restart`.",
     "a changed network or volume": "It keeps its settings until it is removed.",
     "an anonymous volume": "It outlasts `down`, and `run` gets the service's own.",
@@ -97,5 +102,7 @@ def _refused_keys() -> Iterator[tuple[str, str]]:
     for key, way in service["x-never"].items():
         if key not in service["x-compose"]:
             yield code(f"{key}:"), way
+    for key, way in schema["$defs"]["hooks"]["items"]["x-never"].items():
+        yield f"`{key}:` in a hook", way
     for key, way in REFUSED_KEYS.items():
         yield f"`{key}:` in a service's network", way

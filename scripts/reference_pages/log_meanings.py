@@ -171,6 +171,7 @@ MEANINGS: Final = {
     "port-opened": "The port for remote access, metrics or the web page was opened.",
     "port-server-failed": "An internal error ended the server of one of the daemon's ports.",
     "port-settings-not-saved": "The cluster's settings of the daemon's ports could not be saved.",
+    "pre-stop-failed": "A task's pre_stop hook has failed, and the task is stopped anyway.",
     "probe-request-not-sent": "The leader could not request a node to probe a silent one.",
     "proxy-attempts-not-ended": "Requests to a silent node wait for HAProxy's timeout.",
     "proxy-certificates-damaged": "The saved certificates of routes are unreadable.",

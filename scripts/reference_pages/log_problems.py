@@ -130,6 +130,7 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "port-not-opened": Fault.DAEMON_PORT,
     "port-server-failed": Fault.DAEMON_PORT,
     "port-settings-not-saved": Fault.STATE_FILES,
+    "pre-stop-failed": Unlisted.ONE_LOSS,
     "proxy-attempts-not-ended": Unlisted.ONE_LOSS,
     "proxy-certificates-damaged": Unlisted.MENDED,
     "proxy-connections-not-ended": Unlisted.ONE_LOSS,

@@ -18,7 +18,8 @@ from swarmlet.control.placement.preferences import NO_AFFINITIES, Affinities
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.access.grants import WORKERS_ONLY
 from swarmlet.model.constraints import node_matches, normalize_architecture
-from swarmlet.model.objects import Node, Task
+from swarmlet.model.hooks import hook_labels
+from swarmlet.model.objects import HOOK_PLUGIN, Node, Task
 from swarmlet.model.secret_files import has_archives
 from swarmlet.model.serving import is_optional
 from swarmlet.model.specs import Platform, Resources, TaskSpec, total_resources
@@ -45,6 +46,7 @@ class FilterReason(enum.IntEnum):
     RUNTIME = 12
     ARCHIVES = 13
     OPTIONAL_READINESS = 14
+    HOOKS = 15
 
 
 #: The filters that reject a node because of the tasks that run there.
@@ -77,6 +79,7 @@ _WORDS: Final = {
     FilterReason.RUNTIME: "missing runtime{on}",
     FilterReason.ARCHIVES: "swarmlet is too old to unpack a secret or config{on}",
     FilterReason.OPTIONAL_READINESS: "swarmlet is too old for Compose's health checks{on}",
+    FilterReason.HOOKS: "swarmlet is too old for post_start and pre_stop{on}",
 }
 
 
@@ -95,6 +98,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     runtime: str = ""
     has_archives: bool = False
     is_ready_optional: bool = False
+    has_hooks: bool = False
     #: What the task's sidecars require of a node, apart from resources and constraints.
     sidecars: "tuple[TaskRequirements, ...]" = ()
 
@@ -118,6 +122,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             runtime=task.spec.container.runtime,
             has_archives=has_archives(task.spec.container),
             is_ready_optional=is_optional(task.spec),
+            has_hooks=bool(hook_labels(task.spec)),
         )
 
     def with_sidecars(self, view: StoreView, task: Task) -> "TaskRequirements":
@@ -165,6 +170,8 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.ARCHIVES
         if self.is_ready_optional and node.is_before_0_5:
             return FilterReason.OPTIONAL_READINESS
+        if self.has_hooks and not _runs_hooks(node):
+            return FilterReason.HOOKS
         if self.encrypted and not _can_encrypt(node):
             return FilterReason.ENCRYPTION
         is_current = node.description and node.description.network_version
@@ -259,12 +266,18 @@ def _unpacks_archives(node: Node) -> bool:
     return node.description is not None and node.description.unpacks_archives
 
 
+def _runs_hooks(node: Node) -> bool:
+    return node.description is not None and HOOK_PLUGIN in node.description.plugins
+
+
 def would_run_wrongly(spec: TaskSpec, node: Node) -> bool:
-    """Whether a node might ignore a task's runtime, or mount its archives as plain files."""
+    """Whether a node might ignore a task's runtime or hooks, or not unpack its archives."""
     if not has_runtime(spec.container.runtime, node):
         return True
     if is_optional(spec) and node.is_before_0_5:
         return True  # it would stop a slow first start again and again
+    if hook_labels(spec) and not _runs_hooks(node):
+        return True
     return has_archives(spec.container) and not _unpacks_archives(node)
 
 

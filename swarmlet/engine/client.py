@@ -373,13 +373,12 @@ class Engine:
         attach: bool = True,
         stdin: bool = False,
         user: str = "",
+        folder: str = "",
     ) -> str:
         """Create an exec in a container, and return its ID. ``attach`` captures its output."""
         body = {"Cmd": list(command), "AttachStdout": attach, "AttachStderr": attach}
-        if stdin:
-            body["AttachStdin"] = True
-        if user:
-            body["User"] = user
+        options = {"AttachStdin": stdin, "User": user, "WorkingDir": folder}
+        body |= {key: value for key, value in options.items() if value}
         with self.own_events.creating_exec(container, command):
             response = await self.http.call(
                 EngineRequest("POST", f"/containers/{container}/exec", body=body)

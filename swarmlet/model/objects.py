@@ -637,7 +637,8 @@ class Credentials(msgspec.Struct, frozen=True, gc=False):
     cross: str = ""
 
 
-#: The daemon's own entry among the engine's plugins.
+#: The daemon's own entries among the engine's plugins.
+HOOK_PLUGIN: Final = Plugin(type="Task", name="hooks")
 ARCHIVE_PLUGIN: Final = Plugin(type="Secret", name="unpack")
 #: The type of the entries among the plugins that are the host's IP addresses.
 ADDRESS_PLUGIN: Final = "Address"

@@ -158,7 +158,8 @@ def test_the_stack_files_in_the_docs_are_valid(path, tmp_path, capsys, monkeypat
     for example in YAML.findall(path.read_text()):
         (tmp_path / "stack.yml").write_text(whole_stack(example))
         build = ["--build"] if "build:" in example else []
-        status = run(["stack", "validate", *build, str(tmp_path / "stack.yml")])
+        meaning = ["--as-compose"] if path.name == "compose.md" else []
+        status = run(["stack", "validate", *build, *meaning, str(tmp_path / "stack.yml")])
         assert status == 0, example + capsys.readouterr().err
 
 

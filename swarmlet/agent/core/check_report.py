@@ -39,9 +39,14 @@ def describe_failure(
     head = f"{kind} check failed"
     if result.exit_code > 0:  # else the output says that it timed out or could not start
         head += f" (exit code {result.exit_code})"
+    return with_output(head, result.output, secrets)
+
+
+def with_output(head: str, output: str, secrets: Iterable[str] | None) -> str:
+    """A command's failure with its last lines, which are withheld if ``secrets`` are unknown."""
     if secrets is None:
         return head
-    output = _last_lines(_mask(remove_escape_sequences(result.output), secrets))
+    output = _last_lines(_mask(remove_escape_sequences(output), secrets))
     return f"{head}: {output}" if output else f"{head} without output"
 
 

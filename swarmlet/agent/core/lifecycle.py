@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from swarmlet.agent.core.serving import Serving
 from swarmlet.engine.core.convert import Container
 from swarmlet.model.defaults import restart_policy
+from swarmlet.model.hooks import POST_START, hooks_of
 from swarmlet.model.objects import StartFindings, TaskCause, TaskState, TaskStatus
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.serving import is_optional
@@ -41,6 +42,7 @@ class TaskAction(enum.Enum):
     PULL = enum.auto()
     CREATE = enum.auto()
     START = enum.auto()
+    POST_START = enum.auto()  # its hooks; they run again if the daemon ends meanwhile
     STOP = enum.auto()  # stop signal, grace period, SIGKILL
     REMOVE = enum.auto()
 
@@ -92,6 +94,10 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     was_signalled: bool = False
     #: The container was started again after it had gone down with its host or engine.
     was_resumed: bool = False
+    #: The start time of the last process in which the ``post_start`` hooks have succeeded.
+    prepared: Instant = Instant(0)
+    #: Why the ``pre_stop`` hooks have failed.
+    unprepared_stop: str = ""
 
     def state(self, task: Assignment) -> TaskState:
         """The task's state on this node or in the manager's assignment, whichever is further."""
@@ -154,7 +160,8 @@ def _step_ended(task: Assignment, observed: ObservedTask) -> LifecycleStep:
 def _step_stopping(observed: ObservedTask, now: Instant) -> LifecycleStep:
     if observed.container is not None and observed.container.running:
         return LifecycleStep(TaskAction.STOP)
-    return _report(observed, now, TaskState.SHUTDOWN, "shutdown", TaskAction.WAIT)
+    err = observed.unprepared_stop
+    return _report(observed, now, TaskState.SHUTDOWN, "shutdown", TaskAction.WAIT, err=err)
 
 
 def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
@@ -209,8 +216,11 @@ def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
     assert container is not None
     health = container.health
     serving = observed.serving
-    if has_failed_its_check(task, container) or observed.must_stop(task):
+    if has_failed_its_check(task, container) or _failed_hook(observed) or observed.must_stop(task):
         return _report_check(observed, TaskAction.STOP)
+    if observed.prepared != container.started_at and hooks_of(task.spec, POST_START):
+        # No status comes before their end, since one with a process would bring clients.
+        return LifecycleStep(TaskAction.POST_START)
     if observed.shutdown is ShutdownPhase.WITHDRAWN:
         # It reports itself unready before it stops, or other nodes would still send it clients.
         withdrawn = Serving(serving.listens, HOST_SHUTS_DOWN)
@@ -243,6 +253,11 @@ def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
     return _with_serving(step, observed, serving)
 
 
+def _failed_hook(observed: ObservedTask) -> str:
+    failure = observed.failure
+    return failure.message if failure and failure.action is TaskAction.POST_START else ""
+
+
 def _has_new_process(observed: ObservedTask, container: Container) -> bool:
     status = observed.status
     return status is not None and (status.halted or status.container != container.status)
@@ -261,6 +276,8 @@ def _with_serving(step: LifecycleStep, observed: ObservedTask, serving: Serving)
 def _step_exited(
     task: Assignment, observed: ObservedTask, container: Container, now: Instant
 ) -> LifecycleStep:
+    if hook := _failed_hook(observed):
+        return _fail(observed, now, hook)  # also if it has obeyed the stop signal with exit code 0
     succeeded = container.exit_code == 0 and not container.error and not container.oom_killed
     if _starts_again(task, observed, container, succeeded=succeeded):
         should_run = task.desired is TaskState.RUNNING and not (observed.hold or observed.slot_busy)

@@ -14,6 +14,7 @@ from swarmlet.agent.core.lifecycle import ActionFailure, TaskAction
 from swarmlet.agent.description import describe_node
 from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.agent.networks.controller import NetworkManager
+from swarmlet.agent.tasks.hooks import HookRunner
 from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.mounts import TaskMounts, needs_work
 from swarmlet.agent.tasks.puller import ImagePuller
@@ -37,6 +38,7 @@ from swarmlet.errors import (
     SwarmletError,
 )
 from swarmlet.model import template_expansion, templates
+from swarmlet.model.hooks import PRE_STOP, hooks_of
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeDescription, TaskState
@@ -82,6 +84,7 @@ class TaskExecutor:
         self._protected_volumes = protected_volumes
         self._pauser = pauser
         self._logs = logs
+        self._hooks = HookRunner(engine, watcher.secrets_of)
         self._open_files = DefaultOpenFiles(engine)
         # Fewer creates at once than starts, so that the first tasks start while others are created.
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
@@ -113,6 +116,8 @@ class TaskExecutor:
                 await self._create(handle)
             case TaskAction.START:
                 await self._record_and_start(handle)
+            case TaskAction.POST_START:
+                await self._run_post_start(handle)
             case TaskAction.STOP:
                 await self._stop(handle)
             case TaskAction.REMOVE:
@@ -266,6 +271,29 @@ class TaskExecutor:
             await self._engine.start(handle.container_ref)
             self._watcher.mark_running(handle)
 
+    async def _run_post_start(self, handle: TaskHandle) -> None:
+        container = handle.observed.container
+        assert container is not None
+        failure = await self._hooks.after_start(handle)
+        await self._watcher.inspect(handle)
+        if failure == "":
+            handle.observe(prepared=container.started_at)
+            self._persister.mark_dirty()
+        # A hook dies with its container, whose own exit then tells more.
+        elif failure and handle.runs(container):
+            handle.observe(failure=ActionFailure(TaskAction.POST_START, failure))
+
+    async def _run_pre_stop(self, handle: TaskHandle) -> None:
+        """A failure does not keep the task running, or it would block every update and drain."""
+        container = handle.observed.container
+        if container is None or handle.pre_stopped == container.started_at:
+            return  # the engine has failed to stop it, and this is another attempt
+        failure = await self._hooks.before_stop(handle)
+        handle.pre_stopped = container.started_at
+        handle.observe(unprepared_stop=failure)
+        if failure:
+            log.warning("pre-stop-failed", task=handle.task.name, reason=failure)
+
     async def _stop(self, handle: TaskHandle) -> None:
         """Stop a task's container, after its clients have finished."""
         # No call limit here: a stop mostly waits for the grace period.
@@ -294,6 +322,8 @@ class TaskExecutor:
             if stops_last and await self._is_needed_by_main(handle):
                 return
         with self._pauser.stopping(handle.container_ref) if self._pauser else nullcontext():
+            if hooks_of(handle.task.spec, PRE_STOP):
+                await self._run_pre_stop(handle)
             await self._engine.stop(handle.container_ref, grace=grace)
         if has_lost_main:
             # Otherwise its exit would count as a failure, even if its main task recovers.

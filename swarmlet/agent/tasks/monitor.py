@@ -194,10 +194,14 @@ class EngineWatcher:
     def _describe_failed_check(
         self, handle: TaskHandle, result: HealthCheckResult, kind: str = "health"
     ) -> str:
+        return check_report.describe_failure(result, self.secrets_of(handle), kind)
+
+    def secrets_of(self, handle: TaskHandle) -> list[str] | None:
+        """The values that the output of a task's commands must not show; None if unknown."""
         secrets = self._secret_values(handle.task)
         if secrets is not None:
             secrets += check_report.secret_variables(handle.task.spec.container.env)
-        return check_report.describe_failure(result, secrets, kind)
+        return secrets
 
     def _update_check_report(self, handle: TaskHandle, container: Container) -> None:
         describe = partial(self._describe_failed_check, handle)

@@ -17,6 +17,7 @@ from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles, TaskPersister
 from swarmlet.model import defaults, external_proxies
 from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.model.hooks import PRE_STOP, hooks_of
 from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.rpc.core.messages import Assignment
@@ -196,9 +197,11 @@ def _has_task_elsewhere(tables: ForwardingTables, task: Assignment) -> bool:
 
 
 def _time_to_stop(task: Assignment) -> float:
-    """The longest time in seconds that a task's connections and its process get to end."""
+    """The longest time in seconds that a task's connections, hooks and process get to end."""
     container = task.spec.container
-    return (defaults.drain_period(container) + defaults.stop_grace(container)) / SECOND
+    grace = defaults.stop_grace(container)
+    for_hooks = grace if hooks_of(task.spec, PRE_STOP) else 0
+    return (defaults.drain_period(container) + for_hooks + grace) / SECOND
 
 
 async def _wait_for(condition: Callable[[], bool], seconds: float) -> bool:

@@ -52,6 +52,7 @@ class StoredTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     seen_in: str = ""
     joined: Instant = Instant(0)
     interrupted: bool = False
+    prepared: Instant = Instant(0)
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
@@ -123,12 +124,17 @@ class TaskHandle:
         self.supervised = False
         self.wakeup = Wakeup()
         self.pulling: trio.CancelScope | None = None
+        #: Cancels its post_start hooks.
+        self.preparing: trio.CancelScope | None = None
         #: Cancels the draining of its connections before a stop.
         self.draining: trio.CancelScope | None = None
         self.is_drained = False  # it is to stop, and its group has waited for its connections
+        self.pre_stopped = Instant(0)  # the start of the process whose pre_stop hooks have run
         self.pulled = False  # a second "no such image" is final: wrong platform
 
     def wake(self) -> None:
+        if self.preparing is not None and self.observed.must_stop(self.task):
+            self.preparing.cancel()  # or a hook that hangs would keep its task from stopping
         self.wakeup.set()
 
     def observe(self, **changes: object) -> None:
@@ -326,6 +332,7 @@ class TaskHandles:
                 seen_in=handle.seen_in,
                 joined=handle.joined,
                 interrupted=handle.observed.interrupted,
+                prepared=handle.observed.prepared,
             )
             for handle in self._by_id.values()
         ]

@@ -269,10 +269,13 @@ class Worker:
         handle = self._handles.get(record.task.task_id)
         if handle is not None:
             handle.observe(status=record.status, interrupted=record.interrupted)
+            handle.observe(prepared=record.prepared)
             handle.seen_in = record.seen_in
             handle.joined = record.joined
             return
-        observed = ObservedTask(status=record.status, interrupted=record.interrupted)
+        observed = ObservedTask(
+            status=record.status, interrupted=record.interrupted, prepared=record.prepared
+        )
         handle = TaskHandle(record.task, observed, seen_in=record.seen_in)
         handle.joined = record.joined
         self._handles.add(handle)

@@ -32,6 +32,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import constraints
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.field_errors import FieldProblem, raise_problems
+from swarmlet.model.hooks import hook_labels
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.publish_addresses import ADDRESS, names_single_ports
@@ -307,6 +308,8 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
         names.append("a secret or config that is unpacked")
     if view.format < formats.V0_5:
         names += set_since_0_5(spec)
+    if view.format < formats.V0_6:  # an older leader would choose a node that does not run them
+        names += hook_labels(spec.task_template)
     if names:
         raise formats.older_manager("cannot store this", subject=", ".join(names))
 

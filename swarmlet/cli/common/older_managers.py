@@ -6,6 +6,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import decode
 from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.hooks import hook_labels
 from swarmlet.model.https.routes import is_option
 from swarmlet.model.https.settings import TRUSTED_HEADERS, TRUSTED_PROXIES
 from swarmlet.model.json_types import Json
@@ -99,7 +100,13 @@ def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None
             "manager's older release of swarmlet cannot keep apart",
             advice="upgrade swarmlet on all managers, or give all ports the same address",
         )
-    require_0_5(app, set_since_0_5(decode(spec, ServiceSpec)))
+    decoded = decode(spec, ServiceSpec)
+    require_0_5(app, set_since_0_5(decoded))
+    if (hooks := hook_labels(decoded.task_template)) and is_before_0_6(app):
+        raise FailedPrecondition(
+            f"the manager runs an older release of swarmlet, which would ignore {hooks[0]}",
+            advice="upgrade swarmlet on all nodes, then try again",
+        )
     is_new = SIDECAR_LABEL in labels and SIDECAR_LABEL not in old_labels
     if is_new and has_older_manager(app, labels.get(STACK_LABEL) or labels[SIDECAR_LABEL]):
         raise FailedPrecondition(

@@ -8,12 +8,13 @@ import click
 
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import decode
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import is_before_0_5
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.compose import options as flags
+from swarmlet.cli.compose.containers import list_containers
 from swarmlet.cli.compose.progress import report_stops
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import UnsupportedCommand
@@ -23,6 +24,7 @@ from swarmlet.cli.stacks.config import load_stack
 from swarmlet.cli.stacks.data_advice import Advice
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove
+from swarmlet.model.hooks import PRE_STOP, hooks_of
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.sidecars import main_name_in
@@ -60,6 +62,15 @@ def stop_in_order(app: App, project: ComposeProject, names: Iterable[str]) -> No
     stages = [[chosen[name].spec.name for name in stage] for stage in in_files]
     lifecycle.stop_services(app, [chosen[name] for name in own], Waiting(), stages)
     report_stops(app, project, chosen)
+    _warn_of_failed_hooks(app, [each for each in chosen.values() if not each.stopped])
+
+
+def _warn_of_failed_hooks(app: App, services: Iterable[ApiService]) -> None:
+    """A script may rely on a ``pre_stop`` that saves data, and the stop goes on without it."""
+    hooked = [each for each in services if hooks_of(each.spec.task_template, PRE_STOP)]
+    for container in list_containers(app.client, hooked):
+        if container.task.status.state == "shutdown" and container.task.error:
+            app.warn(f"{container.name} has stopped, but {container.task.error}")
 
 
 @click.command(epilog=example("swarmlet compose down", "swarmlet compose down -v --yes"))

@@ -32,6 +32,10 @@ from swarmlet.stack.problems import Diagnostics, StackError
 from swarmlet.stack.variables import load_environment
 
 _NO_CLIENTS: Final = "a one-off gets no clients; start the service: swarmlet compose up -d SERVICE"
+_NO_TRACE: Final = (
+    "only this command gets a one-off's output and status; let the shell detach it with &, "
+    "or write a service with a profile, and run swarmlet compose up -d SERVICE"
+)
 
 
 @click.command(
@@ -67,7 +71,7 @@ _NO_CLIENTS: Final = "a one-off gets no clients; start the service: swarmlet com
 @ignored("--name", "-l", "--label", takes_value=True)
 @refused("-P", "--use-aliases", "--service-ports", way=_NO_CLIENTS)
 @refused("-p", "--publish", way=_NO_CLIENTS, takes_value=True)
-@refused("-d", "--detach", way="a one-off ends with its command: let the shell detach that, with &")
+@refused("-d", "--detach", way=_NO_TRACE)
 @click.argument("service", type=SHORT_NAME)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app

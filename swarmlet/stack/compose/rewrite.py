@@ -6,6 +6,7 @@ from typing import Final
 from swarmlet.stack.compose import (
     engine_socket,
     file_secrets,
+    hooks,
     host_folders,
     host_peers,
     keys,
@@ -32,6 +33,7 @@ STEPS: Final[tuple[RewriteStep, ...]] = (
     renaming.rename_services,
     renaming.rename_networks,
     keys.translate_keys,
+    hooks.translate_hooks,
     networks.translate_modes,
     networks.translate_networks,
     networks.translate_attachments,

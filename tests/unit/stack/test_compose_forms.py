@@ -441,8 +441,8 @@ secrets: {s: {external: true, x-a: 1}}
         ("deploy: {memory: 5m}", "unknown key here; memory: belongs below resources.limits:"),
         ("profiles: [dev]", ("every service has a profile (dev), and none of them is chosen; "
                              "--profile dev takes its services")),
-        ("pre_start: []", ("not supported: services have no hooks; "
-                           "a job that others depend on can prepare something")),
+        ("pre_start: []", ("not supported: make it a service, and wait for it with depends_on "
+                           "and service_completed_successfully")),
     ],
 )  # fmt: skip
 def test_a_common_mistake_gets_one_error_that_names_the_fix(keys, message):

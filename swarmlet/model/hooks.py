@@ -1,0 +1,56 @@
+"""Commands that a node runs in a task's container after its start, and before its stop."""
+
+from typing import Final
+
+import msgspec
+
+from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.quantities import quote_input
+from swarmlet.model.specs import TaskSpec
+
+
+class Hook(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """Empty fields keep what the container has."""
+
+    command: tuple[str, ...]
+    user: str = ""
+    working_dir: str = ""
+
+
+def _parse(text: str) -> tuple[Hook, ...]:
+    try:
+        hooks = msgspec.json.decode(text, type=tuple[Hook, ...])
+    except msgspec.MsgspecError:
+        hooks = ()
+    if not hooks or not all(hook.command for hook in hooks):
+        example = '[{"command": ["sync"], "user": "root"}]'
+        raise ValueError(f"a list such as {example} is wanted, not {quote_input(text)}")
+    return hooks
+
+
+POST_START: Final = Label(
+    "swarmlet.hooks.post-start",
+    _parse,
+    help="Commands in JSON that must succeed in a task before it serves. From post_start.",
+    places=(Place.CONTAINER,),
+    strict=True,
+)
+PRE_STOP: Final = Label(
+    "swarmlet.hooks.pre-stop",
+    _parse,
+    help="Commands in JSON that run in a task before its stop signal. From pre_stop.",
+    places=(Place.CONTAINER,),
+    strict=True,
+)
+
+GROUP: Final = LabelGroup((POST_START, PRE_STOP))
+
+
+def hooks_of(spec: TaskSpec, label: Label[tuple[Hook, ...]]) -> tuple[Hook, ...]:
+    """None for a container whose task the node does not know, and whose spec is empty."""
+    return label.get(spec.container_spec.labels, ()) if spec.container_spec else ()
+
+
+def hook_labels(spec: TaskSpec) -> list[str]:
+    """The labels of a spec's hooks, which releases up to 0.5 store, and do not act on."""
+    return [label.name for label in (POST_START, PRE_STOP) if hooks_of(spec, label)]
