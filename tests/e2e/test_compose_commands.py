@@ -1,6 +1,7 @@
 """``swarmlet compose``: an application is installed, upgraded and removed as its guide says."""
 
 import json
+import tarfile
 from functools import partial
 
 from tests.e2e import registry
@@ -101,3 +102,34 @@ def test_an_application_is_installed_upgraded_and_removed_by_its_guide(cluster, 
     assert kept.startswith("myshop_library")
     assert output("run", "db", "ls", "/data", "/library") == ["/data:", "/library:", "photo"]
     cluster.swarmlet("m1", "stack", "rm", "--volumes", "--yes", "myshop")
+
+
+HOOKS = """
+services:
+  web:
+    image: busybox:lab
+    init: true
+    user: "1000"
+    command: sleep 600
+    volumes: ["data:/data"]
+    deploy: {placement: {constraints: [node.role==worker]}}
+    post_start:
+      - {command: chown 1000 /data, user: "0"}
+      - {command: "sh -c 'id -u >>log'", working_dir: /data}
+    pre_stop: [{command: "sh -c 'echo stop >>/data/log'"}]
+volumes: {data: {}}
+"""
+
+
+def test_hooks_run_with_their_user_and_folder_and_an_export_lacks_the_volumes(cluster, tmp_path):
+    (tmp_path / "compose.yml").write_text(HOOKS)
+    project = ("-p", "hooks", "--project-directory", str(tmp_path))
+    compose = partial(cluster.swarmlet, "m1", "compose", *project)
+    compose("up", "--wait")
+    compose("stop")
+    compose("start", "--wait")
+    assert compose("exec", "-T", "web", "cat", "/data/log").stdout == "1000\nstop\n1000\n"
+    compose("export", "-o", str(tmp_path / "web.tar"), "web")
+    with tarfile.open(tmp_path / "web.tar") as archive:
+        assert {"bin/sh", "data/log"} & {*archive.getnames()} == {"bin/sh"}
+    compose("down", "-v", "--yes")

@@ -4,7 +4,9 @@ import pytest
 import trio
 from swarmlet.agent import description
 from swarmlet.agent.tasks import hooks
+from swarmlet.api.routes import admission
 from swarmlet.engine.client import Engine
+from swarmlet.model.hooks import PRE_STOP
 from swarmlet.model.objects import ARCHIVE_PLUGIN
 
 from tests.commands.outages import restart_daemon
@@ -100,6 +102,14 @@ def test_an_older_manager_is_not_given_hooks(shop, compose):
     write(shop, pre_stop=["save"])
     shop.claim_version("0.5.0")
     assert "would ignore swarmlet.hooks.pre-stop" in error_of(compose("up -d", 1))
+    assert shop.services() == []
+
+
+def test_no_hooks_are_stored_while_an_older_manager_could_lead(shop, monkeypatch):
+    monkeypatch.setattr(admission.formats, "V0_6", admission.formats.NEWEST + 1)
+    hook = f'{PRE_STOP.name}=[{{"command":["save"]}}]'
+    said = shop.run(f"service create -d --container-label {hook} app:latest", 1).err
+    assert f"{PRE_STOP.name}: " in said
     assert shop.services() == []
 
 
