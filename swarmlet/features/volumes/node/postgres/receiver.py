@@ -299,6 +299,7 @@ def _prepare_log(snapshot: _Snapshot, home: Path) -> tuple[int, int]:
     uid, gid = snapshot.folder.owner()
     for folder in (home.parent, home, home / "log", home / "socket"):
         durable.make_directory(folder)
+        durable.sync_directory(folder.parent)  # else a power cut could take the whole log
     (home / "socket").chmod(0o755)
     os.chown(home / "log", uid, gid)
     first = snapshot.folder.last_segment().name
