@@ -243,9 +243,12 @@ class DatabaseGuards:
         folder = DataFolder(top, order.path)
         await files.in_own_thread(folder.make_ordinary)
         container = await find_container(self._engine, order.service_id, [volume])
-        server = container and await find_server(self._engine, container, folder)
-        if server:
-            await server.reload()
+        if container is None:
+            return
+        server = await find_server(self._engine, container, folder)
+        if server is None:  # it may have read the settings, and its commits would wait for ever
+            raise FailedPrecondition("the database is starting or stopping")
+        await server.reload()
 
 
 def _fence(volume: str) -> str:
