@@ -137,6 +137,8 @@ def takes_orders(view: StoreView, group: VolumeGroup) -> bool:
     if service_of(view, group) is None and any(copy.term for copy in group.copies):
         return False  # the record of a complete copy must end before the wait for it does
     op = group.operation
+    if service_of(view, group) is None and op and op.blocks_tasks:
+        return False  # a move may have sent the settings, so the record must last for its target
     # An install takes its copy off the list. An order without it would release the commits of a
     # node that is about to be replaced, and it would acknowledge them beside the new one.
     return op is None or not (
