@@ -251,7 +251,8 @@ def ways_to_data(view: StoreView, group: VolumeGroup) -> str:
         command = takeover_command(view, group, group.found_on)
         return f"to use the newest data, which is on {node_name(view, group.found_on)}: {command}"
     ways = [
-        f"from {title_of(view, source)}{_log_note(group, source)}: {command_for(view, group, source)}"
+        f"from {title_of(view, source)}{_log_note(group, source)}: "
+        + command_for(view, group, source)
         for source in newest_first(view, group)[:_MAX_ADVISED]
     ]
     return f"to start {'; or '.join(ways)}" if ways else ""

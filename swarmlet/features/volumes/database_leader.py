@@ -94,11 +94,8 @@ class DatabaseController(LeaderTask):
         try:
             with trio.fail_after(_TIMEOUT):
                 request = GuardDatabase(order, known)
-                return (
-                    group.primary,
-                    order,
-                    await self._nodes.call(group.primary, GUARD_DATABASE, request),
-                )
+                report = await self._nodes.call(group.primary, GUARD_DATABASE, request)
+                return group.primary, order, report
         except OlderPeer:
             await trio.sleep(_RETRY_AFTER_ERROR if known else 0)
             return group.primary, order, DatabaseReport(finding=_OLDER_NODE)

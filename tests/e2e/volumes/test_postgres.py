@@ -212,6 +212,15 @@ def test_without_the_label_or_the_service_the_database_is_an_ordinary_one(db):
     db.create("--volume-copies=2")
     db.wait_protected()
     container = db.container
+    db.sql("alter system reset all", "select pg_reload_conf()")
+    waits = "select current_setting('synchronous_standby_names') <> ''"
+    eventually(lambda: db.sql(waits) == "t", "commits wait again", within=database.WITHIN)
+    assert db.sql("show wal_keep_size") == "1008MB"
+    db.sql("alter system set wal_keep_size = 2048", "select pg_reload_conf()")
+    db.cluster.bounce_daemon(db.host)  # it reads the settings at once
+    db.sql("insert into t values (0)", "delete from t")
+    eventually(lambda: db.sql("show wal_keep_size") == "2GB", "the user's larger value counts")
+    db.sql("alter system reset wal_keep_size", "select pg_reload_conf()")
     update = ("service", "update", "-d", "--no-resolve-image")
     db.cli(*update, "--label-rm=swarmlet.volumes.database", "app_db")
     own = "select count(*) from pg_settings where sourcefile like '%auto.conf'"

@@ -62,9 +62,12 @@ _EXAMINATION: Final = """\
 SELECT json_object_agg(name, setting) AS settings, pg_is_in_recovery() AS is_standby,
   bool_or(name = 'synchronous_standby_names' AND source = 'command line') AS has_fixed_standbys,
   EXISTS (SELECT FROM pg_db_role_setting
-    WHERE 'synchronous_commit=remote_apply' = ANY (setconfig)) AS awaits_replay
+    WHERE 'synchronous_commit=remote_apply' = ANY (setconfig)) AS awaits_replay,
+  (SELECT coalesce(max(pg_size_bytes(setting || CASE WHEN setting ~ 'B' THEN '' ELSE 'MB' END)), 0)
+    >> 20 FROM pg_file_settings WHERE lower(name) = 'wal_keep_size'
+    AND setting ~ '^[0-9]+ *([kMGT]B)?$') AS most_kept_log
 FROM pg_settings WHERE name IN ('wal_level', 'max_wal_senders', 'max_replication_slots',
-  'wal_keep_size', 'synchronous_commit', 'synchronous_standby_names')"""
+  'synchronous_commit', 'synchronous_standby_names')"""
 
 
 class _Examination(msgspec.Struct):
@@ -72,6 +75,7 @@ class _Examination(msgspec.Struct):
     is_standby: bool
     has_fixed_standbys: bool
     awaits_replay: bool
+    most_kept_log: int = 0
 
     def finding(self, path: str) -> DatabaseFinding:
         if self.is_standby:
@@ -106,8 +110,8 @@ class DatabaseGuard:
         self._folder: DataFolder | None = None
         self._server: PostgresServer | None = None
         self._finding: DatabaseFinding | None = None
-        #: The user's own ``wal_keep_size`` in MB, once it is known.
-        self._own_kept_log: int | None = None
+        #: The largest ``wal_keep_size`` in its files of settings, in MB, once it is known.
+        self._most_kept_log: int | None = None
         #: The text of the settings that the running server is known to have been told of.
         self._loaded: str | None = None
         self._required: frozenset[int] | None = None
@@ -181,26 +185,24 @@ class DatabaseGuard:
         senders: dict[int, trio.CancelScope] = {}
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._examine_regularly, server)
-                with suppress(OSError):
+                async with files.in_background(partial(self._examine_regularly, server)):
                     while await server.is_running():
                         self._follow_receivers(nursery, server, senders)
                         with suppress(SwarmletError, OSError):  # the next round tries again
                             await self._write_settings(server.folder)
                         await self._pause()
-                nursery.cancel_scope.cancel()
+                # A server that stops may let its clients finish, so their receivers stay.
+                for term in senders.keys() - (self._required or frozenset()):
+                    senders[term].cancel()
         except BaseException:
-            await self._release_before_exit(server)
+            # The log travels through this daemon. Without it, only a failover would end the wait.
+            self._lost.update(self._required or ())
+            with trio.move_on_after(_EXIT_TIME, shield=True), suppress(SwarmletError, OSError):
+                await self._write_settings(server.folder)
             raise
         finally:
             self._server = None
             self._note(None)  # the next server may have other settings
-
-    async def _release_before_exit(self, server: PostgresServer) -> None:
-        """The log travels through this daemon. Without it, only a failover would end the wait."""
-        self._lost.update(self._required or ())
-        with trio.move_on_after(_EXIT_TIME, shield=True), suppress(SwarmletError, OSError):
-            await self._write_settings(server.folder)
 
     def _follow_receivers(
         self, nursery: trio.Nursery, server: PostgresServer, senders: dict[int, trio.CancelScope]
@@ -226,6 +228,7 @@ class DatabaseGuard:
             if wanted != text:
                 await trio.to_thread.run_sync(folder.write_settings, wanted)
             if terms != self._required:
+                self._lost |= (self._required or frozenset()) - terms  # as after ALTER SYSTEM
                 self._required = terms
                 self._complete &= terms
                 self._on_change()
@@ -244,9 +247,9 @@ class DatabaseGuard:
     def _keeps_log(self, text: str) -> bool:
         if not (self.order.receivers or self.order.saves_log):
             return False
-        if self._own_kept_log is None or postgres_settings.has_kept_log(text):
+        if self._most_kept_log is None:
             return postgres_settings.has_kept_log(text)
-        return self._own_kept_log <= postgres_settings.KEPT_LOG  # a user's larger value stays
+        return self._most_kept_log <= postgres_settings.KEPT_LOG  # a user's larger value stays
 
     async def _examine_regularly(self, server: PostgresServer) -> None:
         patience = _PATIENCE if server.file.has_tcp else _PATIENCE_WITHOUT_TCP
@@ -275,7 +278,7 @@ class DatabaseGuard:
             return DatabaseFinding(self.order.path, obstacle)
         async with server.session() as session:
             examination = await session.row(_EXAMINATION, _Examination)
-        self._own_kept_log = int(examination.settings.get("wal_keep_size", 0))
+        self._most_kept_log = examination.most_kept_log
         return examination.finding(self.order.path)
 
     # --- the receivers --------------------------------------------------------------------------
@@ -294,7 +297,7 @@ class DatabaseGuard:
         sender = LogSender(self._nodes, server, term, partial(self._require, server, term))
         backoff = Backoff(*_RETRY)
         with scope:
-            while receiver := self._receiver(term):
+            while (receiver := self._receiver(term)) and await server.is_running():
                 is_required = term in (self._required or ())
                 try:
                     on_complete = partial(self._note_complete, term)
@@ -305,9 +308,9 @@ class DatabaseGuard:
                 await trio.sleep(_SETTLE)
                 # A database that stops has sent all of its log. Its copy must stay complete, or it
                 # could not take over from a node that is switched off.
-                with suppress(OSError):
-                    if await server.is_running():
-                        self._note_failure(receiver, reason)
+                if not await server.is_running():
+                    return
+                self._note_failure(receiver, reason)
                 await backoff.wait()
 
     async def _require(self, server: PostgresServer, term: int) -> None:

@@ -2,7 +2,7 @@
 
 import socket
 from collections.abc import AsyncGenerator, Collection, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -131,9 +131,10 @@ class PostgresServer:
 
     async def is_running(self) -> bool:
         """Whether it still takes connections. This needs none: clients may have used them all."""
-        if await trio.to_thread.run_sync(self.folder.ready_server) != self.file:
-            return False
-        return await trio.Path(f"/proc/{self.container.pid}/ns/net").exists()
+        with suppress(OSError):
+            if await trio.to_thread.run_sync(self.folder.ready_server) == self.file:
+                return await trio.Path(f"/proc/{self.container.pid}/ns/net").exists()
+        return False
 
     @asynccontextmanager
     async def session(self) -> AsyncGenerator[SqlSession]:
