@@ -184,9 +184,9 @@ def _origin_in(
         reason = f"its latest backup, of {time}, is of an earlier volume with this name"
         advice = f"to use it: swarmlet volume restore {names[0]} --node NODE"
         return VolumeOrigin(names, gap=VolumeGap(reason, advice))
-    return VolumeOrigin(
-        names, replace(place, backup_id=backup.id, until=END_OF_LOG), backup.data_at
-    )
+    # With its log, it may be newer than a survivor's copy that was made after it.
+    data_at = max(backup.data_at, backup.log_until)
+    return VolumeOrigin(names, replace(place, backup_id=backup.id, until=END_OF_LOG), data_at)
 
 
 def _without_backup(group: VolumeGroup, places: Sequence[BackupSpec]) -> VolumeGap:

@@ -268,8 +268,8 @@ def _database_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iter
         yield Problem(f"the database's log does not reach its backups: {record.log_error}")
     if group.is_latest(record.unreached_backup):
         yield Problem(
-            "the database's log does not follow its latest backup without a gap, so no later "
-            "moment can be restored",
+            "the database's log does not follow its latest backup, as after a restore or a gap, so "
+            "its latest commits cannot be restored before the next backup",
             "" if group.owed_since else f"make a new one: swarmlet volume backup {group.id}",
         )
 

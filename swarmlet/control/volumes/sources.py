@@ -72,7 +72,7 @@ def copy_on(group: VolumeGroup, node_id: str, listed: Collection[NodeVolume]) ->
             holding = [other for other in listed if number in other.snapshots]
             if len(holding) == len(group.names):
                 whole.append(VolumeCopy(node_id, group.names, number, completed_at))
-    return max(whole, key=lambda copy: copy.snapshot, default=None)
+    return max(whole, key=lambda copy: (copy.snapshot, copy.data_at), default=None)
 
 
 def with_listings(

@@ -39,7 +39,8 @@ async def read_lists(view: StoreView, places: Iterable[BackupSpec]) -> BackupLis
         try:
             async with limiter:
                 with temporary_cache() as cache:
-                    lists[access_of(place)] = await read_backups(place.repository, secret, cache)
+                    listed = await read_backups(place.repository, secret, cache, with_logs=True)
+                    lists[access_of(place)] = listed
         except READ_FAILURES as exc:
             lists[access_of(place)] = str(exc)
 

@@ -248,6 +248,8 @@ class ListedBackup(msgspec.Struct, frozen=True):
     failure: BackupFailure | None = None
     #: Its date in its repository, if it is not ``data_at``.
     postdated_to: Instant = Instant(0)
+    #: The time up to which a database's saved log follows it; 0 if none does, or it was not read.
+    log_until: Instant = Instant(0)
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -11,7 +11,7 @@ from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.capture import TAR
-from swarmlet.features.volumes.node.postgres.moments import LogRestore, read_spans
+from swarmlet.features.volumes.node.postgres.moments import LogRestore, read_spans, with_log_ends
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
 from swarmlet.features.volumes.node.reading import BackupReader, explaining_lost_key
 from swarmlet.features.volumes.node.restic import Repository
@@ -142,11 +142,16 @@ class VolumeRestores:
         return ListedBackup("", Instant(min(modified_at, files.file_clock())), tuple(names))
 
 
-async def read_backups(location: str, secret: bytes, cache: Path) -> list[ListedBackup]:
+async def read_backups(
+    location: str, secret: bytes, cache: Path, *, with_logs: bool = False
+) -> list[ListedBackup]:
     """The complete backups of all volumes in a repository or a tar file, the oldest first."""
     if is_archive(location):
         return [await _describe_archive(location)]
-    backups = await Repository(location, secret, cache).backups()
+    repository = Repository(location, secret, cache)
+    backups = await repository.backups()
+    if with_logs:
+        return await with_log_ends(repository, backups)
     return [backup.listed for backup in backups]
 
 

@@ -204,6 +204,9 @@ class VolumeStorage:
             is_own_folder = folder.name.startswith(".")  # work folders, and restic's cache
             if paths and not is_own_folder:
                 times = await _completion_times(paths)
+                if times:  # a database's copy has the commits that were received since, too
+                    received_at = await last_write(await self.log_folder(folder.name) / "log")
+                    times[max(times)] = max(times[max(times)], received_at)
                 volume = NodeVolume(name=folder.name, is_snapshot=True, snapshots=times)
                 found.append((volume, folder))
         return found
@@ -404,6 +407,16 @@ async def _completion_times(snapshots: list[Path]) -> dict[int, Instant]:
             status = await trio.Path(path, "labels.json").stat()
             times[int(path.name)] = Instant(status.st_mtime_ns)
     return times
+
+
+async def last_write(folder: Path) -> Instant:
+    """When a file in a folder was last written to; 0 if none has any content."""
+    times = [0]
+    for path in await _folder_entries(folder):
+        with suppress(FileNotFoundError):
+            status = await trio.Path(path).lstat()
+            times.append(min(status.st_mtime_ns, _LAST_INSTANT) if status.st_size else 0)
+    return Instant(max(times))
 
 
 async def _rename(source: Path, target: Path) -> None:

@@ -389,9 +389,9 @@ async def volumes(shop, monkeypatch):
     """The volume ``shop_data``. ``saved``: the backup's volumes; ``read``: repositories read."""
     state = SimpleNamespace(saved=("shop_data",), read=[])
 
-    async def read_backups(_call, _node_id, _name, backup, _seconds):
+    async def read_backups(_call, _node_id, _name, backup, _seconds, **_):
         state.read.append(backup.repository)
-        return [ListedBackup("0" * 8, 0, state.saved)]
+        return VolumeReply(backups=(ListedBackup("0" * 8, 0, state.saved),))
 
     monkeypatch.setattr("swarmlet.features.volumes.routes.operations._read_backups", read_backups)
     add_group(shop, "shop_data")
@@ -591,7 +591,7 @@ async def test_a_place_that_is_withdrawn_during_a_restore_request_is_not_used(
 ):
     async def read_backups(*_arguments):
         shop.backend.apply(withdraw_all(shop.store))
-        return [ListedBackup("", 0, volumes.saved)]
+        return VolumeReply(backups=(ListedBackup("", 0, volumes.saved),))
 
     monkeypatch.setattr("swarmlet.features.volumes.routes.operations._read_backups", read_backups)
     body = {"Repository": "/srv/shop/a.tar"}

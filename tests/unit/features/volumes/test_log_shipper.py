@@ -111,6 +111,8 @@ async def test_log_that_was_removed_while_the_store_was_away_is_a_gap_until_the_
     assert rig.shipper.unreached_backup == ""
     before, after = await moments.read_spans(rig.backups, [rig.first, second])
     assert before.end < after.start == second.data_at
+    listed = await moments.with_log_ends(rig.backups, [rig.first, second])
+    assert [backup.log_until for backup in listed] == [0, after.end]
 
 
 async def test_log_that_the_store_has_lost_is_saved_again_while_the_database_has_it(

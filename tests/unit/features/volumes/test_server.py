@@ -103,6 +103,17 @@ class Pair:
         return self.target.root / rpc.SNAPSHOTS / "data" / str(attempt) / "data"
 
 
+async def test_a_copy_of_a_database_is_listed_with_the_time_of_the_log_that_it_has_received(pair):
+    await pair.send(1, final=True)
+    log = pair.target.root / rpc.SNAPSHOTS / ".logs/data/log"
+    later = wall_clock() + 600 * SECOND
+    log.mkdir(parents=True)
+    put(log / "segment", "commits")
+    os.utime(log / "segment", ns=(later, later))
+    (listed,) = (await pair.receiver.handle(rpc.ListVolumes())).volumes
+    assert listed.snapshots == {1: later}
+
+
 @pytest.fixture
 async def pair(tmp_path, nursery, monkeypatch):
     monkeypatch.setattr(files, "SETTLE_TIME", 0)

@@ -5,6 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import RequestRefused
 from swarmlet.features.volumes.node import files
@@ -18,7 +20,7 @@ from swarmlet.model.volumes import log_pieces
 from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
 from swarmlet.model.volumes.labels import DATABASE
 from swarmlet.model.volumes.log_pieces import END_OF_LOG, LogBase, LogPiece, LogSpan
-from swarmlet.model.volumes.requests import FetchVolumes
+from swarmlet.model.volumes.requests import FetchVolumes, ListedBackup
 from swarmlet.runtime.clock import Instant, format_time
 
 
@@ -42,6 +44,19 @@ async def read_spans(repository: Repository, backups: Sequence[Backup]) -> list[
     pieces = await (await LogRepository.below(repository, volume)).pieces()
     usable = (backup for backup in backups if not backup.failure)
     return log_pieces.spans(log_repository.bases_of(usable, volume), pieces)
+
+
+async def with_log_ends(repository: Repository, backups: Sequence[Backup]) -> list[ListedBackup]:
+    """List backups, the latest of each database with the end of its log if that can be read."""
+    latest = {_database_volume([backup]): log_repository.base_of(backup) for backup in backups}
+    ends = {}
+    for volume, base in latest.items():
+        if base:
+            with suppress(FailedPrecondition):  # its restore says why
+                pieces = await (await LogRepository.below(repository, volume)).pieces()
+                for span in log_pieces.spans([base], pieces):
+                    ends[base.backup_id] = span.end
+    return [replace(b.listed, log_until=ends.get(b.id, Instant(0))) for b in backups]
 
 
 class LogRestore:

@@ -26,7 +26,7 @@ from swarmlet.features.volumes.node.postgres.programs import (
     ProgramRunner,
     RunningProgram,
 )
-from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.features.volumes.node.storage import VolumeStorage, last_write
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes import wal
 from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
@@ -37,7 +37,6 @@ from swarmlet.rpc.channel import Channel, stream_errors
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime import durable
-from swarmlet.runtime.clock import Instant
 
 #: Beside a snapshot's data: who may send its log. A failover gives the file the second name.
 _SOURCE_FILE: Final = "database.json"
@@ -274,7 +273,7 @@ class LogReceivers:
             raise FailedPrecondition(f"the copy lacks commits: {shortfall}")
         if shortfall:
             return VolumeReply(warnings=(f"the copy lacks commits: {shortfall}",))
-        return VolumeReply(replayed_to=await files.in_own_thread(partial(_last_write, claimed)))
+        return VolumeReply(replayed_to=await last_write(claimed))
 
     async def after_install(self, names: Collection[str], number: int) -> None:
         """Remove the logs of volumes whose snapshots have become the data."""
@@ -323,11 +322,6 @@ def _remove_older_segments(snapshots: Collection[DataFolder], home: Path) -> Non
         for name in _segment_files(log.names())[:-1]:  # the receiver may be writing the last
             if name < first:
                 log.remove(name)
-
-
-def _last_write(folder: Path) -> Instant:
-    with opened(folder) as log:
-        return Instant(max((log.status(n).st_mtime_ns for n in log.written_segments()), default=0))
 
 
 async def _listen(folder: Path) -> trio.socket.SocketType:
