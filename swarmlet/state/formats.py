@@ -208,6 +208,19 @@ def older_manager(effect: str, *, subject: str = "") -> FailedPrecondition:
     )
 
 
+def fields_in(kind: type[msgspec.Struct], level: int) -> list[msgspec.structs.FieldInfo]:
+    """The fields that a stored type had in a format."""
+    since = SINCE.get(kind, {})
+    return [field for field in _fields(kind) if since.get(field.name, FIRST) <= level]
+
+
+def has_newer_fields(value: msgspec.Struct, level: int) -> bool:
+    """Whether a value sets a field of its own that a format lacks."""
+    since = SINCE.get(type(value), {})
+    newer = (field for field in _fields(type(value)) if since.get(field.name, FIRST) > level)
+    return any(getattr(value, field.name) != _default(field) for field in newer)
+
+
 def downgrade(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands hold
     """A copy of a value in which fields newer than log format ``level`` have their defaults.
 

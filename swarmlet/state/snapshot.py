@@ -16,6 +16,7 @@ from swarmlet.model.objects import AttachedContainer, Cluster, Network, Node, Se
 from swarmlet.runtime.checkpoints import checkpoint
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT
+from swarmlet.state.frozen_copies import as_in_format
 from swarmlet.state.ipam import PoolSnapshot
 from swarmlet.state.store import Store
 
@@ -59,6 +60,7 @@ _SORT_RUN: Final = 1_000
 def snapshot_store(store: Store) -> Callable[[], bytes]:
     """Copy the tables now, and return a function that encodes the copy in any thread."""
     copy = _copy_tables(store)
+    level = store.format
 
     def encode() -> bytes:
         tables = copy()
@@ -66,7 +68,7 @@ def snapshot_store(store: Store) -> Callable[[], bytes]:
         for table in tables:
             chunks.append(_header(table))
             chunks.extend(
-                msgspec.msgpack.encode(piece).removeprefix(_header(piece))
+                _encode(piece, level).removeprefix(_header(piece))
                 for piece in _split_into_pieces(table)
             )
         return b"".join(chunks)
@@ -81,15 +83,20 @@ def digest(store: Store) -> Callable[[], bytes]:
     affect it, because a later version may have more tables.
     """
     copy = _copy_tables(store)
+    level = store.format
 
     def compute() -> bytes:
         checksum = hashlib.sha256()
         for table in copy():
             for piece in _split_into_pieces(table):
-                checksum.update(msgspec.msgpack.encode(piece))
+                checksum.update(_encode(piece, level))
         return checksum.digest()
 
     return compute
+
+
+def _encode(piece: object, level: int) -> bytes:
+    return msgspec.msgpack.encode(piece if level >= FORMAT else as_in_format(piece, level))
 
 
 def _copy_tables(store: Store) -> Callable[[], list[object]]:

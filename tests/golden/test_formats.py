@@ -15,6 +15,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import decode
 from swarmlet.state.formats import NEWEST, SINCE
+from swarmlet.state.frozen_copies import as_in_format
 from swarmlet.state.store import Store
 
 from tests.golden.format_log import digest, forms, replicated_structs
@@ -57,3 +58,20 @@ def test_a_new_command_field_or_value_begins_a_new_format():
     """See docs/checklists/replicated-command.md."""
     added = sorted(forms() - set(recorded(LEVELS[-1])["forms"]))
     assert LEVELS[-1] < NEWEST or added == []
+
+
+@pytest.mark.parametrize("level", LEVELS)
+def test_each_struct_is_written_with_the_fields_and_the_header_of_its_release(level):
+    """The recorded logs do not reach every struct. Managers would report that they differ."""
+    known = replicated_structs()
+    known["Rested"] = known["PoolSnapshot"]
+    for name, fields in recorded(level)["fields"].items():
+        kind = known[name]
+        if kind is snapshot.Snapshot:
+            continue  # it is written table by table
+        required = (field.name for field in msgspec.structs.fields(kind) if field.required)
+        written = as_in_format(kind(**dict.fromkeys(required)), level)
+        if kind.__struct_config__.omit_defaults:
+            assert (len(written.__struct_fields__) > 15) == (len(fields) > 15), name
+        else:
+            assert list(written.__struct_fields__) == fields, name
