@@ -10,13 +10,7 @@ import trio
 
 from swarmlet.agent.host_subnets import own_addresses, own_subnets
 from swarmlet.engine.client import Engine
-from swarmlet.model.objects import (
-    ADDRESS_PLUGIN,
-    ARCHIVE_PLUGIN,
-    HOOK_PLUGIN,
-    NodeDescription,
-    Plugin,
-)
+from swarmlet.model.objects import ADDRESS_PLUGIN, ARCHIVE_PLUGIN, NodeDescription, Plugin
 from swarmlet.model.specs import GenericResource, Platform, Resources
 from swarmlet.net.relay.supervisor import own_ipv6_addresses
 
@@ -37,8 +31,8 @@ async def describe_node(engine: Engine) -> NodeDescription:
     description = parse_node_description(info, socket.gethostname(), subnets)
     addresses = await trio.to_thread.run_sync(outer_addresses, subnets)
     listed = (Plugin(type=ADDRESS_PLUGIN, name=address) for address in addresses)
-    own = (ARCHIVE_PLUGIN, HOOK_PLUGIN, *listed)
-    return msgspec.structs.replace(description, plugins=(*description.plugins, *own))
+    plugins = (*description.plugins, ARCHIVE_PLUGIN, *listed)
+    return msgspec.structs.replace(description, plugins=plugins, runs_hooks=True)
 
 
 def outer_addresses(subnets: Iterable[str]) -> list[str]:

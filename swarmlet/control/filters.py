@@ -19,7 +19,7 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.access.grants import WORKERS_ONLY
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.hooks import hook_labels
-from swarmlet.model.objects import HOOK_PLUGIN, Node, Task
+from swarmlet.model.objects import Node, Task
 from swarmlet.model.secret_files import has_archives
 from swarmlet.model.serving import is_optional
 from swarmlet.model.specs import Platform, Resources, TaskSpec, total_resources
@@ -267,7 +267,7 @@ def _unpacks_archives(node: Node) -> bool:
 
 
 def _runs_hooks(node: Node) -> bool:
-    return node.description is not None and HOOK_PLUGIN in node.description.plugins
+    return node.description is not None and node.description.runs_hooks
 
 
 def would_run_wrongly(spec: TaskSpec, node: Node) -> bool:

@@ -439,7 +439,7 @@ class Dispatcher:
                 fix="run swarmlet leave on that node and join again: the node then makes new keys",
             )
         validated = replace(validated, behind_nat=session.behind_nat)
-        if (level := self._replica.view.format) < formats.V0_4:
+        if (level := self._replica.view.format) < formats.NEWEST:
             validated = formats.downgrade(validated, level)
         return validated
 

@@ -637,8 +637,7 @@ class Credentials(msgspec.Struct, frozen=True, gc=False):
     cross: str = ""
 
 
-#: The daemon's own entries among the engine's plugins.
-HOOK_PLUGIN: Final = Plugin(type="Task", name="hooks")
+#: The daemon's own entry among the engine's plugins. Nodes of 0.5 report it there.
 ARCHIVE_PLUGIN: Final = Plugin(type="Secret", name="unpack")
 #: The type of the entries among the plugins that are the host's IP addresses.
 ADDRESS_PLUGIN: Final = "Address"
@@ -669,10 +668,12 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     engine_version: str = ""
     engine_labels: Labels = msgspec.field(default_factory=dict[str, str])
     plugins: tuple[Plugin, ...] = ()
+    #: A node of an older release would start a task without its ``post_start``.
+    runs_hooks: bool = False
 
     @property
     def runtimes(self) -> list[str]:
-        """The engine's runtimes, stored as plugins: a 16th field would alter older formats."""
+        """The engine's runtimes, which nodes report among its plugins."""
         return [plugin.name for plugin in self.plugins if plugin.type == "Runtime"]
 
     @property

@@ -94,6 +94,7 @@ V0_5: Final = 9
 #: Stacks have plans, which may stop a service for a job. What a plan needs cannot be removed, and a
 #: deployment that has ended cannot write the services of a later one.
 #: A volume group may have a database, whose copies receive its log and whose restores replay it.
+#: A node says whether it runs the hooks of containers.
 V0_6: Final = 10
 #: The newest format that this version reads.
 NEWEST: Final = V0_6
@@ -138,6 +139,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "unreached_tunnels": V0_3,
         "behind_nat": V0_3,
         "checks_readiness": V0_4,
+        "runs_hooks": V0_6,
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
     JobRun: {"timed_out": V0_3, "only_exit_code": V0_5},

@@ -2,12 +2,12 @@
 
 import pytest
 import trio
-from swarmlet.agent import description
+from msgspec.structs import replace
+from swarmlet.agent.description import describe_node
 from swarmlet.agent.tasks import hooks
 from swarmlet.api.routes import admission
 from swarmlet.engine.client import Engine
 from swarmlet.model.hooks import PRE_STOP
-from swarmlet.model.objects import ARCHIVE_PLUGIN
 
 from tests.commands.outages import restart_daemon
 from tests.commands.stacks.shop import error_of
@@ -116,7 +116,10 @@ def test_no_hooks_are_stored_while_an_older_manager_could_lead(shop, monkeypatch
 class TestWithAnOlderNode:
     @pytest.fixture
     def cluster(self, make_cluster, monkeypatch):
-        monkeypatch.setattr(description, "HOOK_PLUGIN", ARCHIVE_PLUGIN)
+        async def describe_older(engine):
+            return replace(await describe_node(engine), runs_hooks=False)
+
+        monkeypatch.setattr("swarmlet.node.agent.describe_node", describe_older)
         return make_cluster()
 
     def test_it_gets_no_task_with_hooks(self, shop, compose):
