@@ -95,17 +95,25 @@ def refused_successor(view: StoreView, task: Task) -> Task | None:
 
 
 def _successor_serves_first(view: StoreView, task: Task, *, drains: bool) -> bool:
-    """Whether a task is replaced start-first, and nothing says that its successor will fail."""
+    """Whether a task is replaced start-first, and nothing says that its successor will fail.
+
+    Then an obstacle to its stop passes by itself, and nobody should be told to override it.
+    """
     service = view.service(task.service_id)
     if service is None or not replacement.starts_beside(view, service, task):
-        return False
+        return False  # its successor starts only after it has stopped, which the obstacle forbids
+
+    # In these two cases, a wait for the successor would never end.
     if any(map(is_unschedulable, view.tasks_in_slot(task.slot_key))):
-        return False
+        return False  # no node takes the successor
     if task.eviction and task.eviction.is_open and task.eviction.failures:
-        return False
+        return False  # an earlier successor has failed, and the next one probably will
+
     if drains or is_drained(view, task):
+        # The successor may not exist yet, so no refusal shows that it would find no node.
         has_target = any(node.schedulable and node.id != task.node_id for node in view.nodes())
         return has_target and drains_gradually(view, task)
+    # Without a drain, only an eviction that has begun or an update makes a successor.
     return task.is_leaving or service.is_updating
 
 

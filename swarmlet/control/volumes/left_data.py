@@ -28,33 +28,56 @@ def preferred_nodes(view: StoreView, task: Task) -> list[str]:
     """The nodes that have data of a new task's volumes, the best first."""
     service = view.service(task.service_id)
     if service is None or not task.slot or task.job_iteration is not None:
-        return []
+        return []  # only a replica has a predecessor whose data it continues
     written = _written_by_group(service, task)
     if not written:
         return []
-    earlier = [other for other in view.tasks_in_slot(task.slot_key) if other.running_at]
-    earlier.sort(key=lambda other: (other.is_active, other.version, other.id), reverse=True)
+    predecessors = [other for other in view.tasks_in_slot(task.slot_key) if other.running_at]
+    predecessors.sort(key=lambda other: (other.is_active, other.version, other.id), reverse=True)
 
     # A task that runs now has newer data than any that is recorded.
-    nodes = [other.node_id for other in earlier if other.is_active]
-    of_other_slots: set[str] = set()
-    for service_name, name in written:
-        uses = _uses_to_inherit(view, service_name, name)
-        for use in reversed(uses):
-            if use.slot == task.slot or service.spec.replicas == 1:
-                nodes.append(use.node_id)
-        if service.spec.replicas > 1:
-            latest = {use.slot: use.node_id for use in uses if use.service == service_name}
-            of_other_slots.update(n for slot, n in latest.items() if slot != task.slot)
+    nodes = [other.node_id for other in predecessors if other.is_active]
+    nodes += _recorded_nodes(view, service, task, written)
     if not nodes:
         # They ran before the cluster kept the record, which needs all managers to be upgraded.
-        nodes = [other.node_id for other in earlier]
+        nodes = [other.node_id for other in predecessors]
     if task.slot == 1 or service.spec.replicas == 1:
         # The service has followed the volume's group for a time, as while it had one replica.
         groups = (view.volumes.get(name) for _, name in written)
         nodes += (group.primary for group in groups if group and group.primary)
-    # A replica that has had to join another one returns to its own data when it can.
-    return sorted(dict.fromkeys(nodes), key=of_other_slots.__contains__)
+
+    # A replica that has had to join another one would otherwise stay on that one's data for ever.
+    # So the nodes of other replicas come last, and it returns to its own data when it can.
+    ranked = list(dict.fromkeys(nodes))
+    of_others = _nodes_of_other_replicas(view, service, task, written)
+    own = [node for node in ranked if node not in of_others]
+    shared = [node for node in ranked if node in of_others]
+    return own + shared
+
+
+def _recorded_nodes(
+    view: StoreView, service: Service, task: Task, written: Iterable[tuple[str, str]]
+) -> Iterator[str]:
+    """The nodes on which a task's slot has written its volumes, for each the latest first."""
+    for service_name, name in written:
+        for use in reversed(_uses_to_inherit(view, service_name, name)):
+            # The only replica inherits the data of any slot, as after a service was scaled down.
+            if use.slot == task.slot or service.spec.replicas == 1:
+                yield use.node_id
+
+
+def _nodes_of_other_replicas(
+    view: StoreView, service: Service, task: Task, written: Iterable[tuple[str, str]]
+) -> set[str]:
+    """The nodes on which the other slots of a service have last written a task's volumes."""
+    nodes: set[str] = set()
+    if service.spec.replicas <= 1:
+        return nodes
+    for service_name, name in written:
+        uses = _uses_to_inherit(view, service_name, name)
+        latest = {use.slot: use.node_id for use in uses if use.service == service_name}
+        nodes.update(node for slot, node in latest.items() if slot != task.slot)
+    return nodes
 
 
 def former_writer(view: StoreView, task: Task) -> str:
