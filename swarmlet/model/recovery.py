@@ -29,6 +29,8 @@ class VolumeGap(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     reason: str
     advice: str = ""
+    #: The node whose data the advice offers; "" if it offers none.
+    offered_node: str = ""
 
 
 class Recovery(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -34,6 +34,7 @@ from swarmlet.model.objects import (
     UpdateStatus,
 )
 from swarmlet.model.problems import ClusterProblem
+from swarmlet.model.recovery import VolumeGap
 from swarmlet.model.schedules.runs import JobRun
 from swarmlet.model.specs import ResourceRequirements, Role
 from swarmlet.model.stacks import Deployment
@@ -95,6 +96,7 @@ V0_5: Final = 9
 #: deployment that has ended cannot write the services of a later one.
 #: A volume group may have a database, whose copies receive its log and whose restores replay it.
 #: A node says whether it runs the hooks of containers.
+#: A volume that a recovery has left out names the node whose data its advice offers.
 V0_6: Final = 10
 #: The newest format that this version reads.
 NEWEST: Final = V0_6
@@ -164,6 +166,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "stopped_by_hand": V0_5,
         "stands_by": V0_5,
     },
+    VolumeGap: {"offered_node": V0_6},
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5}
     | {"until": V0_6},
     volumes.BackupRecord: {"data_at": V0_5, "names": V0_6, "kept": V0_6, "rank": V0_6},
@@ -230,6 +233,8 @@ def downgrade(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever command
     """
     if isinstance(value, tuple):
         return tuple(downgrade(element, level) for element in value)
+    if isinstance(value, dict):
+        return {key: downgrade(element, level) for key, element in value.items()}
     if not isinstance(value, msgspec.Struct):
         return value
     since = SINCE.get(type(value), {})

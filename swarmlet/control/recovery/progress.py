@@ -207,34 +207,60 @@ def _image_chores(view: StoreView, recovery: Recovery, service: Service) -> Iter
 
 
 def _data_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:
-    name = service.spec.name
-    start = f"swarmlet start --force {name}"
-    if hostnames := needs.survivors_of(view, service):
-        yield from _survivor_chores(view, service, hostnames)
+    """What a person must do about the data without which a service stays stopped."""
+    survivors = needs.survivors_of(view, service)
+    if survivors:
+        yield from _survivor_chores(view, service, survivors)
+
     for needed in needs.missing_volumes(view, service):
-        group = view.volumes.get(needed.name)
-        if group is None:
-            follows = any(needed.name in lost.names for lost in volumes.lost_groups(view))
-        else:
-            follows = needs.follows(needed, service, group)
-        gap = _gap_of(view, recovery, needed.name) if follows else _unmanaged_gap(group)
-        if gap is None or (hostnames and not follows):
-            continue
-        empty = start
-        if follows and group and recovery.has_lost(group.primary):
-            empty = f"swarmlet volume rm -f {needed.name} && {start}"  # or it waits for that node
-        yield Chore(
-            text=f"service {name} stays stopped, because volume {needed.name} is not back: "
-            f"{gap.reason}",
-            advice="; ".join(filter(None, (gap.advice, f"to start it empty: {empty}"))),
-            service=name,
-        )
-    for folder in () if hostnames else needs.written_folders(view, service):
+        if _is_kept_by_group(view, service, needed):
+            gap = _gap_of(view, recovery, needed.name)
+            if gap is None:
+                continue  # it is on its way, and nobody needs to act
+            yield _volume_chore(service, needed.name, gap, _empty_start(view, service, needed.name))
+        elif not survivors:
+            # A survivor would have it, and the advice to start empty would abandon that data.
+            gap = _unmanaged_gap(view.volumes.get(needed.name))
+            yield _volume_chore(service, needed.name, gap, _forced_start(service))
+
+    if survivors:
+        return  # they have its folders too, which their chore says
+    name = service.spec.name
+    for folder in needs.written_folders(view, service):
         yield Chore(
             text=f"service {name} stays stopped, because no backup has its folder {folder}",
-            advice=f"put that folder on {_node_of(view, service)}, then: {start}",
+            advice=f"put that folder on {_node_of(view, service)}, then: {_forced_start(service)}",
             service=name,
         )
+
+
+def _is_kept_by_group(view: StoreView, service: Service, needed: needs.NeededVolume) -> bool:
+    """Whether a volume had one place in the lost cluster, so that a restore may bring it back."""
+    if group := view.volumes.get(needed.name):
+        return needs.follows(needed, service, group)
+    return any(needed.name in lost.names for lost in volumes.lost_groups(view))
+
+
+def _volume_chore(service: Service, volume: str, gap: VolumeGap, empty_start: str) -> Chore:
+    name = service.spec.name
+    return Chore(
+        text=f"service {name} stays stopped, because volume {volume} is not back: {gap.reason}",
+        advice="; ".join(filter(None, (gap.advice, f"to start it empty: {empty_start}"))),
+        service=name,
+    )
+
+
+def _forced_start(service: Service) -> str:
+    return f"swarmlet start --force {service.spec.name}"
+
+
+def _empty_start(view: StoreView, service: Service, volume: str) -> str:
+    """The command line that starts a service without the data of a volume that a group keeps."""
+    group = view.volumes.get(volume)
+    if group and view.recovery and view.recovery.has_lost(group.primary):
+        # As long as the group names the lost node, the started service would wait for it.
+        return f"swarmlet volume rm -f {volume} && {_forced_start(service)}"
+    return _forced_start(service)
 
 
 def _dependency_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:
@@ -283,8 +309,9 @@ def _gap_of(view: StoreView, recovery: Recovery, volume: str) -> VolumeGap | Non
 
 
 def _has_unnamed_data(view: StoreView, group: VolumeGroup, gap: VolumeGap) -> bool:
-    nodes = filter(None, (source.node_id for source in sources.newest_first(view, group)))
-    return any(sources.takeover_command(view, group, node) not in gap.advice for node in nodes)
+    """Whether a node has data of a group, and the advice about its gap does not offer that."""
+    nodes = {source.node_id for source in sources.newest_first(view, group)}
+    return bool(nodes - {"", gap.offered_node})
 
 
 def _unmanaged_gap(group: VolumeGroup | None) -> VolumeGap:

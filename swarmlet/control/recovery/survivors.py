@@ -106,6 +106,7 @@ def with_own_data(
             f"{name} may have newer data than any backup, but {doubt}",
             f"to use that data: {sources.takeover_command(view, group, heir.node.id)}; to use the "
             f"latest backup, if it has one: swarmlet volume restore {group.id} --node {name}",
+            offered_node=heir.node.id,
         )
     choice = user_requests.DataChoice(heir.node.id, listings[heir.node.id])
     return user_requests.move_from(view, group, heir.node, choice, recovery.request_id)

@@ -3,6 +3,7 @@
 import msgpack
 import msgspec
 import pytest
+from swarmlet.model.recovery import VolumeGap
 from swarmlet.model.volumes.records import StaleData, VolumeGroup
 from swarmlet.state import formats, snapshot
 from swarmlet.state.frozen_copies import as_in_format
@@ -44,3 +45,8 @@ def test_a_sixteenth_field_changes_no_byte_wherever_the_struct_is(monkeypatch):
     encode = msgspec.msgpack.encode
     assert encode(current) != encode(released)
     assert encode(as_in_format(current, formats.NEWEST - 1)) == encode(released)
+
+
+def test_a_command_of_an_older_format_lacks_later_fields_also_inside_a_mapping():
+    gaps = {"data": VolumeGap("it is lost", offered_node="n1")}
+    assert formats.downgrade(gaps, formats.V0_5) == {"data": VolumeGap("it is lost")}

@@ -172,7 +172,8 @@ def test_data_on_a_machine_that_has_returned_is_advised_before_an_empty_start():
     world.ok(operations.write(replace(world.group(), found_on="x")))
     advice = problems(world)["db"].advice
     assert advice.index("volume move data host-x --from host-x") < advice.index("start it empty")
-    choice = VolumeGap("it may be a rehearsal's", "swarmlet volume move data host-x --from host-x")
+    command = "swarmlet volume move data host-x --from host-x"
+    choice = VolumeGap("it may be a rehearsal's", command, offered_node="x")
     world.note(gaps={"data": choice})
     assert problems(world)["db"].advice.count("volume move") == 1
 
