@@ -126,14 +126,24 @@ def segments_from(starts: Iterable[str], present: Sequence[str]) -> list[str]:
     return [present[-1]]
 
 
-def spans(bases: Iterable[LogBase], pieces: Collection[LogPiece]) -> list[LogSpan]:
+def end_of_series(base: LogBase, bases: Iterable[LogBase]) -> Instant:
+    """When a backup of another history has followed a backup; ``END_OF_LOG`` if none has.
+
+    A machine that was given up may boot again, and save the log of its old data. No restore to a
+    later moment must get those commits in place of the ones that the clients have seen.
+    """
+    others = (other.data_at for other in bases if other.series != base.series)
+    return min((data_at for data_at in others if data_at > base.data_at), default=END_OF_LOG)
+
+
+def spans(bases: Collection[LogBase], pieces: Collection[LogPiece]) -> list[LogSpan]:
     """The times that can be restored, the earliest first."""
     found: list[LogSpan] = []
     for base in sorted(bases, key=lambda base: base.data_at):
         chain = chain_from(base, pieces)
         if not chain or chain[-1].at <= base.data_at:
             continue
-        span = LogSpan(base.data_at, chain[-1].at)
+        span = LogSpan(base.data_at, min(chain[-1].at, end_of_series(base, bases)))
         if found and span.start <= found[-1].end:
             earlier = found.pop()
             span = LogSpan(earlier.start, max(earlier.end, span.end))

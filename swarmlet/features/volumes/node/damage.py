@@ -241,17 +241,16 @@ async def _heal(
 # --- in a restore ---------------------------------------------------------------------------------
 
 
-async def trace_failure(
+async def find_damaged(
     repository: Repository,
     failure: files.ProgramFailed,
-    failed: str,
-    others: Sequence[str],
+    idents: Sequence[str],
     work_folder: WorkFolder,
 ) -> tuple[CheckFindings, set[str]]:
-    """The damage for which a snapshot could not be read, and the ``others`` that it affects.
+    """After a snapshot could not be read: the repository's damage, and which ``idents`` it affects.
 
-    Raises ``failure`` if damage is not its cause. It writes nothing, since a rehearsal must not,
-    and other restores may be under way.
+    Raises ``failure`` if there is no damage. It writes nothing, since a rehearsal must not, and
+    other restores may be under way.
     """
     if not restic_output.may_be_damage(failure.stderr):
         raise failure
@@ -259,9 +258,9 @@ async def trace_failure(
         # Only reading all data tells which files are altered. A missing one shows without that.
         options = [_ALL_DATA] if restic_output.is_garbled(failure.stderr) else []
         findings = await inspect(inspector.repository, *options)
-        if findings is None or not await inspector.damaged([failed], findings):
+        if findings is None:
             raise failure
-        return findings, await inspector.damaged(others, findings)
+        return findings, await inspector.damaged(idents, findings)
 
 
 # --- a scheduled or requested check ---------------------------------------------------------------

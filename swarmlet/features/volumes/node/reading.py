@@ -93,11 +93,13 @@ class BackupReader:
                 if other != backup and not other.failure
             }
             try:
-                findings, broken = await damage.trace_failure(
-                    self._repository, exc, backup.id, list(others), self._work_folder
+                findings, broken = await damage.find_damaged(
+                    self._repository, exc, [backup.id, *others], self._work_folder
                 )
             except (FailedPrecondition, OSError):
                 raise exc from None  # why the search has failed too says less
+            if backup.id not in broken:
+                raise
             title = choice.title_of(backup.listed)
             found = damage.as_damage(findings)
             whole = next((b for b in reversed(others.values()) if b.id not in broken), None)

@@ -13,6 +13,9 @@ from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import log_pieces
 from swarmlet.model.volumes.databases import DatabaseAccess, DatabaseOrder, LogPlace
+from swarmlet.model.volumes.records import BackupSpec
+from swarmlet.model.volumes.requests import FetchVolumes
+from swarmlet.runtime.clock import format_time
 
 from tests.fakes.wal import SIZE, segment, segment_name
 from tests.needs import needs
@@ -46,9 +49,12 @@ class Shipping:
         for number in numbers:
             (self.log / segment_name(number)).unlink()
 
-    async def back_up(self):
+    async def pieces(self):
+        return await (await LogRepository.below(self.backups, "data")).pieces()
+
+    async def back_up(self, series=""):
         top = self.engine.folder()
-        tags = await log_repository.backup_tags(DatabaseAccess(path="data"), top)
+        tags = await log_repository.backup_tags(DatabaseAccess(path="data", series=series), top)
         ident = await self.backups.save("unchecked", [top], parent="", after=0, own_tags=tags)
         backup = (await self.backups.confirm(ident, ["data"], None))[-1]
         place = LogPlace(
@@ -123,7 +129,7 @@ async def test_log_that_the_store_has_lost_is_saved_again_while_the_database_has
     await rig.shipper.ship_now()  # its first check is over
     for folder in (rig.place / "log/data/data").iterdir():
         shutil.rmtree(folder)
-    monkeypatch.setattr(shipper, "_TIDY_EVERY", -1.0)
+    monkeypatch.setattr(shipper, "_CHECK_EVERY", -1.0)
     for _ in range(3):
         try:
             await rig.shipper.ship_now()
@@ -133,6 +139,106 @@ async def test_log_that_the_store_has_lost_is_saved_again_while_the_database_has
     await rig.shipper.ship_now()
     shutil.rmtree(tmp_path / "cache")
     assert sorted(await rig.unpacked(rig.first, tmp_path / "work")) == [*map(segment_name, (2, 3))]
+
+
+async def ship_after_a_check(rig, monkeypatch):
+    monkeypatch.setattr(shipper, "_CHECK_EVERY", -1.0)
+    for _ in range(3):
+        await rig.shipper.ship_now()
+
+
+async def test_a_check_that_finds_nothing_begins_no_further_piece(rig, monkeypatch):
+    for _ in range(2):  # the first check also removes what has expired
+        await rig.shipper.ship_now()
+    for number in (3, 4):
+        rig.write(number)
+        await ship_after_a_check(rig, monkeypatch)
+    pieces = log_pieces.without_superseded(await rig.pieces())
+    assert [(piece.first, piece.last) for piece in pieces] == [(segment_name(2), segment_name(4))]
+
+
+async def test_a_lost_piece_whose_log_the_database_no_longer_has_calls_for_a_backup(
+    rig, monkeypatch
+):
+    monkeypatch.setattr(shipper, "_FULL_PIECE", 2 * SIZE)
+    for number in (3, 4, 5):
+        rig.write(number)
+        await rig.shipper.ship_now()
+    rig.remove(1, 2, 3, 4)
+    for piece in await rig.pieces():
+        if piece.last == segment_name(4):
+            (rig.place / "log/data/snapshots" / piece.id).unlink()
+    await ship_after_a_check(rig, monkeypatch)
+    assert rig.shipper.unreached_backup == rig.first.id
+
+
+async def test_a_database_whose_backups_another_has_taken_over_saves_no_log(rig, monkeypatch):
+    await rig.shipper.ship_now()
+    own_order = rig.order
+    await rig.back_up(series="recovered")
+    rig.order = own_order
+    with pytest.raises(FailedPrecondition, match="another database has taken over"):
+        await ship_after_a_check(rig, monkeypatch)
+
+
+class TestALogOfWhichTheStoreHasLostTheEnd:
+    @pytest.fixture
+    async def restore(self, rig, tmp_path, monkeypatch):
+        """Brings the first backup forward. ``rig.replayed`` gets the segments for PostgreSQL."""
+        rig.write(3)
+        await rig.shipper.ship_now()
+        await rig.shipper.ship_now()
+        rig.whole_until = max(piece.at for piece in await rig.pieces())
+        whole = set(rig.place.glob("log/data/data/*/*"))
+        rig.write(4)
+        await rig.shipper.ship_now()
+        rig.lost = set(rig.place.glob("log/data/data/*/*")) - whole
+
+        async def replay(_self, log, _moment):
+            rig.replayed = sorted(path.name for path in log.iterdir())
+            return ""
+
+        monkeypatch.setattr(moments.replay.Replay, "run", replay)
+        (tmp_path / "work/data/_data").mkdir(parents=True)
+
+        async def restore(until=0, *, installs=True):
+            request = FetchVolumes(
+                names=("data",),
+                attempt=2,
+                backup=BackupSpec(repository=str(rig.place), until=until),
+                secret=SECRET,
+                installs=installs,
+                database=DatabaseAccess(image="postgres"),
+            )
+            log = moments.LogRestore(rig.storage, None, rig.backups, request)
+            return await log.bring_forward(rig.first, [], tmp_path / "work")
+
+        return restore
+
+    async def test_a_restore_takes_all_before_it_and_warns(self, rig, restore):
+        max(rig.lost, key=lambda pack: pack.stat().st_size).unlink()
+        recovered = await restore(log_pieces.END_OF_LOG)
+        assert rig.replayed == [segment_name(2), segment_name(3)]
+        assert recovered.replayed_to == rig.whole_until
+        assert "later commits are missing" in recovered.warnings[0]
+
+    async def test_a_later_moment_is_refused_with_the_last_one_that_works(self, rig, restore):
+        for pack in rig.lost:
+            pack.unlink()
+        with pytest.raises(FailedPrecondition, match=f"--at '{format_time(rig.whole_until)}'"):
+            await restore(rig.whole_until + 1)
+
+    async def test_a_verification_fails(self, rig, restore):
+        for pack in rig.lost:
+            pack.unlink()
+        with pytest.raises(FailedPrecondition):
+            await restore(installs=False)
+        assert not hasattr(rig, "replayed")
+
+    async def test_no_commit_is_given_up_if_only_the_index_is_lost(self, rig, restore):
+        max((rig.place / "log/data/index").iterdir(), key=lambda f: f.stat().st_mtime).unlink()
+        with pytest.raises(FailedPrecondition):
+            await restore(log_pieces.END_OF_LOG)
 
 
 async def test_a_database_that_is_behind_its_saved_log_adds_nothing_to_it(rig, tmp_path):

@@ -99,3 +99,12 @@ def test_a_replaced_piece_stays_while_a_restore_may_be_reading_it():
     pieces = [piece(3, 3, 20), piece(3, 4, 30)]
     assert log_pieces.expired([base(3, 10)], pieces, 60 * SECOND) == set()
     assert log_pieces.expired([base(3, 10)], pieces, DAY) == {"20"}
+
+
+def test_a_history_ends_with_the_first_backup_of_another_one():
+    """The lost machine has booted at 60, and saved the log of its old data."""
+    lost, recovered = base(3, 10), base(3, 30, "second", series="t")
+    pieces = [piece(3, 4, 60), piece(3, 4, 40, series="t")]
+    assert log_pieces.end_of_series(lost, [lost, recovered]) == 30
+    assert log_pieces.end_of_series(recovered, [lost, recovered]) == log_pieces.END_OF_LOG
+    assert log_pieces.spans([lost, recovered], pieces) == [LogSpan(10, 40)]

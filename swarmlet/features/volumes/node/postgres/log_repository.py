@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote
 import msgspec
 import trio
 
+from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import damage, files
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.restic import (
@@ -106,7 +107,7 @@ class LogRepository:
     async def unpack(self, pieces: Sequence[LogPiece], work: Path) -> Path:
         """Write the segments of a chain into one folder below ``work``, and return that."""
         target = trio.Path(work, "pieces")
-        await target.mkdir()
+        await target.mkdir(parents=True)
         for piece in pieces:
             folder = trio.Path(work, piece.id)
             async with files.keeping_reserve(work):
@@ -117,6 +118,20 @@ class LogRepository:
             for file in await (folder / FOLDER).iterdir():
                 await file.rename(target / file.name)  # a later piece has more of a segment
         return Path(target)
+
+    async def trace_failure(
+        self, failure: files.ProgramFailed, pieces: Sequence[LogPiece], work: damage.WorkFolder
+    ) -> set[str]:
+        """The IDs of the pieces whose data the store has lost or altered. It writes nothing.
+
+        Raises ``failure`` if that is not its cause. Nobody must give up commits for an outage.
+        """
+        idents = [piece.id for piece in pieces]
+        with suppress(FailedPrecondition, OSError):  # why the search has failed too says less
+            findings, lost = await damage.find_damaged(self._repository, failure, idents, work)
+            if lost and (findings.missing or findings.altered):  # an index can be made anew
+                return lost
+        raise failure
 
     async def remove(self, idents: Collection[str]) -> None:
         await self._repository.remove(sorted(idents), prunes=True)

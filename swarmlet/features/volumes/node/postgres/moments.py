@@ -30,6 +30,17 @@ class Recovered(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
+class _UnpackedLog(NamedTuple):
+    pieces: list[LogPiece]
+    #: It has their segments.
+    folder: Path
+
+
+def _reach_of(base: LogBase, chain: Sequence[LogPiece]) -> Instant:
+    """The time before which a backup and some pieces have all commits."""
+    return max(base.data_at, chain[-1].at) if chain else base.data_at
+
+
 def _database_volume(backups: Sequence[Backup]) -> str:
     """The volume with the database in the latest of these backups that has one; "" for none."""
     paths = filter(None, map(log_repository.database_path, reversed(backups)))
@@ -107,7 +118,8 @@ class LogRestore:
         bases = log_repository.bases_of(usable, volume)
         for base in reversed(bases):
             chain = log_pieces.chain_from(base, pieces)
-            if base.data_at <= self._until and log_pieces.up_to(chain, self._until):
+            is_in_time = base.data_at <= self._until <= log_pieces.end_of_series(base, bases)
+            if is_in_time and log_pieces.up_to(chain, self._until):
                 return base.backup_id
         spans = "; ".join(map(str, log_pieces.spans(bases, pieces)[-5:])) or "none"
         raise RequestRefused(
@@ -131,33 +143,54 @@ class LogRestore:
         # A verification of an earlier backup needs no log that a later one replaces.
         end = later[0].data_at if later and not self._request.installs else self._until
         try:
-            _, pieces = await self._log(volume_of(path))
-            chain = log_pieces.chain_from(base, pieces)
-            needed = log_pieces.up_to(chain, end) or chain
-            if needed:
-                await self._replay(database, folder, needed)
+            async with self._storage.work_folder() as scratch:
+                unpacked = await self._unpack(base, volume_of(path), end, scratch)
+                if unpacked.pieces:
+                    await self._replay(database, folder, unpacked, scratch)
+        except RequestRefused:
+            raise
         except FailedPrecondition as exc:
             way = f"for the backup without later commits, use --backup {backup.id[:8]}"
             raise FailedPrecondition(f"{exc.message}; {way}") from exc
         if self.has_moment:
             return Recovered(self._until)
-        reached = max(backup.data_at, needed[-1].at) if needed else backup.data_at
-        if end == END_OF_LOG and log_pieces.has_gap(base, pieces):
+        reached = _reach_of(base, unpacked.pieces)
+        _, listed = await self._log(volume_of(path))
+        if end == END_OF_LOG and log_pieces.later_than(base, listed)[-1:] != unpacked.pieces[-1:]:
             return self._at_gap(reached)
-        return Recovered(reached) if needed else self._without_log("none of them is saved")
+        return Recovered(reached) if unpacked.pieces else self._without_log("none of them is saved")
+
+    async def _unpack(self, base: LogBase, volume: str, end: Instant, work: Path) -> _UnpackedLog:
+        """Unpack the log from a backup to a time, or to the first piece that the store has lost."""
+        repository, listed = await self._log(volume)
+        chain = log_pieces.chain_from(base, listed)
+        needed = log_pieces.up_to(chain, end) or chain
+        try:
+            return _UnpackedLog(needed, await repository.unpack(needed, work / "all"))
+        except files.ProgramFailed as exc:
+            if not self._request.installs:
+                raise  # a verification is there to find that
+            own = [piece for piece in listed if piece.series == base.series]
+            lost = await repository.trace_failure(exc, own, self._storage.work_folder)
+        # Else the only way out would be the backup alone, without up to a day of commits.
+        await files.remove(work / "all")
+        chain = log_pieces.chain_from(base, [piece for piece in own if piece.id not in lost])
+        needed = log_pieces.up_to(chain, end) or chain
+        if self.has_moment and not log_pieces.up_to(chain, end):
+            raise RequestRefused(
+                "the store has lost a part of the database's log; the last moment before it is "
+                f"--at '{format_time(_reach_of(base, chain))}'"
+            )
+        return _UnpackedLog(needed, await repository.unpack(needed, work / "whole"))
 
     async def _replay(
-        self, database: DatabaseAccess, folder: DataFolder, pieces: Sequence[LogPiece]
+        self, database: DatabaseAccess, folder: DataFolder, log: _UnpackedLog, work: Path
     ) -> None:
-        volume = volume_of(folder.path)
-        repository, _ = await self._log(volume)
         name = replay.container_name(f"{self._request.attempt}-{self._request.names[0]}")
-        async with self._storage.work_folder() as work:
-            log = await repository.unpack(pieces, work)
-            run = replay.Replay(self._runner, database, folder, work, name)
-            moment = replay.Moment(self._until, pieces[-1].first) if self.has_moment else None
-            async with files.keeping_reserve(work):
-                shortfall = await run.run(log, moment)
+        run = replay.Replay(self._runner, database, folder, work, name)
+        moment = replay.Moment(self._until, log.pieces[-1].first) if self.has_moment else None
+        async with files.keeping_reserve(work):
+            shortfall = await run.run(log.folder, moment)
         if shortfall:
             raise FailedPrecondition(shortfall)
 

@@ -40,7 +40,8 @@ _IDLE_PERIOD: Final = 600.0
 _OVERDUE: Final = 90.0
 _RETRY: Final = 10.0
 
-#: Seconds between two removals of expired pieces.
+#: Seconds between two checks of what the store still has, and two removals of expired pieces.
+_CHECK_EVERY: Final = 300.0
 _TIDY_EVERY: Final = 3600.0
 
 #: A piece replaces the one before it until it has so many bytes, and never has more than the limit.
@@ -96,6 +97,7 @@ class LogShipper:
         self._tried_at = -math.inf
         self._saved_at = -math.inf
         self._asked_at = -math.inf
+        self._checked_at = -math.inf
         self._tidied_at = -math.inf
         self.unreached_backup = ""
         self.has_gone_back = False
@@ -153,13 +155,14 @@ class LogShipper:
             store = self._store
             if store is None or store.place != (place.repository, place.backup_id):
                 store = self._store = await self._list(place)
+                self._open = None  # the next piece names the new backup, and expires with it
             while await self._ship(store, spool, place):
                 pass
             self._succeeded_at = began_at
             self._failure = ""
             self._end_round(began_at)
-            if began_at - self._tidied_at > _TIDY_EVERY:
-                await self._tidy(place)
+            if began_at - self._checked_at > _CHECK_EVERY:
+                await self._check(store, place)
             await self._wakeup.wait_until(began_at + PERIOD)
 
     async def _list(self, place: LogPlace) -> _Store:
@@ -171,7 +174,6 @@ class LogShipper:
         volume = volume_of(self._order().path)
         repository = await LogRepository.below(backups, volume)
         await repository.create()
-        self._open = None  # its snapshot may be gone
         return _Store(
             repository=repository,
             place=(place.repository, place.backup_id),
@@ -185,6 +187,7 @@ class LogShipper:
         folder = await self._folder()
         last = await files.in_own_thread(folder.last_segment)
         series = last.series(self._order().series)
+        _require_latest_history(store.bases, series)
         own = [piece for piece in store.pieces if piece.series == series]
         self.has_gone_back = any(piece.last > last.name for piece in own)
         if self.has_gone_back:
@@ -220,22 +223,46 @@ class LogShipper:
         is_asked = self._asked_at > self._succeeded_at
         return is_asked or trio.current_time() - self._saved_at > _IDLE_PERIOD
 
-    async def _tidy(self, place: LogPlace) -> None:
-        """Remove the pieces that have expired or are damaged. The next round sees what is left."""
-        is_first = self._tidied_at == -math.inf
-        self._tidied_at = trio.current_time()
-        store = self._store if is_first else await self._list(place)
-        assert store is not None
+    async def _check(self, known: _Store, place: LogPlace) -> None:
+        """Find pieces that the store has lost. The next round saves them again, or sees a gap."""
+        is_first = self._checked_at == -math.inf
+        self._checked_at = trio.current_time()
+        # restic may have named a new piece by the start of its ID, so each is known by its time.
+        saved = {piece.at for piece in log_pieces.without_superseded(known.pieces)}
+        store = known if is_first else await self._list(place)
+        damaged: set[str] = set()
         try:
-            needless = await store.repository.damaged(store.pieces, self._storage.work_folder)
-            if store.is_whole:  # else the log of a backup that is merely not listed would go
-                needless |= log_pieces.expired(store.bases, store.pieces, clock.wall_clock())
-            await store.repository.remove(needless)
+            damaged = await store.repository.damaged(store.pieces, self._storage.work_folder)
+            await self._remove_needless(store, damaged)
         except _FAILURES as exc:  # a lost node's lock may be in the way, and the log is saved
             log.warning("database-log-not-tidied", path=self._order().path, reason=str(exc))
-            return
-        if needless or not is_first:
-            self._store = None
+        whole = [piece for piece in store.pieces if piece.id not in damaged]
+        self._store = store._replace(pieces=whole)
+        if not saved <= {piece.at for piece in whole}:
+            self._open = None  # else the next piece would begin behind what is lost
+            self._wakeup.set()
+
+    async def _remove_needless(self, store: _Store, damaged: set[str]) -> None:
+        """Remove damaged pieces, and each hour those that have expired."""
+        needless = set(damaged)
+        if self._checked_at - self._tidied_at > _TIDY_EVERY:
+            self._tidied_at = self._checked_at
+            # With the superseded pieces gone, one lost file would cost all that this one has.
+            self._open = None
+            if store.is_whole:  # else the log of a backup that is merely not listed would go
+                needless |= log_pieces.expired(store.bases, store.pieces, clock.wall_clock())
+        await store.repository.remove(needless)
+        store.pieces[:] = (piece for piece in store.pieces if piece.id not in needless)
+
+
+def _require_latest_history(bases: list[LogBase], series: str) -> None:
+    """Raise FailedPrecondition if the database has been replaced, as by a recovery elsewhere."""
+    if any(base.series == series for base in bases) and bases[-1].series != series:
+        raise FailedPrecondition(
+            "another database has taken over this volume's backups, last at "
+            f"{clock.format_time(bases[-1].data_at)}, as after a recovery on other machines; "
+            "switch off the one that is outdated, and make a backup of the other"
+        )
 
 
 def _fill_spool(
