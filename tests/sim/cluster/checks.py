@@ -27,7 +27,7 @@ from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.newcomer import SHARERS
 
 #: The numbers of the promises in docs/design/simulation.md.
-PROMISES = range(1, 31)
+PROMISES = range(1, 35)
 
 #: Seconds after which a leader must have noticed that a voter has died.
 NOTICED_WITHIN = 2.0

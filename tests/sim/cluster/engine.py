@@ -155,6 +155,8 @@ class MachineEngine(FakeEngine):
 
     def end(self, container_id: str, code: int, **how: bool) -> None:
         super().end(container_id, code, **how)
+        if self.machine.world.database:
+            self.machine.world.database.on_end(container_id)
         self.logs.wake_readers()
 
     async def pull(self, name: str, login: str) -> str:
@@ -292,6 +294,8 @@ class MachineEngine(FakeEngine):
             self.logs.greet(container)
             self.machine.world.checks.on_container_start(self.machine, container)
             self.machine.world.defaults.on_container_start(self.machine, container)
+            if self.machine.world.database:
+                self.machine.world.database.on_start(self.machine, container)
             self.machine.world.nursery.start_soon(self._work, container)
             self.journal.append(("start", service_of(container)))
             if container["Config"]["Healthcheck"]:
@@ -357,6 +361,8 @@ class _DirectClient(EngineHttpClient):
         rng = self._engine.machine.world.rng
         await trio.sleep(0 if request.method == "GET" else rng.uniform(0.01, 0.2))
         if request.path.endswith("/stop") and self._engine.writes(request.path.split("/")[2]):
+            if self._engine.machine.world.database and self._process.is_alive:
+                self._engine.machine.world.database.on_stop_signal(request.path.split("/")[2])
             await trio.sleep(rng.uniform(*self._engine.shutdown_seconds))
         if request.path == "/containers/create" and self._engine.on_create:
             self._engine.on_create()

@@ -58,6 +58,8 @@ class Faults:
         """Pick a random machine, favouring the leader and machines with data."""
         machines, leader = list(self.world.machines.values()), self.world.leader()
         with_data = [m for m in machines if any(map(m.engine.running, ("db", "store", "postgres")))]
+        if database := self.world.database:
+            with_data = list(filter(None, (database.home, *database.complete_copies())))
         group = self.rng.choice((machines, [leader] if leader else [], with_data))
         return self.rng.choice(group or machines)
 
@@ -140,6 +142,29 @@ class Faults:
                 await trio.sleep(1.0)
             await trio.sleep(self.rng.uniform(0, 5))
         machine.power_on()
+
+    async def absence_of_a_database(self, _machine) -> None:
+        """Take the node of a database or of its copy away, for as long as a failover takes."""
+        database = self.world.database
+        if not (self.is_only_fault() and (copies := database.complete_copies()) and database.home):
+            return
+        machine = self.rng.choice((database.home, database.home, *copies))
+        seconds = self.rng.uniform(8, 25)
+        self.maybe_set_trap(self.rng.choice(copies))
+        how = self.rng.choice(("power cut", "isolation", "cut from the managers", "stall"))
+        self.world.note(machine, f"absent by {how}")
+        if how == "power cut":
+            machine.power_off()
+            await trio.sleep(seconds)
+            machine.power_on()
+        elif how == "stall":
+            await self.stall(machine, seconds)
+        else:
+            pairs = self._pairs([machine])
+            if how == "cut from the managers":  # the log still flows
+                spared = {other.name for other in (database.home, *copies)}
+                pairs = {pair for pair in pairs if not spared.issuperset(pair)}
+            await self._drop(self.world.network.cuts, pairs, seconds=seconds)
 
     async def restart(self, machine) -> None:
         await machine.stop_daemon()

@@ -19,6 +19,7 @@ from tests.sim.cluster.archivist import Archivist
 from tests.sim.cluster.groups import GroupUser
 from tests.sim.cluster.machine import Machine
 from tests.sim.cluster.pipeline import Pipeline
+from tests.sim.cluster.postgres.user import DatabaseUser
 from tests.sim.cluster.publisher import Publisher
 from tests.sim.cluster.team import Team
 from tests.sim.cluster.voters import VoterUser
@@ -34,8 +35,8 @@ class StoryWorld(World):
     """A cluster without random users or faults. The simulated operator starts after the story.
 
     ``uses`` adds the checks and fakes for "automation", "backups", "budgets", "certificates",
-    "pipeline", "policies", "sidecars" or "team". ``raft`` has settings of Raft. ``spare``
-    machines run a daemon, but are in no cluster.
+    "database", "pipeline", "policies", "sidecars" or "team". ``raft`` has settings of Raft.
+    ``spare`` machines run a daemon, but are in no cluster.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class StoryWorld(World):
         self.groups = GroupUser(self) if uses == "sidecars" else None
         self.members = VoterUser(self) if uses == "budgets" else None
         self.archivist = Archivist(self) if uses == "backups" else None
+        self.database = DatabaseUser(self) if uses == "database" else None
         self.owner = self.newcomer = None
         #: The exception that the story's script has raised.
         self.error: Exception | None = None

@@ -233,6 +233,8 @@ class World:
             self._actions.append("drain")
             self._faults.append("stall")
         self.owner = Owner(self, is_calm=bool(seed % 2)) if seed % CYCLE in WITH_OBSERVER else None
+        #: A :class:`.postgres.user.DatabaseUser`, in the runs and stories that have one.
+        self.database = None
         self._awaited_logs: dict = {}
 
     def _pick(self, groups: tuple, least: int, most: int) -> list[str]:
@@ -369,6 +371,8 @@ class World:
             await self.team.finish()
         if self.archivist:
             self.archivist.end_faults()
+        if self.database:
+            await self.database.check()
         await check_outcome(self)
         if self.archivist:
             await self.archivist.check()
@@ -447,6 +451,7 @@ def simulate(seed: int, *, without=(), kind=World, **options) -> World:
             replaced([*world.checks.replacements(), *world.volumes.replacements()]),
             replaced(world.defaults.replacements()),
             replaced(world.publisher.replacements() if world.publisher else []),
+            replaced(world.database.replacements() if world.database else []),
             replaced(world.owner.observer.replacements() if world.owner else []),
         ):
             try:
