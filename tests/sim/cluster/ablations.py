@@ -1,5 +1,7 @@
 """Patches that each disable one safety guard. Each has a story in tests/sim/stories."""
 
+import math
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -25,13 +27,28 @@ from swarmlet.control.releases.analysis import ReleaseAnalysis
 from swarmlet.control.schedules.runs import RunReconciler
 from swarmlet.control.sidecars import versions
 from swarmlet.control.stacks import plan_steps, rollback, turns
-from swarmlet.control.volumes import checks, grouping, left_data, planner, protection
+from swarmlet.control.volumes import (
+    checks,
+    databases,
+    grouping,
+    left_data,
+    operations,
+    planner,
+    protection,
+)
 from swarmlet.features.volumes.node import backups, damage, files, restic, server, storage, vacancy
+from swarmlet.features.volumes.node.postgres import receiver
+from swarmlet.features.volumes.node.postgres.guard import DatabaseGuard
+from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
+from swarmlet.features.volumes.node.postgres.receiver import LogReceivers
+from swarmlet.features.volumes.node.postgres.replay import Replay
+from swarmlet.features.volumes.node.postgres.sender import LogSender
 from swarmlet.manager.core import assignments
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
 from swarmlet.model.objects import GroupMember
 from swarmlet.model.volumes import retention
+from swarmlet.model.volumes.records import VolumeCopy
 from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.state_dir import StateDir
@@ -118,6 +135,57 @@ def _without_locks(prune):
 
     return prune_unlocked
 
+
+def _but(module, **changes) -> SimpleNamespace:
+    """A module with other functions, for only one of its users."""
+    return SimpleNamespace(**vars(module) | changes)
+
+
+def _at_any_time(takes_orders):
+    return lambda view, group: takes_orders(view, replace(group, operation=None))
+
+
+def _unless_lost(guard) -> set[int]:
+    return {each.term for each in guard.order.receivers} - guard._lost
+
+
+def _without_last_wait(wait_until):
+    """Wait for a receiver's state and for the setting, but for no position."""
+    return lambda own, session, position, holds: (
+        wait_until(own, session, position, holds) if position == "0/0" else _do_nothing()
+    )
+
+
+def _without_checkpoint(catch_up):
+    return lambda own, session: catch_up(
+        own, SimpleNamespace(row=lambda select, kind, **_: session.row(select, kind))
+    )
+
+
+def _in_any_term(reported):
+    """Take a report of a complete copy for one about the present term."""
+
+    def decide(view, group, copy, report):
+        if report.complete:
+            report = replace(report, complete={copy.term}, required={copy.term})
+        return reported(view, group, copy, report)
+
+    return decide
+
+
+def _losing_copies_at_the_end(guard):
+    async def run(own, running) -> None:
+        await guard(own, running)
+        own._lose(*own._required)
+
+    return run
+
+
+def _as_if_not_required(receive):
+    return lambda own, request, *more: receive(own, replace(request, is_required=False), *more)
+
+
+_LOG_BEGINS_ANEW = (LogReceivers, "_receive", _as_if_not_required(LogReceivers._receive))
 
 ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "obey-any-leader": [(LineageGuard, "require_descent", _do_nothing)],
@@ -224,5 +292,31 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "lost-lock-counts": [(checks, "lost_hosts", lambda *_: {})],
     "any-snapshot-is-a-backup": [
         (restic.Snapshot, "values", _with_unchecked(restic.Snapshot.values))
+    ],
+    "incomplete-copy-takes-over": [
+        (protection, "databases", _but(databases, service_of=lambda *_: None))
+    ],
+    "releasable-copy-takes-over": [
+        (VolumeCopy, "has_all_commits", property(lambda copy: copy.is_complete))
+    ],
+    "order-during-failover": [(databases, "takes_orders", _at_any_time(databases.takes_orders))],
+    "receiver-outlives-failover": [(LogReceivers, "_alone", lambda *_: nullcontext())],
+    # Either of the two refuses the former node, since the replay has taken the log away.
+    "fence-forgotten": [(receiver, "_FENCED_FILE", receiver._SOURCE_FILE), _LOG_BEGINS_ANEW],
+    "node-releases-any-copy": [(DatabaseGuard, "_awaitable_terms", _unless_lost)],
+    "node-releases-no-copy": [(databases, "has_referee", lambda *_: True)],
+    "complete-before-catching-up": [
+        (LogSender, "_wait_until", _without_last_wait(LogSender._wait_until))
+    ],
+    "complete-without-checkpoint": [
+        (LogSender, "_catch_up", _without_checkpoint(LogSender._catch_up))
+    ],
+    "old-term-counts": [(databases, "_reported", _in_any_term(databases._reported))],
+    "old-order-counts": [(DatabaseGuards, "_is_superseded", lambda *_: False)],
+    "stop-loses-copy": [(DatabaseGuard, "_guard", _losing_copies_at_the_end(DatabaseGuard._guard))],
+    "lost-log-begins-anew": [_LOG_BEGINS_ANEW],
+    "replay-ends-anywhere": [(Replay, "_end_of", lambda *_: math.inf)],
+    "terms-outlive-promotion": [
+        (operations, "databases", _but(databases, without_terms=lambda group: group))
     ],
 }

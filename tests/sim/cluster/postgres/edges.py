@@ -3,7 +3,6 @@
 import errno
 import math
 import os
-import pickle
 import shutil
 import socket
 from contextlib import asynccontextmanager, suppress
@@ -12,10 +11,12 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.postgres import receiver
+from swarmlet.features.volumes.node.postgres.folder import opened
 from swarmlet.features.volumes.node.postgres.programs import Program, ProgramEnd, ProgramRunner
 from swarmlet.features.volumes.node.postgres.server import PostgresServer
 from swarmlet.rpc import bulk
@@ -23,6 +24,7 @@ from swarmlet.rpc import bulk
 from tests.sim.cluster import volumes
 from tests.sim.cluster.edges import here
 from tests.sim.cluster.local_socket import LocalSocket
+from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.postgres.data import SEGMENT, Damaged, Data, segment_name, start_of
 from tests.sim.cluster.postgres.server import Lines, Session, send_line
 
@@ -84,7 +86,7 @@ def _server_of(own: PostgresServer):
 async def _exec(own: PostgresServer):
     """Take the time that a command in the container needs to start."""
     await trio.sleep(here().world.rng.uniform(0.02, 0.3))
-    if not (server := _server_of(own)):
+    if not (PROCESS.get().is_alive and (server := _server_of(own))):
         raise FailedPrecondition("the container is not running")
     return server
 
@@ -159,7 +161,10 @@ async def _started(listeners: dict, runner: ProgramRunner, _database, program: P
         nonlocal ending
         try:
             if "pg_receivewal" in program.script:
-                await _receive_log(program, listeners[program.readable["/swarmlet/socket"]])
+                listener = listeners[program.readable["/swarmlet/socket"]]
+                with opened(program.writable["/swarmlet/log"]) as log:  # a mount follows a rename
+                    folder = Path(f"/proc/self/fd/{log.descriptor}")
+                    await _receive_log(program.variables["PGAPPNAME"], folder, listener)
             else:
                 await _replay(program)
         except (Damaged, OSError, trio.BrokenResourceError) as error:
@@ -176,10 +181,9 @@ async def _started(listeners: dict, runner: ProgramRunner, _database, program: P
         yield SimpleNamespace(wait=wait)
 
 
-async def _receive_log(program: Program, listener: _Listener) -> None:
+async def _receive_log(name: str, folder: Path, listener: _Listener) -> None:
     """Do what ``pg_receivewal --synchronous`` does: it begins with the start of its last file."""
-    machine, folder = here(), program.writable["/swarmlet/log"]
-    name, last = program.variables["PGAPPNAME"], max(path.name for path in folder.iterdir())
+    machine, last = here(), _paths(folder)[-1]
     timeline = int(last[:8], 16)
     first = start_of(last) + (0 if last.endswith(_PARTIAL) else SEGMENT)
     machine.world.database.clients.receivers[name] = machine
@@ -217,10 +221,9 @@ async def _receive_log(program: Program, listener: _Listener) -> None:
 async def _replay(program: Program) -> None:
     """Do what ``postgres --single`` does with a ``recovery.signal``."""
     data = Data(program.writable["/swarmlet/data"], here().engine.disk)
-    seconds = here().world.database.replay_seconds
-    await _step(here().world.rng.uniform(*seconds))
     assert (data.folder / "recovery.signal").exists()
     data.recover(program.readable["/swarmlet/log"])
+    await _step(here().world.rng.uniform(*here().world.database.replay_seconds))
     data.begin_timeline(program.readable["/swarmlet/log"])
     await _step(0.1)
 
@@ -263,11 +266,11 @@ async def _rsync(arguments: list[str], options: dict) -> None:
             stream = options["stdin"]
             if data := await stream.receive_some():
                 await trio.lowlevel.checkpoint_if_cancelled()
-                _take(Path(options["env"]["SNAPSHOT"]), *pickle.loads(data))  # noqa: S301
+                _take(Path(options["env"]["SNAPSHOT"]), *msgspec.msgpack.decode(data))
                 await stream.send_all(b"!")
             return
         (stream,) = options["pass_fds"]
-        await stream.send_all(pickle.dumps(_to_send(arguments, options["stdin"])))
+        await stream.send_all(msgspec.msgpack.encode(_to_send(arguments, options["stdin"])))
         if not await stream.receive_some():
             raise FailedPrecondition("rsync ended with status 12: connection unexpectedly closed")
     except (trio.BrokenResourceError, trio.ClosedResourceError) as exc:

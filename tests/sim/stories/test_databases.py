@@ -1,0 +1,317 @@
+"""A PostgreSQL whose commits wait for its copies, through lost nodes, late messages and gaps."""
+
+import shutil
+from contextlib import contextmanager, suppress
+from unittest import mock
+
+import trio
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.leader import VolumeController
+from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
+from swarmlet.model.volumes.records import OperationKind, OperationPhase
+from swarmlet.model.volumes.requests import SNAPSHOTS
+
+from tests.sim.cluster.postgres.user import VOLUME
+from tests.sim.cluster.story import story
+
+#: One manager, the database on n2, and its copy on n3.
+THREE = {"workers": 2, "uses": "database"}
+
+#: Seconds in which a copy has taken over from a lost node, if it is going to.
+FAILOVER = 30.0
+
+
+async def create(world, home, *others):
+    """Create a database on a machine, with a copy on each of the others."""
+    allowed = {machine.name for machine in (home, *others)}
+    constraints = [f"node.hostname!={name}" for name in world.machines if name not in allowed]
+    home.engine.create_volume(VOLUME, {})
+    await world.database.create(len(allowed), template={"Placement": {"Constraints": constraints}})
+    return world.database
+
+
+async def start(world, home, *others):
+    """Create it, and wait until its copies are complete and have got some commits."""
+    database = await create(world, home, *others)
+    await world.until(lambda: database.is_protected() and not database.group.operation)
+    await commit(world)
+    assert database.home is home
+    return database
+
+
+async def commit(world, count=3):
+    acknowledged = world.database.clients.acknowledged
+    wanted = len(acknowledged) + count
+    await world.until(lambda: len(acknowledged) >= wanted)
+
+
+async def expect_failover(world, target):
+    await world.expect(34, "no copy takes over", lambda: world.database.home is target, FAILOVER)
+
+
+@contextmanager
+def cut(world, one, other):
+    pairs = {(one.name, other.name), (other.name, one.name)}
+    world.network.cuts |= pairs
+    world.network.changed()
+    yield
+    world.network.cuts -= pairs
+    world.network.changed()
+
+
+async def stay_off(machine, seconds=FAILOVER):
+    machine.power_off()
+    await trio.sleep(seconds)
+    machine.power_on()
+
+
+def received_log(machine):
+    return machine.engine.root / SNAPSHOTS / ".logs" / VOLUME / "log"
+
+
+def is_installing(database):
+    op = database.group.operation
+    return op and op.phase is OperationPhase.INSTALL
+
+
+# Which copy takes over.
+
+
+@story(**THREE)
+async def test_a_copy_takes_over_with_all_commits_after_both_nodes_have_lost_power(world, n2, n3):
+    await start(world, n2, n3)
+    n2.power_off()
+    await stay_off(n3, 1.0)
+    await expect_failover(world, n3)
+    n2.power_on()
+
+
+@story(**THREE)
+async def test_a_drain_moves_a_database_with_all_commits(world, n2, n3):
+    await start(world, n2, n3)
+    await world.admin.edit_node(n2.node_id, Availability="drain")
+    await expect_failover(world, n3)
+
+
+@story(**THREE, breaks={"incomplete-copy-takes-over": 31})
+async def test_a_copy_for_which_commits_no_longer_wait_does_not_take_over(world, n2, n3):
+    database = await start(world, n2, n3)
+    with cut(world, n2, n3):
+        await world.until(lambda: not database.complete_copies())
+        await commit(world)
+        await stay_off(n2)
+
+
+@story(managers=3, uses="database", breaks={"releasable-copy-takes-over": 31})
+async def test_a_copy_that_its_database_may_have_released_does_not_take_over(world, n1, n2, n3):
+    n3.power_off()
+    await world.until(world.view.down_nodes)
+    await start(world, n2, n1)
+    with world.isolated(n2):
+        n3.power_on()
+        await trio.sleep(FAILOVER)
+
+
+@story(workers=3, uses="database", breaks={"terms-outlive-promotion": 31})
+async def test_a_second_copy_is_not_complete_after_the_first_has_taken_over(world, n1, n2, n3, n4):
+    database = await start(world, n2, n3, n4)
+    n2.power_off()
+    await world.until(lambda: is_installing(database))
+    successor = world.volumes.machine_of(database.group.operation.target)
+    with mock.patch.object(DatabaseGuards, "_follow", side_effect=OSError):  # it reports nothing
+        await expect_failover(world, successor)
+        await stay_off(successor)
+    n2.power_on()
+
+
+@story(**THREE, breaks={"stop-loses-copy": 34})
+async def test_a_copy_takes_over_from_a_node_that_is_lost_while_its_database_is_stopped(
+    world, n2, n3
+):
+    database = await start(world, n2, n3)
+    server, database.start_seconds = database.clients.server, (5, 5)
+    await database.update()
+    await world.until(lambda: server.state == "ended")
+    await trio.sleep(2.0)
+    n2.power_off()
+    await expect_failover(world, n3)
+    n2.power_on()
+
+
+# When a copy is complete.
+
+
+@story(**THREE, breaks={"complete-before-catching-up": 31})
+async def test_a_copy_is_complete_only_with_the_commits_that_did_not_wait_for_it(world, n2, n3):
+    database = await create(world, n2, n3)
+    database.flush_seconds = 3.0
+    await world.until(lambda: database.home and database.clients.server.standbys, every=0.005)
+    database.clients.server.commit()
+    await world.until(database.complete_copies)
+    n2.power_off()
+    n3.kill()
+    database.flush_seconds = 0.005
+    await expect_failover(world, n3)
+    n2.power_on()
+
+
+@story(**THREE, breaks={"complete-without-checkpoint": 31})
+async def test_a_copy_is_complete_only_once_a_busy_database_waits_for_it(world, n2, n3):
+    database = await create(world, n2, n3)
+    database.checkpointer_seconds = (8, 8)
+    await world.until(database.complete_copies)
+    with world.isolated(n2):
+        await expect_failover(world, n3)
+
+
+@story(managers=3, uses="database", breaks={"old-term-counts": 31})
+async def test_a_copy_may_take_over_only_after_it_has_caught_up_anew(world, n1, n2, n3):
+    n3.power_off()
+    await world.until(world.view.down_nodes)
+    database = await start(world, n2, n1)
+    n3.power_on()
+    await world.until(lambda: database.group.copies[0].has_all_commits, every=0.001)
+    with world.isolated(n2):
+        await expect_failover(world, n1)
+
+
+# The former node acknowledges nothing.
+
+
+@story(**THREE, breaks={"node-releases-any-copy": 32})
+async def test_a_database_that_is_cut_off_acknowledges_nothing_beside_its_successor(world, n2, n3):
+    database = await start(world, n2, n3)
+    database.clients.avoided.add(n2)
+    await trio.sleep(1.0)
+    with world.isolated(n2):
+        await expect_failover(world, n3)
+        database.clients.avoided.clear()
+        await trio.sleep(5.0)
+
+
+@story(**THREE, breaks={"receiver-outlives-failover": 31})
+async def test_a_copy_stops_receiving_before_it_takes_over(world, n1, n2, n3):
+    database = await start(world, n2, n3)
+    database.replay_seconds = (4, 4)
+    with cut(world, n1, n2):
+        await expect_failover(world, n3)
+
+
+@story(**THREE, breaks={"fence-forgotten": 31})
+async def test_a_copy_whose_daemon_restarts_in_a_failover_receives_nothing_more(world, n1, n2, n3):
+    database = await start(world, n2, n3)
+    database.replay_seconds = (4, 4)
+    with cut(world, n1, n2):
+        await world.until(lambda: not received_log(n3).exists())
+        with cut(world, n1, n3):
+            n3.kill()
+            await trio.sleep(12.0)
+        await world.expect(34, "no copy takes over", lambda: database.home is n3, 2 * FAILOVER)
+
+
+@story(**THREE, breaks={"order-during-failover": 31})
+async def test_a_node_that_is_back_just_before_its_failover_ends_is_not_released(world, n2, n3):
+    database = await start(world, n2, n3)
+    propose, has_installed = VolumeController._propose, trio.Event()
+
+    async def propose_slowly(controller, *commands):
+        if any(group.primary == n3.node_id for group in getattr(commands[0], "groups", ())):
+            has_installed.set()
+            await world.until(lambda: not world.view.down_nodes())
+            await trio.sleep(4.0)
+        return await propose(controller, *commands)
+
+    n2.engine.shutdown_seconds = (3, 3)
+    with mock.patch.object(VolumeController, "_propose", propose_slowly):
+        with world.isolated(n2):
+            await world.until(has_installed.is_set)
+        await world.until(lambda: database.home is n3)
+
+
+@story(**THREE, breaks={"old-order-counts": 31})
+async def test_a_late_order_of_a_former_leader_releases_no_copy(world, n2, n3):
+    follow = DatabaseGuards._follow
+    with mock.patch.object(DatabaseGuards, "_follow", autospec=True, side_effect=follow) as calls:
+        database = await start(world, n2, n3)
+        n2.kill()
+        await n2.wait_ended()
+        await commit(world)
+        await world.until(database.is_protected)
+    (_, first_order), (guards, _) = calls.call_args_list[0].args, calls.call_args.args
+
+    async def deliver():
+        with suppress(FailedPrecondition):
+            await follow(guards, first_order)
+
+    with world.isolated(n2):
+        n2.process.start_soon(deliver)
+        await expect_failover(world, n3)
+
+
+# A log that is not whole.
+
+
+@story(**THREE, breaks={"lost-log-begins-anew": 31})
+async def test_a_copy_that_has_lost_its_log_does_not_take_over(world, n1, n2, n3):
+    database = await start(world, n2, n3)
+    with cut(world, n1, n2):
+        n3.kill()
+        shutil.rmtree(received_log(n3))
+        database.flush_seconds = 20.0
+        await trio.sleep(FAILOVER)
+        database.flush_seconds = 0.005
+
+
+@story(**THREE, breaks={"replay-ends-anywhere": 31})
+async def test_a_copy_with_a_gap_in_its_log_does_not_take_over(world, n2, n3):
+    database = await start(world, n2, n3)
+    await commit(world, 35)
+    n2.power_off()
+    sorted(received_log(n3).iterdir())[-2].unlink()
+
+    def has_failed_twice():
+        result = database.group.result(OperationKind.FAILOVER)
+        return result and result.failures >= 2
+
+    await world.until(has_failed_twice)
+    n2.power_on()
+
+
+# Commits go on.
+
+
+@story(**THREE)
+async def test_commits_go_on_when_the_node_of_the_copy_is_lost(world, n2, n3):
+    await start(world, n2, n3)
+    await stay_off(n3, 15.0)
+
+
+@story(workers=1, uses="database", breaks={"node-releases-no-copy": 33})
+async def test_commits_go_on_when_the_only_manager_is_lost_with_the_copy(world, n1, n2):
+    await start(world, n2, n1)
+    await stay_off(n1, 15.0)
+
+
+@story(**THREE)
+async def test_a_database_that_loses_its_label_while_it_starts_waits_for_no_copy(world, n2, n3):
+    database = await start(world, n2, n3)
+    database.start_seconds = (10, 10)
+    await database.crash()
+    await world.until(lambda: database.servers)
+    await database.remove_label()
+
+
+@story(**THREE)
+async def test_a_database_that_loses_its_label_while_it_moves_waits_for_no_copy(world, n2, n3):
+    database = await start(world, n2, n3)
+    await world.request("POST", f"/swarmlet/volumes/{VOLUME}/move", {"Node": n3.name})
+    sent = n3.engine.root / SNAPSHOTS / VOLUME / "incoming/data/postgresql.auto.conf"
+    await world.until(lambda: not database.servers)
+    await world.until(
+        lambda: "swarmlet_" in sent.read_text() and not sent.with_name("backup_label").exists(),
+        every=0.005,
+    )
+    with cut(world, n2, n3):
+        await database.remove_label()
+        await trio.sleep(2.0)
+    await expect_failover(world, n3)
