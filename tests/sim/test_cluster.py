@@ -15,6 +15,7 @@ from tests.releases import TODAY
 from tests.sim import stories
 from tests.sim.cluster import world
 from tests.sim.cluster.ablations import ABLATIONS
+from tests.sim.cluster.postgres import world as with_database
 
 #: The seeds with a theme of faults, and one for each further user.
 USERS = (
@@ -38,8 +39,8 @@ FEW = (6, 2, 2)
 
 
 @cache
-def simulate(first, step, count):
-    words = ("--story", "--step", step, first, count)
+def simulate(first, step, count, *options):
+    words = (*options, "--story", "--step", step, first, count)
     argv = [TODAY / "scripts/simulate", *map(str, words)]
     return subprocess.run(argv, capture_output=True, text=True, check=False)
 
@@ -58,6 +59,12 @@ def test_random_runs_of_the_cluster_violate_no_invariant(first, step, count):
     assert run.returncode == 0, run.stdout[-20_000:] + run.stderr
 
 
+@pytest.mark.parametrize(("first", "count"), few_of([(0, 1), (1, 7)], always=[(0, 1)]))
+def test_random_runs_with_a_database_lose_no_commit(first, count):
+    run = simulate(first, 1, count, "--database")
+    assert run.returncode == 0, run.stdout[-20_000:] + run.stderr
+
+
 def test_the_same_seed_gives_the_same_cluster_simulation():
     """Earlier runs in the same process have no effect."""
     alone = simulate(8, 1, 1).stdout
@@ -71,4 +78,5 @@ def test_each_ablated_safeguard_has_a_story_that_fails_without_it():
 
 
 def test_each_rare_state_has_a_story_that_reaches_it():
-    assert not set(world.RARE_STATES).difference(*(test.reaches for test in all_stories()))
+    states = {*world.RARE_STATES, *with_database.RARE_STATES}
+    assert not states.difference(*(test.reaches for test in all_stories()))

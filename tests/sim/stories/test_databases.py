@@ -11,7 +11,7 @@ from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
 from swarmlet.model.volumes.records import OperationKind, OperationPhase
 from swarmlet.model.volumes.requests import SNAPSHOTS
 
-from tests.sim.cluster.postgres.user import VOLUME
+from tests.sim.cluster.postgres.user import LABEL, VOLUME
 from tests.sim.cluster.story import story
 
 #: One manager, the database on n2, and its copy on n3.
@@ -77,7 +77,7 @@ def is_installing(database):
 # Which copy takes over.
 
 
-@story(**THREE)
+@story(**THREE, reaches=("log replayed",))
 async def test_a_copy_takes_over_with_all_commits_after_both_nodes_have_lost_power(world, n2, n3):
     await start(world, n2, n3)
     n2.power_off()
@@ -86,7 +86,7 @@ async def test_a_copy_takes_over_with_all_commits_after_both_nodes_have_lost_pow
     n2.power_on()
 
 
-@story(**THREE)
+@story(**THREE, reaches=("database on another node",))
 async def test_a_drain_moves_a_database_with_all_commits(world, n2, n3):
     await start(world, n2, n3)
     await world.admin.edit_node(n2.node_id, Availability="drain")
@@ -178,7 +178,7 @@ async def test_a_copy_may_take_over_only_after_it_has_caught_up_anew(world, n1, 
 # The former node acknowledges nothing.
 
 
-@story(**THREE, breaks={"node-releases-any-copy": 32})
+@story(**THREE, breaks={"node-releases-any-copy": 32}, reaches=("successor of a running database",))
 async def test_a_database_that_is_cut_off_acknowledges_nothing_beside_its_successor(world, n2, n3):
     database = await start(world, n2, n3)
     database.clients.avoided.add(n2)
@@ -280,7 +280,7 @@ async def test_a_copy_with_a_gap_in_its_log_does_not_take_over(world, n2, n3):
 # Commits go on.
 
 
-@story(**THREE)
+@story(**THREE, reaches=("commit waits for a lost copy",))
 async def test_commits_go_on_when_the_node_of_the_copy_is_lost(world, n2, n3):
     await start(world, n2, n3)
     await stay_off(n3, 15.0)
@@ -315,3 +315,13 @@ async def test_a_database_that_loses_its_label_while_it_moves_waits_for_no_copy(
         await database.remove_label()
         await trio.sleep(2.0)
     await expect_failover(world, n3)
+
+
+@story(workers=1, uses="database")
+async def test_a_database_that_is_made_anew_without_its_label_waits_for_no_copy(world, n1, n2):
+    database = await start(world, n2, n1)
+    await database.crash()
+    del database.spec["Labels"][LABEL]
+    with mock.patch.object(DatabaseGuards, "_follow", side_effect=OSError):  # the order is late
+        await database.recreate()
+        await world.until(lambda: database.servers)

@@ -40,6 +40,9 @@ class Clients:
             checks.require(commit.begun_at < self._since, 32, text)
         elif server is not self.server:
             self.world.note(server.machine, "the database takes commits", first=commit.number)
+            if self.server and self.server.machine is not server.machine:
+                self.world.counts["database on another node"] += 1
+                self.world.counts["successor of a running database"] += self.server.state == "ready"
             self._former.add(self.server)
             self.server, self._since = server, trio.current_time()
         self.acknowledged.add(commit.number)
@@ -57,7 +60,7 @@ class Clients:
         if faults != self._faults:
             self._faults, self._faults_changed_at = faults, now
         self._managers = {m for m in machines if m.manager or (m in self._managers and not m.is_up)}
-        if not server.waiting or now - self._faults_changed_at <= LONGEST_WAIT:
+        if not server.waiting:
             return
         reached = {m for m in machines if m.is_up and network.connects(server.machine, m)}
         has_majority = 2 * len(reached & self._managers) > len(self._managers)
@@ -65,5 +68,7 @@ class Clients:
         has_majority &= self.world.leader() in {None, *reached}
         may_go_on = server.machine in reached and (has_majority or len(machines) == 2)
         lost = {self.receivers.get(name) for name in server.awaited} - reached
-        if lost and may_go_on and now - server.waiting[0].begun_at > LONGEST_WAIT:
+        self.world.counts["commit waits for a lost copy"] += bool(lost and may_go_on)
+        since = max(server.waiting[0].begun_at, self._faults_changed_at)
+        if lost and may_go_on and now - since > LONGEST_WAIT:
             self.world.checks.fail(33, f"a commit of {server} still waits for {lost.pop()}")

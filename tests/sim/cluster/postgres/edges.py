@@ -225,6 +225,7 @@ async def _replay(program: Program) -> None:
     data.recover(program.readable["/swarmlet/log"])
     await _step(here().world.rng.uniform(*here().world.database.replay_seconds))
     data.begin_timeline(program.readable["/swarmlet/log"])
+    here().world.note(here(), "log replayed", timeline=data.timeline)
     await _step(0.1)
 
 

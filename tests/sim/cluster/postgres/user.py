@@ -76,16 +76,18 @@ class DatabaseUser:
         assert answer.ok, answer
 
     async def deploy(self) -> bool:
-        if not (answer := await self.world.call("GET", f"/services/{SERVICE}")).ok:
+        answer = await self.world.call("GET", f"/services/{SERVICE}")
+        if answer.status == 404:
+            return (await self.world.call("POST", "/services/create", self.spec)).ok
+        if not answer.ok:
             return False
         path = f"/services/{SERVICE}/update?version={answer.body['Version']['Index']}"
         return (await self.world.call("POST", path, self.spec)).ok
 
     async def run(self) -> None:
         rng = self.world.rng
-        actions = rng.sample(
-            (self.update, self._move, self._drain, self._pause, self._change_copies, self.crash), 3
-        )
+        actions = (self.update, self.crash, self.recreate, self._move, self._drain, self._pause)
+        actions = rng.sample((*actions, self._change_copies, self._go_without_label), 3)
         while True:
             await self.world.pause(12.0)
             self.world.faults.maybe_set_trap(rng.choice(list(self.world.machines.values())))
@@ -95,6 +97,17 @@ class DatabaseUser:
         container = self.spec["TaskTemplate"]["ContainerSpec"]
         container["Image"] = IMAGES[container["Image"] == IMAGES[0]]
         self.world.note(None, "update the database", image=container["Image"])
+        await self.deploy()
+
+    async def recreate(self) -> None:
+        self.world.note(None, "recreate the database")
+        await self.world.call("DELETE", f"/services/{SERVICE}")
+        await self.deploy()
+
+    async def _go_without_label(self) -> None:
+        await self.remove_label()
+        await self.world.pause(6.0)
+        self.spec["Labels"][LABEL] = "postgres"
         await self.deploy()
 
     async def crash(self) -> None:

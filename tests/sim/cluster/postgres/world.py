@@ -14,22 +14,33 @@ FAULTS = (
     ("isolation", "partition"),
     ("one_way_cut", "one_way_cut", "closed_port"),
     ("stall",),
+    (),
 )
 TRAPS = ("crash", "power_cut", "isolation", "stall")
+ACTIONS = (("lead",), ("drain",), ("toggle_role",))
+
+#: The number of nodes, by the remainder of a seed.
+SIZES = (3, 4, 2, 3, 5, 3, 4, 1)
+
+#: States that stories and long runs of these seeds must reach.
+RARE_STATES = (
+    "log replayed",
+    "database on another node",
+    "successor of a running database",
+    "commit waits for a lost copy",
+)
 
 
 class DatabaseWorld(World):
     def __init__(self, seed: int, root: Path, *, seconds: float, nodes: int = 0) -> None:
-        super().__init__(
-            seed, root, seconds=seconds, nodes=nodes or (3, 4, 2, 3, 5, 3, 4, 1)[seed % 8]
-        )
+        super().__init__(seed, root, seconds=seconds, nodes=nodes or SIZES[seed % len(SIZES)])
         self.is_automated = self.has_policies = False
         self.pipeline = self.team = self.publisher = self.groups = self.members = None
         self.archivist = self.owner = self.newcomer = None
         self.database = DatabaseUser(self)
-        self._faults = [*self._pick(FAULTS, 1, 3), "absence_of_a_database"]
+        self._faults = [*self._pick(FAULTS, 1, 2), *["absence_of_a_database"] * 3]
         self._traps = self.rng.sample(TRAPS, self.rng.choice((0, 1, 2)))
-        self._actions = self._pick((("lead",), ("drain",)), 0, 1)
+        self._actions = self._pick(ACTIONS, 0, 1)
         self._promotions = self.rng.choice((0, 1, 2, 2, 2, 2, 4))
         self._pace = self.rng.choice((1.0, 2.0))
         self._has_volumes = False
@@ -47,3 +58,6 @@ class DatabaseWorld(World):
         nursery.start_soon(self.database.run)
         if self._actions:
             nursery.start_soon(self.admin.run, self._actions)
+
+    def rare_states(self) -> dict[str, int]:
+        return {state: 1 for state in RARE_STATES if self.counts[state]}
