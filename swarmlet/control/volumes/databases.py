@@ -21,6 +21,7 @@ from swarmlet.model.volumes.databases import (
     DatabaseReport,
     LogPlace,
     LogReceiver,
+    volume_of,
 )
 from swarmlet.model.volumes.records import (
     BackupSpec,
@@ -171,7 +172,7 @@ def order(
     )
     service = service_of(view, group)
     if service is None:
-        return replace(bare, is_over=True)
+        return replace(bare, service_id=_last_service(view, record), is_over=True)
     receivers = (
         LogReceiver(
             node_id=copy.node_id,
@@ -191,6 +192,14 @@ def order(
         saves_log=_saves_log(view, group),
         log_place=_log_place(view, group, secret, now),
     )
+
+
+def _last_service(view: StoreView, record: DatabaseRecord) -> str:
+    """The service to release. One that was made anew without the label has read the settings."""
+    if view.service(record.service_id):
+        return record.service_id
+    tasks = volumes.tasks_of(view, volume_of(record.path))
+    return next((task.service_id for task in tasks if task.is_active), record.service_id)
 
 
 def _mounts(group: VolumeGroup, service: Service) -> dict[str, str]:
@@ -226,7 +235,8 @@ def after_report(
     if record is None or not takes_orders(view, group) or sent.path != record.path:
         return group
     if sent.is_over:
-        return group if service_of(view, group) else replace(group, database=None)
+        is_outdated = service_of(view, group) or sent.service_id != _last_service(view, record)
+        return group if is_outdated else replace(group, database=None)
     if sent.series != record.series:
         return group  # the report is about data that has been replaced since
     finding = report.finding

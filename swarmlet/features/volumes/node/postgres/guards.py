@@ -243,7 +243,7 @@ class DatabaseGuards:
         folder = DataFolder(top, order.path)
         await files.in_own_thread(folder.make_ordinary)
         container = await find_container(self._engine, order.service_id, [volume])
-        if container is None:
+        if container is None or not container.data_folder:
             return
         server = await find_server(self._engine, container, folder)
         if server is None:  # it may have read the settings, and its commits would wait for ever
