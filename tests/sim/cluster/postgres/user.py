@@ -170,7 +170,9 @@ class DatabaseUser:
         self.clients.avoided.clear()
         self.spec["Mode"]["Replicated"]["Replicas"] = 1
         await self._insist()
-        await self.world.admin.end_drains()
+        for _ in range(3):  # the leader may still change
+            await self._expect("no leader", self.world.is_settled, PROTECTED_WITHIN)
+            await self.world.admin.end_drains()
         await self.expect_commits(PROTECTED_WITHIN)
         if LABEL in self.spec["Labels"]:
             await self._expect("no copy is complete", self.is_protected, PROTECTED_WITHIN)

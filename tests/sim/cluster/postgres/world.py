@@ -14,7 +14,8 @@ FAULTS = (
     ("isolation", "partition"),
     ("one_way_cut", "one_way_cut", "closed_port"),
     ("stall",),
-    (),
+    ("full_disk",),
+    (),  # only the absences, which leave a copy the time to be complete again
 )
 TRAPS = ("crash", "power_cut", "isolation", "stall")
 ACTIONS = (("lead",), ("drain",), ("toggle_role",))
