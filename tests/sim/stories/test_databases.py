@@ -7,7 +7,9 @@ from unittest import mock
 import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.leader import VolumeController
+from swarmlet.features.volumes.node.postgres.guard import DatabaseGuard
 from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
+from swarmlet.model.volumes.databases import DatabaseReport
 from swarmlet.model.volumes.records import OperationKind, OperationPhase
 from swarmlet.model.volumes.requests import SNAPSHOTS
 
@@ -165,14 +167,18 @@ async def test_a_copy_is_complete_only_once_a_busy_database_waits_for_it(world, 
 
 
 @story(managers=3, uses="database", breaks={"old-term-counts": 31})
-async def test_a_copy_may_take_over_only_after_it_has_caught_up_anew(world, n1, n2, n3):
+async def test_a_late_report_does_not_make_a_copy_complete_again(world, n1, n2, n3):
     n3.power_off()
     await world.until(world.view.down_nodes)
     database = await start(world, n2, n1)
-    n3.power_on()
-    await world.until(lambda: database.group.copies[0].has_all_commits, every=0.001)
+    terms = frozenset([database.group.copies[0].term])
+    late = DatabaseReport(required=terms, complete=terms)
+    with mock.patch.object(DatabaseGuard, "report", return_value=late):
+        n3.power_on()  # now the copy may take over, so it must catch up anew
+        await world.until(lambda: database.group.copies[0].may_take_over)
+        await trio.sleep(0.05)
     with world.isolated(n2):
-        await expect_failover(world, n1)
+        await trio.sleep(FAILOVER)
 
 
 # The former node acknowledges nothing.

@@ -275,9 +275,11 @@ class Session:
         standbys = server.settings.get("synchronous_standby_names", "")
         if "pg_settings" in select:
             size = server.settings.get("wal_keep_size", "0").removesuffix("MB")
-            settings = {"wal_keep_size": size, "synchronous_standby_names": standbys}
+            settings = {"synchronous_standby_names": standbys}
             obstacles = ("is_standby", "has_fixed_standbys", "awaits_replay")
-            return {"settings": settings, **dict.fromkeys(obstacles, False)}
+            return {"settings": settings, "most_kept_log": int(size)} | dict.fromkeys(
+                obstacles, False
+            )
         if "pg_stat_replication" in select:
             position, name = re.search(r"'0/(\w+)' -.*name = '(\w+)'", select).groups()
             own = [standby for standby in server.standbys if standby.name == name]
