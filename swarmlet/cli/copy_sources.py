@@ -1,7 +1,8 @@
-"""Which paths a line of ``tar``, ``cp``, ``mv``, ``rsync``, ``zip`` or ``rm`` takes. Pure."""
+"""Which paths a line of ``tar``, ``cp``, ``mv``, ``rsync``, ``zip``, ``rm`` or ``find`` takes."""
 
 import posixpath
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from typing import Final
 
 #: By program, the common options that take a value. Any other value passes for a path.
@@ -14,7 +15,7 @@ _WITH_VALUE: Final[dict[str, set[str]]] = {
     "zip": {"P", "b", "n", "t"},
 }
 
-PROGRAMS: Final = tuple(_WITH_VALUE)
+PROGRAMS: Final = (*_WITH_VALUE, "find")
 
 _TAR_READS_FILES: Final = frozenset({"c", "r", "u", "create", "append", "update"})
 
@@ -23,6 +24,9 @@ def sources_of(program: str, words: Sequence[str]) -> list[str]:
     """The paths as they are typed. Neither a destination nor an archive is among them."""
     if program == "tar":
         return _sources_of_tar(words)
+    if program == "find":
+        rest = (word for word in words if word not in {"-H", "-L", "-P", "--"})
+        return list(takewhile(lambda word: not word.startswith(("-", "(", "!")), rest))
     parsed = list(_parse(program, words))
     paths = [value for option, value in parsed if not option]
     if program == "zip":

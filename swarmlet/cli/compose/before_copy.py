@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.cli.compose.node_folders import read_notes, why_step_misses_data
+from swarmlet.cli.compose.node_folders import is_in_node_folder, read_notes, why_step_misses_data
 from swarmlet.cli.copy_sources import sources_of
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stacks.data_marks import (
@@ -96,7 +96,12 @@ def main(cluster: str, refusals: str, program: str, *words: str) -> int:
     """A refusal also goes into the file ``refusals``, since scripts hide errors."""
     sources = sources_of(program, words)
     removes = program == "rm"
-    reason = why_step_misses_data(read_notes(Path(refusals).parent), sources, removes=removes)
+    notes = read_notes(Path(refusals).parent)
+    if program == "find":
+        # It may feed an archive, or delete. But a search from further up is for something else.
+        sources = [source for source in sources if is_in_node_folder(notes, source)]
+        removes = "-delete" in words
+    reason = why_step_misses_data(notes, sources, removes=removes)
     if not reason and removes:
         note_removals(cluster, sources)
     elif not reason:

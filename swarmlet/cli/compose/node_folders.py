@@ -109,6 +109,11 @@ def _folders(notes: Notes, near: str) -> list[str]:
     ]
 
 
+def is_in_node_folder(notes: Notes, path: str) -> bool:
+    spellings = {os.path.abspath(path), os.path.realpath(path)}  # noqa: PTH100
+    return any(is_within(each, folder) for each in spellings for folder in _folders(notes, each))
+
+
 def _folder_of(key: str, near: Path) -> str:
     """The path of an anchor, whose key has only that path's last words and its hash; or ""."""
     tried = islice(_spellings(_words_in(key), near), _MOST_SPELLINGS)

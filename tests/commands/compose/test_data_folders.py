@@ -462,6 +462,12 @@ def script(shop, monkeypatch):
     return run_script
 
 
+def test_a_script_on_a_laptop_does_not_search_its_own_copy_of_a_nodes_folder(photos, script):
+    script(f"find {photos.parent} -name x", "find . -type f", status=0)
+    assert "fetch it with swarmlet cp" in script(f"find {photos} -type f")
+    assert "remove it there" in script(f"find {photos}/old -delete")
+
+
 def test_a_script_on_a_laptop_neither_archives_nor_restores_a_nodes_folder(photos, script):
     script(lambda: put(photos, {}), "tar cf x.tar compose.yml", "rm -r build", status=0)
     Path("link").symlink_to(photos)

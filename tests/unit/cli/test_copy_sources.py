@@ -19,6 +19,8 @@ from swarmlet.cli.copy_sources import sources_of
         ("cp -- -x data", "-x"),
         ("rsync -rt -e ssh data/ host:backup --exclude logs", "data/"),
         ("zip -r - data", "data"),
+        ("find -L data logs -name conf", "data logs"),
+        ("find ! -name data", ""),
         ("mv data old", "data"),
         ("rm -rf data logs", "data logs"),
     ],
