@@ -1,13 +1,27 @@
 """Which paths a line of ``tar``, ``cp``, ``mv``, ``rsync``, ``zip``, ``rm`` or ``find`` takes."""
 
 import posixpath
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 from typing import Final
 
 #: By program, the common options that take a value. Any other value passes for a path.
 _WITH_VALUE: Final[dict[str, set[str]]] = {
-    "tar": {"f", "C", "T", "X", "I", "b", "g", "N", "file", "directory", "exclude", "transform"},
+    "tar": {
+        "f",
+        "C",
+        "T",
+        "X",
+        "I",
+        "b",
+        "g",
+        "N",
+        "file",
+        "directory",
+        "exclude",
+        "transform",
+        "files-from",
+    },
     "cp": {"t", "S", "target-directory", "suffix"},
     "mv": {"t", "S", "target-directory", "suffix"},
     "rm": set(),
@@ -17,13 +31,16 @@ _WITH_VALUE: Final[dict[str, set[str]]] = {
 
 PROGRAMS: Final = (*_WITH_VALUE, "find")
 
+#: Gives the paths in a file that lists them.
+_ReadList = Callable[[str], list[str]]
+
 _TAR_READS_FILES: Final = frozenset({"c", "r", "u", "create", "append", "update"})
 
 
-def sources_of(program: str, words: Sequence[str]) -> list[str]:
-    """The paths as they are typed. Neither a destination nor an archive is among them."""
+def sources_of(program: str, words: Sequence[str], read_list: _ReadList) -> list[str]:
+    """The paths as they are typed or listed. Neither a destination nor an archive is among them."""
     if program == "tar":
-        return _sources_of_tar(words)
+        return _sources_of_tar(words, read_list)
     if program == "find":
         rest = (word for word in words if word not in {"-H", "-L", "-P", "--"})
         return list(takewhile(lambda word: not word.startswith(("-", "(", "!")), rest))
@@ -37,7 +54,7 @@ def sources_of(program: str, words: Sequence[str]) -> list[str]:
     return paths if program in {"cp", "mv"} and names_target else paths[:-1]
 
 
-def _sources_of_tar(words: Sequence[str]) -> list[str]:
+def _sources_of_tar(words: Sequence[str], read_list: _ReadList) -> list[str]:
     parsed = list(_parse("tar", list(_with_dashes(words))))
     if _TAR_READS_FILES.isdisjoint(option for option, _ in parsed):
         return []
@@ -46,6 +63,8 @@ def _sources_of_tar(words: Sequence[str]) -> list[str]:
     for option, value in parsed:
         if option in {"C", "directory"}:
             folder = posixpath.join(folder, value)
+        elif option in {"T", "files-from"} and value != "-":
+            paths += (posixpath.join(folder, path) for path in read_list(value))
         elif not option:
             paths.append(posixpath.join(folder, value))
     return paths

@@ -5,11 +5,13 @@ that the script removes is noted, or its services would start again with the old
 """
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from swarmlet.cli.compose.node_folders import is_in_node_folder, read_notes, why_step_misses_data
 from swarmlet.cli.copy_sources import sources_of
@@ -24,6 +26,10 @@ from swarmlet.cli.stacks.data_marks import (
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.system_paths import is_within
 from swarmlet.runtime import console
+
+#: The bytes and the paths that are read of a list of files. Each path costs a search.
+_MAX_LIST: Final = 1 << 20
+_MAX_LISTED: Final = 100
 
 
 def fetch_sources(cluster: str, typed: Sequence[str], run: Callable[[list[str]], int]) -> str:
@@ -86,6 +92,15 @@ def _visible_in(folder: Path) -> set[Path]:
     return set()
 
 
+def _read_list(file: str) -> list[str]:
+    """The first paths in a file. Those in a pipe must stay there for the copy."""
+    with suppress(OSError):
+        if Path(file).is_file():
+            with Path(file).open("rb") as opened:
+                return re.findall(r"[^\n\0]+", os.fsdecode(opened.read(_MAX_LIST)))[:_MAX_LISTED]
+    return []
+
+
 def _run_swarmlet(words: list[str]) -> int:
     """Standard input and output belong to the copy, which may be a part of a pipe."""
     command = [sys.executable, "-P", "-m", "swarmlet", *words]
@@ -94,7 +109,7 @@ def _run_swarmlet(words: list[str]) -> int:
 
 def main(cluster: str, refusals: str, program: str, *words: str) -> int:
     """A refusal also goes into the file ``refusals``, since scripts hide errors."""
-    sources = sources_of(program, words)
+    sources = sources_of(program, words, _read_list)
     removes = program == "rm"
     notes = read_notes(Path(refusals).parent)
     if program == "find":

@@ -466,6 +466,8 @@ def test_a_script_on_a_laptop_does_not_search_its_own_copy_of_a_nodes_folder(pho
     script(f"find {photos.parent} -name x", "find . -type f", status=0)
     assert "fetch it with swarmlet cp" in script(f"find {photos} -type f")
     assert "remove it there" in script(f"find {photos}/old -delete")
+    Path("list").write_text(f"compose.yml\n{photos}\n")
+    assert "fetch it with swarmlet cp" in script("tar cf x.tar -T list")
 
 
 def test_a_script_on_a_laptop_neither_archives_nor_restores_a_nodes_folder(photos, script):

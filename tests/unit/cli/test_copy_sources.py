@@ -14,6 +14,7 @@ from swarmlet.cli.copy_sources import sources_of
         ("tar -xzf copy.tgz data", ""),
         ("tar -xfcopy.tar data", ""),
         ("tar", ""),
+        ("tar czf out.tgz -C app -T list --files-from -", "app/in-list"),
         ("cp -a data backup", "data"),
         ("cp -rt backup data conf", "data conf"),
         ("cp -- -x data", "-x"),
@@ -27,4 +28,4 @@ from swarmlet.cli.copy_sources import sources_of
 )
 def test_only_what_a_command_reads_is_a_source(line, sources):
     program, *words = line.split()
-    assert sources_of(program, words) == sources.split()
+    assert sources_of(program, words, lambda file: [f"in-{file}"]) == sources.split()
