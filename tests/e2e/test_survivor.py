@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from tests.e2e import postgres
 from tests.e2e.cluster import IMAGE, eventually
 from tests.e2e.laptop import PATIENT, Laptop
 
@@ -56,3 +57,50 @@ def test_the_survivor_of_two_machines_keeps_what_was_written_after_the_backup(
     assert "its context prod." in done
     assert laptop.roles() == {"b": False, "c": True}
     assert visit(laptop, "b") == visit(laptop, "c") == ["saved", "unsaved"]
+
+
+def test_the_survivor_with_a_databases_copy_keeps_the_commits_that_no_backup_has(
+    make_laptop, tmp_path
+):
+    if not (postgres.HOME.exists() and shutil.which("restic")):
+        pytest.skip("needs PostgreSQL and restic")
+    laptop = make_laptop(2)
+    laptop.environ |= {"RESTIC_PASSWORD": "several long words"}
+    (tmp_path / "backup.env").write_text("RESTIC_PASSWORD=several long words")
+    laptop.run("setup", "--skip-traffic-check", "--name=prod", "root@a", "root@b")
+    laptop.run(*PATIENT)
+    postgres.write_root(root := tmp_path / "root.tar")
+    for host in ("a", "b"):  # their engines do not see this folder
+        argv, environ = laptop.playground.command_on(
+            host, ("docker", "import", *postgres.CHANGES, "-", postgres.IMAGE)
+        )
+        with root.open("rb") as file:
+            subprocess.run(argv, env=environ, stdin=file, capture_output=True, check=True)
+
+    def sql(statement):
+        return laptop.run("exec", "db", "psql", "-qAt", "-c", statement).strip()
+
+    def says(text):
+        return lambda: text in laptop.run("service", "why", "db")
+
+    laptop.shell("a", "docker volume create data")  # the service goes to its volume
+    laptop.run(
+        *("service", "create", "--name=db", "--no-resolve-image", "--stop-signal=SIGINT"),
+        *("--mount=src=data,dst=/var/lib/postgresql/data", "--volume-database=postgres"),
+        *("--volume-copies=2", "--health-cmd=pg_isready -h 127.0.0.1", "--health-interval=1s"),
+        *("--health-start-period=5m", postgres.IMAGE),
+    )
+    sql("create table t (word text)")
+    eventually(says("commits wait for the copy on node b"), "the copy is complete", within=300)
+    laptop.run("backup", "enable", f"--env-file={tmp_path}/backup.env", PLACE)
+    sql("insert into t values ('saved')")
+    spans = lambda: "any second" in laptop.run("volume", "backups", "data")  # noqa: E731
+    eventually(spans, "the log is saved, and so is later than the copy's snapshot", within=300)
+    sql("insert into t values ('unsaved')")
+    laptop.playground.kill("a")
+
+    doctor = "swarmlet doctor --only membership || true"
+    eventually(lambda: "no leader" in laptop.shell("b", doctor), "b misses its manager")
+    assert "the copy on node b took over" in laptop.run(*RESTORE, "root@b")
+    assert sql("select word from t").split() == ["saved", "unsaved"]
+    sql("insert into t values ('later')")
