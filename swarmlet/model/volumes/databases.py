@@ -145,6 +145,7 @@ def spec_obstacles(spec: ServiceSpec, *, has_copies: bool) -> Iterator[str]:
         yield from filter(None, [find_data(variables["PGDATA"], volumes, binds).error])
     settings = _settings_in([*container.command, *container.args])
     yield from filter(None, [postgres_settings.obstacle_to_log(settings)])
+    yield from filter(None, [postgres_settings.obstacle_to_keeping(settings)])
     if has_copies and "synchronous_standby_names" in settings:
         yield postgres_settings.FIXED_STANDBYS
     elif has_copies:

@@ -45,6 +45,8 @@ class LogPiece(NamedTuple):
     branched_at: Instant = Instant(0)
     #: The latest backup when it was saved. It expires with that one.
     backup_id: str = ""
+    #: Of ``last`` as it was saved (:func:`.wal.fingerprint`).
+    fingerprint: str = ""
 
 
 class LogSpan(msgspec.Struct, frozen=True):

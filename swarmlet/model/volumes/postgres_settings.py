@@ -87,6 +87,15 @@ def obstacle_to_waiting(settings: Mapping[str, str]) -> str:
     return _first_unfit(settings, _UNFIT_FOR_COPIES)
 
 
+def obstacle_to_keeping(arguments: Mapping[str, str]) -> str:
+    """Why a server's command line, which beats its files, keeps too little log; else ""."""
+    text = arguments.get("wal_keep_size", "")
+    match = re.fullmatch(r"(\d{1,9}) ?(MB)?", text)
+    if match is None or int(match[1]) >= KEPT_LOG:
+        return ""
+    return f"its command sets wal_keep_size to {text}, so log may go before it is saved or copied"
+
+
 def _first_unfit(settings: Mapping[str, str], unfit: Mapping[str, tuple[set[str], str]]) -> str:
     for name, (values, effect) in unfit.items():
         if settings.get(name, "").lower() in values:

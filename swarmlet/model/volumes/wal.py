@@ -6,6 +6,7 @@ and then its place in the log. Both have a fixed length, so names are compared a
 
 import re
 import struct
+import zlib
 from typing import Final, NamedTuple
 
 SEGMENT: Final = re.compile(r"[0-9A-F]{24}")
@@ -78,6 +79,23 @@ def end_of(segment: str, data: bytes) -> SegmentEnd:
             # A record that ends with the page before has its end at this page's start.
             return SegmentEnd(length, position + first_record if continued else position)
     return SegmentEnd(length, 0)
+
+
+def fingerprint(segment: str, data: bytes) -> str:
+    """Describes the written pages of a segment but the last, in which records may be unfinished."""
+    header = header_of(segment, data)
+    last_byte = max(end_of(segment, data).length - 1, 0)
+    return _checksum(data, last_byte - last_byte % header.page_size if header else 0)
+
+
+def continues(data: bytes, earlier: str) -> bool:
+    """Whether a segment still begins as it did when a fingerprint was taken."""
+    size = earlier.partition("-")[0]
+    return not size.isdecimal() or _checksum(data, int(size)) == earlier
+
+
+def _checksum(data: bytes, size: int) -> str:
+    return f"{size}-{zlib.crc32(memoryview(data)[:size]):x}"
 
 
 def parse_position(text: str) -> int:

@@ -272,6 +272,21 @@ def test_a_restore_reaches_any_second_also_one_before_an_earlier_restore(db):
     assert "the saved log does not reach" in db.cluster.swarmlet("m1", *early, check=False).stderr
 
 
+def test_the_last_commits_of_a_removed_service_are_saved(db):
+    with_backups(db)
+    db.sql("insert into t values (1)")
+    moment = dt.datetime.now(dt.UTC)
+    db.cli("service", "rm", "app_db")
+    place = {"repository": str(db.backups), "secret": "backup"}
+
+    def end_of_log():
+        client = db.cluster.client("m1", timeout=180)
+        listed = client.get("/swarmlet/volumes/app_data/backups", place)
+        return dt.datetime.fromisoformat(listed["Spans"][-1]["To"])
+
+    eventually(lambda: end_of_log() > moment, "the rest is saved", within=database.WITHIN)
+
+
 def test_plain_restic_and_postgres_reach_a_moment_as_the_manual_says(db, tmp_path):
     with_backups(db)
     db.sql("insert into t values (1)", "select pg_switch_wal()", "insert into t values (2)")

@@ -249,3 +249,14 @@ async def test_a_database_that_is_behind_its_saved_log_adds_nothing_to_it(rig, t
     await rig.shipper.ship_now()
     assert rig.shipper.has_gone_back
     assert (await rig.unpacked(rig.first, tmp_path / "work"))[segment_name(3)] == segment(3)
+
+
+async def test_older_files_are_noticed_also_within_the_segment_that_was_saved_last(rig):
+    rig.write(3, pages=4)
+    await rig.shipper.ship_now()
+    rig.write(3, pages=6)
+    await rig.shipper.ship_now()
+    assert not rig.shipper.has_gone_back
+    (rig.log / segment_name(3)).write_bytes(segment(3, 7, text=b"another history"))
+    await rig.shipper.ship_now()
+    assert rig.shipper.has_gone_back

@@ -52,6 +52,7 @@ def spec_with(replicas=1, copies="2", **container):
         ({"env": ("POSTGRES_INITDB_WALDIR=/wal",)}, "POSTGRES_INITDB_WALDIR"),
         ({"env": ("PGDATA=/elsewhere",)}, "/elsewhere is in no named"),
         ({"args": ("postgres", "-c", "wal_level=minimal")}, "wal_level is minimal"),
+        ({"args": ("postgres", "-c", "wal_keep_size=64MB")}, "wal_keep_size to 64MB"),
         ({"args": ("--synchronous-commit=OFF",)}, "synchronous_commit is OFF"),
         ({"command": ("sh", "-c", "postgres -csynchronous_commit=remote_apply")}, "for ever"),
         ({"args": ("-c", "synchronous_standby_names=")}, "cannot change"),

@@ -156,6 +156,11 @@ class DataFolder:
                 return ServerFile(int(pid), int(started_at), int(port), bool(address))
         return None
 
+    def has_server(self) -> bool:
+        """Whether a server runs, starts or stops; or has crashed."""
+        with self.opened() as folder:
+            return "postmaster.pid" in folder.names()
+
     def read_settings(self) -> str:
         with suppress(FileNotFoundError), self.opened() as folder:
             return folder.read_text(postgres_settings.FILE)

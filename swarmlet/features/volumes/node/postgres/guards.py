@@ -5,6 +5,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+from weakref import WeakValueDictionary
 
 import msgspec
 import structlog
@@ -31,6 +32,11 @@ FILE: Final = "databases.json"
 #: Seconds for which an answer to the leader waits for news.
 ANSWER_WITHIN: Final = 3.0
 
+#: Seconds for saving the last commits of a database whose service is gone; of those, for its stop.
+_REST_TIME: Final = 120.0
+_STOP_TIME: Final = 15.0
+_STOP_POLL: Final = 0.5
+
 _SUPERSEDED: Final = "a later order has taken over"
 
 
@@ -45,20 +51,40 @@ class _Guarded:
     def __init__(self, guard: DatabaseGuard, shipper: LogShipper) -> None:
         self.guard = guard
         self.shipper = shipper
-        self._scope = trio.CancelScope()
-        self._running = trio.Lock()
+        self._guard_scope = trio.CancelScope()
+        self._shipper_scope = trio.CancelScope()
+        self._guarding = trio.Lock()
+        self._saves_rest = False
 
     async def run(self) -> None:
-        with self._scope:
-            async with self._running, trio.open_nursery() as nursery:
-                nursery.start_soon(self.guard.run)
-                nursery.start_soon(self.shipper.run)
+        with self._shipper_scope:
+            async with files.in_background(self.shipper.run):
+                with self._guard_scope:
+                    async with self._guarding:
+                        await self.guard.run()
+                if self._saves_rest:
+                    await self._save_rest()
 
-    async def stop(self) -> None:
-        """Return when its work has ended, or will never begin."""
-        self._scope.cancel()
-        async with self._running:
+    async def stop(self, *, saves_rest: bool = False) -> None:
+        """Return when nothing changes its settings any more.
+
+        With ``saves_rest``, its last commits are then saved in the background. Else those of half a
+        minute before ``down`` would be in no backup for good.
+        """
+        self._saves_rest = saves_rest and self.guard.order.log_place is not None
+        self._guard_scope.cancel()
+        if not self._saves_rest:
+            self._shipper_scope.cancel()
+        async with self._guarding:
             pass
+
+    async def _save_rest(self) -> None:
+        with trio.move_on_after(_REST_TIME), suppress(SwarmletError, OSError):
+            folder = await self.guard.folder()
+            with trio.move_on_after(_STOP_TIME):  # it runs on if only its label was removed
+                while await trio.to_thread.run_sync(folder.has_server):  # noqa: ASYNC110
+                    await trio.sleep(_STOP_POLL)
+            await self.shipper.ship_now()
 
     def report(self) -> DatabaseReport | None:
         report = self.guard.report()
@@ -82,6 +108,8 @@ class DatabaseGuards:
         self._directory = context.directory
         self._storage = storage
         self._guarded: dict[str, _Guarded] = {}
+        #: Dismissed databases, for as long as their last commits are being saved.
+        self._leaving = WeakValueDictionary[str, _Guarded]()
         self._to_start, self._starts = trio.open_memory_channel[_Guarded](math.inf)
         self._lock = trio.Lock()
         self._is_loaded = False
@@ -168,7 +196,7 @@ class DatabaseGuards:
                 raise FailedPrecondition(_SUPERSEDED)
             guarded = self._guarded.get(volume)
             if guarded and (guarded.guard.order.path != order.path or order.is_over):
-                await self._dismiss(volume)
+                await self._dismiss(volume, saves_rest=order.is_over)
                 guarded = None
             is_new = guarded is None or _content(guarded.guard.order) != _content(order)
             if is_new:
@@ -212,6 +240,8 @@ class DatabaseGuards:
         """Leave ordinary databases in volumes whose tasks have ended, and refuse earlier orders."""
         async with self._lock:
             await self._load()
+            for leaving in filter(None, map(self._leaving.get, names)):
+                await leaving.stop()  # it would save the log of other data as its own
             for volume in sorted(self._guarded.keys() & set(names)):
                 await self._raise_fence(volume, attempt + 1)
                 await self._dismiss(volume)
@@ -224,9 +254,9 @@ class DatabaseGuards:
             for volume in list(self._guarded):
                 await self._dismiss(volume)
 
-    async def _dismiss(self, volume: str) -> None:
-        guarded = self._guarded.pop(volume)
-        await guarded.stop()
+    async def _dismiss(self, volume: str, *, saves_rest: bool = False) -> None:
+        guarded = self._leaving[volume] = self._guarded.pop(volume)
+        await guarded.stop(saves_rest=saves_rest)
         try:
             await files.in_own_thread((await guarded.guard.folder()).make_ordinary)
         except (SwarmletError, OSError) as exc:  # it must not keep the data from being set aside

@@ -95,6 +95,7 @@ class LogRepository:
             "at": piece.at,
             "branched": piece.branched_at,
             "backup": piece.backup_id,
+            "fingerprint": piece.fingerprint,
         }
         output = await self._repository.run(
             *("backup", "--json", "--quiet", FOLDER),
@@ -158,4 +159,5 @@ def _piece_of(snapshot: Snapshot) -> LogPiece | None:
         at=Instant(snapshot.number("at") or 0),
         branched_at=Instant(snapshot.number("branched") or 0),
         backup_id=text("backup"),
+        fingerprint=text("fingerprint"),
     )

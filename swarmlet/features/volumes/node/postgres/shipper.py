@@ -189,7 +189,7 @@ class LogShipper:
         series = last.series(self._order().series)
         _require_latest_history(store.bases, series)
         own = [piece for piece in store.pieces if piece.series == series]
-        self.has_gone_back = any(piece.last > last.name for piece in own)
+        self.has_gone_back = await files.in_own_thread(partial(_has_gone_back, folder, own))
         if self.has_gone_back:
             return False  # two histories in one series could not be told apart
         base = next((b for b in store.bases if b.backup_id == place.backup_id), None)
@@ -265,6 +265,22 @@ def _require_latest_history(bases: list[LogBase], series: str) -> None:
         )
 
 
+def _has_gone_back(folder: DataFolder, pieces: list[LogPiece]) -> bool:
+    """Whether a database lacks log that is saved, as when somebody has put older files back."""
+    if not pieces:
+        return False
+    saved = log_pieces.without_superseded(pieces)[-1]
+    last = folder.last_segment().name
+    if saved.last > last:
+        return True
+    if wal.timeline_of(saved.last) != wal.timeline_of(last):
+        return False  # after a failover, the former node may have saved more of its own timeline
+    # A quiet database stays in one segment for days, so the names alone would not show it.
+    with suppress(FileNotFoundError), folder.opened(LOG) as source:
+        return not wal.continues(source.read(saved.last), saved.fingerprint)
+    return False
+
+
 def _fill_spool(
     folder: DataFolder, spool: Path, starts: list[str], earlier: _Spooled | None, blank: LogPiece
 ) -> _Spooled:
@@ -292,6 +308,7 @@ def _fill_spool(
             first=earlier.piece.first if earlier else min(taken, key=wal.place_of),
             last=taken[-1],
             branched_at=_branched_at(source, taken[-1]),
+            fingerprint=wal.fingerprint(taken[-1], (spool / taken[-1]).read_bytes()),
         )
         if taken != names:  # it has the commits up to the last write to its last segment
             piece = piece._replace(at=Instant(source.status(taken[-1]).st_mtime_ns - SECOND))
