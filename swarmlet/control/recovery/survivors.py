@@ -179,11 +179,17 @@ def with_newer_copy(
     last = group.result(OperationKind.FAILOVER)
     if last and last.failures and group.operation:
         return VolumeGap(last.message, _REPEAT)  # the planner itself repeats the install
-    if labels.COPIES.get(group_labels(view, group), 1) < 2:
-        return None  # a snapshot is then what some operation has left, with data of any age
+    has_copies = labels.COPIES.get(group_labels(view, group), 1) > 1
     copies = []
     for heir in _heirs(view):
-        copy = sources.copy_on(group, heir.node.id, listings.get(heir.node.id, ()))
+        listed = [v for v in listings.get(heir.node.id, ()) if v.name in group.names]
+        if any(volume.has_log for volume in listed):
+            # It has commits that no backup has, even if the saved state is older than the setting,
+            # or the machine still has a volume of this name from an earlier time.
+            listed = [volume for volume in listed if volume.is_snapshot]
+        elif not has_copies:
+            continue  # a snapshot is then what some operation has left, with data of any age
+        copy = sources.copy_on(group, heir.node.id, listed)
         if heir.is_survivor and copy and copy.data_at > than:
             copies.append(copy)
     if not copies:

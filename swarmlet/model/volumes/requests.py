@@ -214,6 +214,8 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_snapshot: bool = False
     #: The complete snapshots, and when each was completed.
     snapshots: dict[int, Instant] = {}
+    #: The latest snapshot has received a database's log, and its time is that of the last commit.
+    has_log: bool = False
     stamp: int = 0
     #: The plain containers that can write to it, and whether each runs.
     writers: dict[str, bool] = {}

@@ -204,10 +204,12 @@ class VolumeStorage:
             is_own_folder = folder.name.startswith(".")  # work folders, and restic's cache
             if paths and not is_own_folder:
                 times = await _completion_times(paths)
+                received_at = await last_write(await self.log_folder(folder.name) / "log")
                 if times:  # a database's copy has the commits that were received since, too
-                    received_at = await last_write(await self.log_folder(folder.name) / "log")
                     times[max(times)] = max(times[max(times)], received_at)
-                volume = NodeVolume(name=folder.name, is_snapshot=True, snapshots=times)
+                volume = NodeVolume(
+                    name=folder.name, is_snapshot=True, snapshots=times, has_log=bool(received_at)
+                )
                 found.append((volume, folder))
         return found
 

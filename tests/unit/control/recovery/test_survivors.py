@@ -23,6 +23,7 @@ class Outlived(LostCluster):
         super().__init__(policy)
         self.silent = set()
         self.copied_at = 0
+        self.has_log = False
         self.nodes(*(a_node(name, availability=Availability.PAUSE) for name in ("n2", "n3")))
         self.deploy(*(services or [with_volumes("db", "data")]))
         self.nodes(a_node("n2"), a_node("n3"))
@@ -52,7 +53,8 @@ class Outlived(LostCluster):
             for (name, number), content in self.disks[node_id].snapshots.items():
                 if content is not None:
                     snapshots = {number: self.copied_at}
-                    listed.append(NodeVolume(name=name, is_snapshot=True, snapshots=snapshots))
+                    copy = NodeVolume(name=name, is_snapshot=True, snapshots=snapshots)
+                    listed.append(replace(copy, has_log=self.has_log))
         return listings
 
     def move_to(self, node_id):
@@ -158,6 +160,17 @@ def test_what_an_operation_has_left_on_a_survivor_is_no_copy():
     world.outlive("n2")
     world.load()
     assert world.data() == {"n2+": (0,)}
+
+
+def test_a_databases_copy_is_used_though_the_saved_state_and_an_old_volume_speak_against_it():
+    world = written_since_backup()
+    world.disks["n2"].snapshots["data", 1] = (0, 1)
+    world.disks["n2"].volumes["data"] = ("of long ago",)
+    world.copied_at = world.now + 1
+    world.has_log = True
+    world.outlive("n2")
+    world.load()
+    assert world.data()["n2+"] == (0, 1)
 
 
 def test_a_person_chooses_if_a_machine_with_the_data_was_in_no_cluster():

@@ -111,7 +111,7 @@ async def test_a_copy_of_a_database_is_listed_with_the_time_of_the_log_that_it_h
     put(log / "segment", "commits")
     os.utime(log / "segment", ns=(later, later))
     (listed,) = (await pair.receiver.handle(rpc.ListVolumes())).volumes
-    assert listed.snapshots == {1: later}
+    assert (listed.snapshots, listed.has_log) == ({1: later}, True)
 
 
 @pytest.fixture
