@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Final
 
-from scripts.reference_pages import commands, compose, declarations, log_events, routes
+from scripts.reference_pages import commands, compose, declarations, log_events, openapi, routes
 
 FOLDER: Final = Path(__file__).parents[2] / "docs/reference"
 
@@ -21,4 +21,5 @@ _PAGES: Final = {
 
 def render() -> dict[Path, str]:
     """The text of each page. Raises Undescribed."""
-    return {FOLDER / name: "\n\n".join([_HEADER, *page()]) + "\n" for name, page in _PAGES.items()}
+    pages = {FOLDER / name: "\n\n".join([_HEADER, *page()]) + "\n" for name, page in _PAGES.items()}
+    return pages | {FOLDER / "openapi.json": openapi.document()}

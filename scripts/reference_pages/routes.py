@@ -32,15 +32,35 @@ def page() -> Iterator[str]:
         "```sh\nsudo curl --unix-socket /run/swarmlet/swarmlet.sock "
         "http://localhost/swarmlet/problems\n```"
     )
+    yield (
+        "[openapi.json](openapi.json) has the requests and replies of the routes that name a "
+        "release here, so that you can generate a client."
+    )
+    yield table(("request", "role", "since", "meaning"), map(_row, own_routes()))
+
+
+def own_routes() -> list[Route]:
     own = (route for route in (*ROUTES, *FEATURE_ROUTES) if route.pattern[0] == "swarmlet")
-    rows = map(_row, sorted(own, key=lambda route: (route.pattern, route.method)))
-    yield table(("request", "role", "meaning"), rows)
+    return sorted(own, key=lambda route: (route.pattern, route.method))
 
 
-def _row(route: Route) -> tuple[str, str, str]:
-    request = f"{route.method} /{'/'.join(route.pattern)}"
+def roles_of(route: Route) -> str:
+    return _ROLES[route.permission]
+
+
+def meaning_of(route: Route) -> str:
+    """The first paragraph of its handler's docstring. Raises Undescribed."""
     handler = route.handler
     meaning = _REQUEST.sub("", (inspect.getdoc(handler) or "").partition("\n\n")[0])
     if not meaning[:1].isalpha():
-        raise Undescribed(f"the docstring of {handler.__name__} must say what {request} does")
-    return code(request), _ROLES[route.permission], prose(meaning[0].upper() + meaning[1:])
+        raise Undescribed(f"the docstring of {handler.__name__} must say what {_line(route)} does")
+    return meaning[0].upper() + meaning[1:]
+
+
+def _line(route: Route) -> str:
+    return f"{route.method} /{'/'.join(route.pattern)}"
+
+
+def _row(route: Route) -> tuple[str, str, str, str]:
+    since = route.declared.since if route.declared else ""
+    return code(_line(route)), roles_of(route), since, prose(meaning_of(route))

@@ -2,8 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from functools import wraps
-from typing import Final
+from functools import cache, wraps
+from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -11,7 +11,7 @@ import msgspec
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.errors import InvalidInput
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import Reply, Request, TypedRoute
+from swarmlet.model.api_routes import ApiQuery, Nothing, Reply, Request, TypedRoute
 
 # Short names for the rows of route tables.
 VIEW: Final = Permission.VIEW
@@ -40,6 +40,8 @@ class Route(msgspec.Struct, frozen=True):
     pattern: tuple[str, ...]
     permission: Permission
     handler: RouteHandler
+    #: None for a route of Docker's API, and for one whose handler reads and writes plain JSON.
+    declared: TypedRoute[Any, Any] | None = None
 
     @property
     def resource(self) -> str:
@@ -53,32 +55,65 @@ class Route(msgspec.Struct, frozen=True):
         return self.method == "GET" and self.resource in _REPLICATED
 
 
-def routes(*rows: tuple[str, str, Permission, RouteHandler]) -> tuple[Route, ...]:
-    """Build routes from methods, paths, permissions and handlers. ``{x}`` matches any segment."""
-    return tuple(
-        Route(method, tuple(path.split("/")[1:]), permission, handler)
-        for method, path, permission, handler in rows
-    )
+def routes(*rows: tuple[str, str, Permission, RouteHandler] | Route) -> tuple[Route, ...]:
+    """Build a table. A plain row has a method, a path, a permission and a handler.
+
+    ``{x}`` in a path matches any segment.
+    """
+    return tuple(row if isinstance(row, Route) else _route(*row) for row in rows)
+
+
+def _route(method: str, path: str, permission: Permission, handler: RouteHandler) -> Route:
+    return Route(method, tuple(path.split("/")[1:]), permission, handler)
 
 
 def typed_route(
-    declared: TypedRoute[Request, Reply], handle: Callable[[ApiCall, Request], Awaitable[Reply]]
+    declared: TypedRoute[Request, Reply],
+    handle: Callable[[ApiCall, Request], Awaitable[Reply | ApiResponse]],
 ) -> Route:
-    """Build the route of a declaration, for a handler that takes and returns its types."""
+    """Build the route of a declaration, for a handler that takes and returns its types.
+
+    A handler returns a response of its own only to send a long reply in pieces.
+    """
+
+    @wraps(handle)
+    async def with_request(call: ApiCall) -> Reply | ApiResponse:
+        return await handle(call, await _read_request(call, declared.request))
+
+    return typed_reply(declared, with_request)
+
+
+def typed_reply(
+    declared: TypedRoute[Any, Reply], handle: Callable[[ApiCall], Awaitable[Reply | ApiResponse]]
+) -> Route:
+    """Like :func:`typed_route`, for a handler that decides itself when and how to read the body."""
 
     @wraps(handle)
     async def handler(call: ApiCall) -> ApiResponse:
-        if declared.method == "POST" and await call.raw_body():
-            request = await call.body(declared.request)
-        else:
-            try:
-                request = msgspec.convert(call.query, declared.request, strict=False)
-            except msgspec.ValidationError as exc:
-                raise InvalidInput(f"invalid request: {exc}") from exc
-        return ApiResponse(await handle(call, request))
+        reply = await handle(call)
+        if isinstance(reply, ApiResponse):
+            return reply
+        return ApiResponse(None if isinstance(reply, Nothing) else reply, declared.status)
 
-    [route] = routes((declared.method, declared.path, declared.permission, handler))
-    return route
+    route = _route(declared.method, declared.path, declared.permission, handler)
+    return msgspec.structs.replace(route, declared=declared)
+
+
+async def _read_request(call: ApiCall, kind: type[Request]) -> Request:
+    if not issubclass(kind, ApiQuery):
+        return await call.body(kind)
+    values: dict[str, object] = dict(call.query)
+    for name in _switches_of(kind):
+        values[name] = call.flag(name)  # by Docker's rule, which knows more words than msgspec
+    try:
+        return msgspec.convert(values, kind, strict=False)
+    except msgspec.ValidationError as exc:
+        raise InvalidInput(f"invalid request: {exc}") from exc
+
+
+@cache
+def _switches_of(kind: type[ApiQuery]) -> list[str]:
+    return [field.encode_name for field in msgspec.structs.fields(kind) if field.type is bool]
 
 
 class Router:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import click
+import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
@@ -13,8 +14,10 @@ from swarmlet.cli.common.options import SERVICE
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import UsageError
 from swarmlet.cli.service import change, edit, flags
-from swarmlet.client.api import quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.model import autoscaling
+from swarmlet.model.api.services import TRY_AUTOSCALING
+from swarmlet.model.autoscaling import ReplayStep
 from swarmlet.model.json_types import Json
 from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.model.quantities import NANOS, format_duration
@@ -52,36 +55,39 @@ def autoscale(app: App, /, service: str, *, dry_run: bool, **given: Json) -> Non
         change.edit_service(app, service, given)
         app.out(service)
         return
-    report = app.client.post(
-        f"/swarmlet/services/{quote_segment(details['ID'])}/autoscale/dry-run",
-        edit.update_spec(details["Spec"], given),
-    )
-    for note in report["Notes"]:
+    # The spec keeps the fields that this release does not know.
+    spec = edit.update_spec(details["Spec"], given)
+    answer = app.client.post(TRY_AUTOSCALING.target(id=details["ID"]), spec)
+    report = decode(answer, TRY_AUTOSCALING.reply)
+    for note in report.notes:
         app.warn(note)
     if app.style == "json":
-        app.out(json.dumps(report))
+        app.out(json.dumps(answer))
         return
-    rows = [row | {"Seconds": format_duration(row["Seconds"] * NANOS)} for row in report["Metrics"]]
+    rows = [
+        msgspec.to_builtins(row) | {"Seconds": format_duration(row.seconds * NANOS)}
+        for row in report.metrics
+    ]
     print_table(app, COLUMNS, rows)
-    if report["Steps"]:
-        _print_replay(app, report["Steps"])
-    elif rows and not report["Notes"]:
+    if report.steps:
+        _print_replay(app, report.steps)
+    elif rows and not report.notes:
         app.note("To see decisions, give --scale-max and a target for one of these metrics.")
     elif not rows:
         app.note("There are no figures yet: a task must run for 20 seconds.")
 
 
-def _print_replay(app: App, steps: Sequence[Json]) -> None:
-    changes = [step for step in steps if step["Replicas"] != step["Before"]]
+def _print_replay(app: App, steps: Sequence[ReplayStep]) -> None:
+    changes = [step for step in steps if step.replicas != step.before]
     app.out("")
     for step in changes:
-        clock = time.strftime("%H:%M:%S", time.localtime(step["Time"]))
-        app.out(one_line(f"{clock}  {step['Before']} -> {step['Replicas']}: {step['Reason']}"))
-    replicas = [step["Replicas"] for step in steps]
-    actual = [step["Actual"] for step in steps if step["Actual"]]
+        clock = time.strftime("%H:%M:%S", time.localtime(step.time))
+        app.out(one_line(f"{clock}  {step.before} -> {step.replicas}: {step.reason}"))
+    replicas = [step.replicas for step in steps]
+    actual = [step.actual for step in steps if step.actual]
     ran = f" (while it ran, it had {sum(actual) / len(actual):.1f})" if actual else ""
     average = sum(replicas) / len(steps)
-    overloaded = sum(step["Overloaded"] for step in steps) / len(steps)
+    overloaded = sum(step.overloaded for step in steps) / len(steps)
     app.out(f"Changes: {len(changes)}")
     app.out(f"Replicas: {min(replicas)} to {max(replicas)}, {average:.1f} on average{ran}")
     app.out(f"Above a target: {overloaded:.0%} of the time")

@@ -9,7 +9,10 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import CliError, UsageError
 from swarmlet.client.api import TlsAddress, if_route_is_unknown
+from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.api import daemon_ports
+from swarmlet.model.api.daemon_ports import PortOnNode, PortQuery, PortReport, PortSettings
 from swarmlet.model.daemon_ports import (
     API,
     API_NAMES,
@@ -20,10 +23,7 @@ from swarmlet.model.daemon_ports import (
     DaemonPort,
     address_when_on,
 )
-from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_some
-
-_PATH: Final = "/swarmlet/daemon-ports"
 
 _SUBJECTS: Final = {
     API.name: "Remote access is",
@@ -64,7 +64,7 @@ def set_ports(app: App, labels: dict[str, str], show: Callable[[str], None] | No
         advice="upgrade all nodes, and restart swarmletd",
     )
     with if_route_is_unknown(refusal):
-        reports = app.client.post(_PATH, {"Labels": labels})
+        reports = ask(app.client, daemon_ports.CHANGE, PortSettings(labels=labels))
     failures = [
         failure
         for port in PORTS
@@ -80,20 +80,20 @@ def set_ports(app: App, labels: dict[str, str], show: Callable[[str], None] | No
 
 
 def _print_report(
-    app: App, port: DaemonPort, report: Json, show: Callable[[str], None]
+    app: App, port: DaemonPort, report: PortReport, show: Callable[[str], None]
 ) -> list[str]:
     """Print where a port is open and where it is closed. Returns the failures."""
-    subject, is_enabled = _SUBJECTS[port.name], report["Setting"] != OFF
-    nodes = report["Nodes"]
-    listening = [node for node in nodes if node["State"] == "on"]
+    subject, is_enabled = _SUBJECTS[port.name], report.setting != OFF
+    nodes = report.nodes
+    listening = [node for node in nodes if node.state == "on"]
     if listening:
-        places = ", ".join(f"{node['Hostname']} ({node['Address']})" for node in listening)
+        places = ", ".join(f"{node.hostname} ({node.address})" for node in listening)
         show(f"{subject} on at {places}.")
-    if closed := [node["Hostname"] for node in nodes if node["State"] == OFF]:
+    if closed := [node.hostname for node in nodes if node.state == OFF]:
         show(f"{subject} off at {', '.join(closed)}.")
-    if own := [node["Hostname"] for node in nodes if node["OwnSetting"]]:
+    if own := [node.hostname for node in nodes if node.own_setting]:
         app.warn(f"the daemon's own setting {port.setting} decides on {name_some(own)}")
-    if port is METRICS and (public := [n["Hostname"] for n in listening if _is_public(n)]):
+    if port is METRICS and (public := [n.hostname for n in listening if _is_public(n)]):
         app.warn(
             f"metrics have no password, and may be reachable from the internet on "
             f"{name_some(public)}: close the port in the firewall, or choose a private interface "
@@ -101,15 +101,15 @@ def _print_report(
         )
     by_error: defaultdict[str, list[str]] = defaultdict(list)
     for node in nodes:
-        if node["Error"]:
-            by_error[node["Error"]].append(node["Hostname"])
+        if node.error:
+            by_error[node.error].append(node.hostname)
     if is_enabled and port is API and listening and not by_error:
         app.note("Open the port in your firewall. swarmlet client create NAME admits a client.")
     return [f"{port.name} on {', '.join(names)}: {error}" for error, names in by_error.items()]
 
 
-def _is_public(node: Json) -> bool:
-    host = node["Address"].rpartition(":")[0].strip("[]")
+def _is_public(node: PortOnNode) -> bool:
+    host = node.address.rpartition(":")[0].strip("[]")
     try:
         address = ipaddress.ip_address(host or "::")
     except ValueError:  # a daemon's own setting may name a host
@@ -120,27 +120,28 @@ def _is_public(node: Json) -> bool:
 def warn_if_no_remote_access(app: App) -> None:
     """Name the command that turns on remote access, if no manager listens for clients."""
     try:
-        report = app.client.get(_PATH, {"port": API.name})[API.name]
+        report = ask(app.client, daemon_ports.SHOW, PortQuery(API.name))[API.name]
     except SwarmletError:  # such as an older daemon; this is only a hint
         return
-    if not any(node["State"] == "on" for node in report["Nodes"]):
+    if not any(node.state == "on" for node in report.nodes):
         app.warn("remote access is off; turn it on with: swarmlet update --remote-access")
 
 
 def remote_access_urls(app: App) -> list[str]:
     """The URLs of the managers that listen for clients; those with the cluster's names first."""
-    report = (app.client.find(_PATH, {"port": API.name}) or {}).get(API.name) or {"Nodes": ()}
+    report = (find(app.client, daemon_ports.SHOW, PortQuery(API.name)) or {}).get(API.name)
+    managers = report.nodes if report else ()
     advertised = {
-        node["Description"].get("Hostname"): node["Status"].get("Addr", "")
-        for node in app.client.get("/nodes")
+        listed["Description"].get("Hostname"): listed["Status"].get("Addr", "")
+        for listed in app.client.get("/nodes")
     }
     names = API_NAMES.get(app.swarm_info()["Cluster"]["Spec"].get("Labels") or {}, ())
     named, urls = [], []
-    for node in (node for node in report["Nodes"] if node["State"] == "on"):
-        host, _, port = node["Address"].rpartition(":")
+    for node in (node for node in managers if node.state == "on"):
+        host, _, port = node.address.rpartition(":")
         host = host.strip("[]")
         if host in {"", "0.0.0.0", "::"}:  # noqa: S104 - compared, not bound
-            host = advertised.get(node["Hostname"], "")
+            host = advertised.get(node.hostname, "")
         named += [str(TlsAddress(name, int(port), Path())) for name in names if "*" not in name]
         urls.append(str(TlsAddress(host, int(port), Path())))
     return list(dict.fromkeys((*named, *urls)))

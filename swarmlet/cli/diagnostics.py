@@ -10,12 +10,13 @@ from typing import Final, TypeVar
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import ApiNode, decode
+from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import CliError
 from swarmlet.client.api import RemoteError
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.network_checks import (

@@ -15,7 +15,7 @@ import click
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services, task_lookup
-from swarmlet.cli.common.api_objects import ApiTask, decode
+from swarmlet.cli.common.api_objects import ApiTask
 from swarmlet.cli.common.log_lines import (
     EVERYTHING,
     LOGS_PATH,
@@ -34,6 +34,7 @@ from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, NoSuchObject, PartialFailure
 from swarmlet.cli.stacks.commands import require_stack_services
 from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.errors import NotSupported
 from swarmlet.model import older_texts
 from swarmlet.model.dashboard import task_label

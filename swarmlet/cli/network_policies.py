@@ -5,6 +5,8 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT, SERVICE
 from swarmlet.cli.common.output import print_object
+from swarmlet.client.typed import ask_for_json, decode
+from swarmlet.model.api.network_policies import WHY, ConnectionQuery
 from swarmlet.runtime.plain_text import one_line
 
 
@@ -27,13 +29,13 @@ def why(app: App, client: str, server: str, port: str) -> None:
     Each is a service, a node, an address, nodes or metadata. No packet is sent. The
     exit status is 1 if the connection is forbidden.
     """
-    query = {"from": client, "to": server, "port": port}
-    report = app.client.get("/swarmlet/network/why", query)
+    answer = ask_for_json(app.client, WHY, ConnectionQuery(client, server, port))
+    report = decode(answer, WHY.reply)
     if app.style != "table":
-        print_object(app, report)
+        print_object(app, answer)
     else:
-        app.out(one_line(report["Summary"]))
-        for reason in report["Reasons"]:
+        app.out(one_line(report.summary))
+        for reason in report.reasons:
             app.out(f"  {one_line(reason)}")
-    if not report["Allowed"]:
+    if not report.allowed:
         raise click.exceptions.Exit(1)

@@ -6,6 +6,8 @@ from contextlib import closing, suppress
 from typing import Final
 
 import click
+import msgspec
+from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common.ago import describe_age
@@ -15,13 +17,20 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.secret import read_data
+from swarmlet.client.typed import ask
 from swarmlet.errors import NotFound, SwarmletError, Unavailable
-from swarmlet.model.json_types import Json
+from swarmlet.model.api import notifications
+from swarmlet.model.api.notifications import (
+    Notifications,
+    ReceiverReport,
+    ReceiverRequest,
+    SilenceReport,
+    SilenceRequest,
+)
 from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
+from swarmlet.model.notifications.records import SilenceScope
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import file_text
-
-STATUS_PATH: Final = "/swarmlet/notifications"
 
 #: Timeout in seconds for a test; longer than the daemon's.
 _TEST_TIMEOUT: Final = 40.0
@@ -92,12 +101,12 @@ def add(  # noqa: PLR0913 - its options
     except ValueError as error:
         raise BadValue(str(error)) from None
     chosen = "heartbeat" if heartbeat else form or ""
-    body = {"URL": url, "Name": name, "Form": chosen, "ClusterName": cluster_name}
-    receiver = app.client.post("/swarmlet/receivers/create", body)
-    app.out(receiver["Name"])
+    request = ReceiverRequest(url=url, name=name, form=chosen, cluster_name=cluster_name)
+    receiver = ask(app.client, notifications.ADD_RECEIVER, request)
+    app.out(receiver.name)
     if not (chosen or parsed.certain_form):
         app.note("it gets plain JSON; Mattermost needs --form slack, your own ntfy --form ntfy")
-    app.note(f"to try it: swarmlet notify test {receiver['Name']}")
+    app.note(f"to try it: swarmlet notify test {receiver.name}")
     if not (heartbeat or _has_heartbeat(app)):
         app.note(
             "a dead cluster sends nothing; to notice that: swarmlet notify add --heartbeat URL"
@@ -106,7 +115,7 @@ def add(  # noqa: PLR0913 - its options
 
 def _has_heartbeat(app: App) -> bool:
     with suppress(SwarmletError):  # the receiver was added, so the command must not fail
-        return any(r["Form"] == "heartbeat" for r in app.client.get(STATUS_PATH)["Receivers"])
+        return any(r.form == "heartbeat" for r in ask(app.client, notifications.SHOW).receivers)
     return False
 
 
@@ -130,33 +139,33 @@ def _require_names(names: Sequence[str]) -> None:
 @pass_app
 def ls(app: App) -> None:
     """List the receivers, whether deliveries to them fail, and the silences."""
-    status = app.client.get(STATUS_PATH)
+    status = ask(app.client, notifications.SHOW)
     rows: list[TableRow] = [
-        {key: str(value or "") for key, value in receiver.items()}
+        {key: str(value or "") for key, value in msgspec.to_builtins(receiver).items()}
         | {
-            "Waiting": str(receiver["Waiting"]),
+            "Waiting": str(receiver.waiting),
             "State": receiver_fault(status, receiver) or "no failure",
         }
-        for receiver in status["Receivers"]
+        for receiver in status.receivers
     ]
     print_table(app, _COLUMNS, rows, key="Name")
-    for entry in status["Silences"]:
+    for entry in status.silences:
         app.note(describe_silence(entry))
 
 
-def receiver_fault(status: Json, receiver: Json) -> str:
+def receiver_fault(status: Notifications, receiver: ReceiverReport) -> str:
     """Why a receiver does not get its requests; "" if nothing has failed."""
-    if receiver["Form"] == "heartbeat" and status["HeartbeatObstacle"]:
-        return f"withheld: {status['HeartbeatObstacle']}"
-    if not receiver["Error"]:
+    if receiver.form == "heartbeat" and status.heartbeat_obstacle:
+        return f"withheld: {status.heartbeat_obstacle}"
+    if not receiver.error:
         return ""
-    dropped = f", {receiver['Dropped']} messages dropped" if receiver["Dropped"] else ""
-    return describe_age(receiver["FailingSince"], "failing for", f"{dropped}: {receiver['Error']}")
+    dropped = f", {receiver.dropped} messages dropped" if receiver.dropped else ""
+    return describe_age(receiver.failing_since or "", "failing for", f"{dropped}: {receiver.error}")
 
 
-def describe_silence(entry: Json) -> str:
-    subject = f"{entry['Scope']} {entry['Name']}" if entry["Name"] else "the whole cluster"
-    return f"{subject} is silenced until {entry['Until'][:19].replace('T', ' ')} UTC"
+def describe_silence(entry: SilenceReport) -> str:
+    subject = f"{entry.scope} {entry.name}" if entry.name else "the whole cluster"
+    return f"{subject} is silenced until {entry.until[:19].replace('T', ' ')} UTC"
 
 
 @click.command(epilog=example("swarmlet notify rm slack"))
@@ -165,7 +174,7 @@ def describe_silence(entry: Json) -> str:
 def rm(app: App, names: tuple[str, ...]) -> None:
     """Remove receivers, and the messages that wait for them."""
     _require_names(names)
-    remove_each(app, "/swarmlet/receivers", names)
+    remove_each(app, notifications.REMOVE_RECEIVER, names)
 
 
 @click.command("test", epilog=example("swarmlet notify test", "swarmlet notify test slack"))
@@ -176,15 +185,13 @@ def send_test(app: App, names: tuple[str, ...]) -> None:
 
     def send(name: str) -> None:
         with closing(app.client_with_timeout(timeout=_TEST_TIMEOUT)) as client:
-            result = client.post(f"/swarmlet/receivers/{name}/test")
-        if not result["OK"]:
-            raise ReceiverFailed(f"{name} has not accepted the test: {result['Answer']}")
-        app.out(f"{name} has accepted the test: {result['Answer']}")
+            result = ask(client, notifications.TEST_RECEIVER, name=name)
+        if not result.ok:
+            raise ReceiverFailed(f"{name} has not accepted the test: {result.answer}")
+        app.out(f"{name} has accepted the test: {result.answer}")
 
     _require_names(names)
-    names = names or tuple(
-        receiver["Name"] for receiver in app.client.get(STATUS_PATH)["Receivers"]
-    )
+    names = names or tuple(r.name for r in ask(app.client, notifications.SHOW).receivers)
     if not names:
         raise NotFound("the cluster has no receiver", advice="add one: swarmlet notify add")
     for_each_name(app, names, send)
@@ -204,14 +211,17 @@ def _scope_options(command: F) -> F:
     return command
 
 
-def _scope(names: dict[str, str | None]) -> Json:
-    given = [{"Scope": scope, "Name": name} for scope, name in names.items() if name is not None]
+def _scope(*, node: str | None, stack: str | None, service: str | None) -> SilenceRequest:
+    names = {SilenceScope.NODE: node, SilenceScope.STACK: stack, SilenceScope.SERVICE: service}
+    given = [
+        SilenceRequest(scope=scope, name=name) for scope, name in names.items() if name is not None
+    ]
     if len(given) > 1:
         raise BadValue(
             "only one of --node, --stack and --service can be used",
             advice="run the command once for each",
         )
-    return given[0] if given else {"Scope": "cluster"}
+    return given[0] if given else SilenceRequest()
 
 
 @click.command(
@@ -222,20 +232,23 @@ def _scope(names: dict[str, str | None]) -> Json:
 @click.option("--for", "length", default="1h", metavar="TIME", help="Length, by default 1h.")
 @_scope_options
 @pass_app
-def silence(app: App, /, length: str, **names: str | None) -> None:
+def silence(
+    app: App, length: str, *, node: str | None, stack: str | None, service: str | None
+) -> None:
     """Send no messages about new problems for some time.
 
     A problem that still exists at the end is reported then.
     """
     duration = parse_duration_option("--for", length)
-    created = app.client.post("/swarmlet/silences/create", _scope(names) | {"Duration": duration})
+    request = replace(_scope(node=node, stack=stack, service=service), duration=duration)
+    created = ask(app.client, notifications.SILENCE, request)
     app.out(app.local_times(describe_silence(created)))
 
 
 @click.command(epilog=example("swarmlet notify unsilence", "swarmlet notify unsilence --node w1"))
 @_scope_options
 @pass_app
-def unsilence(app: App, /, **names: str | None) -> None:
+def unsilence(app: App, *, node: str | None, stack: str | None, service: str | None) -> None:
     """End a silence before its time."""
-    app.client.post("/swarmlet/silences/end", _scope(names))
+    ask(app.client, notifications.END_SILENCE, _scope(node=node, stack=stack, service=service))
     app.note("the silence has ended")

@@ -1,8 +1,9 @@
 """``rebalance``: move tasks to where a new deployment would put them."""
 
-from typing import Any, Final
+from typing import Final
 
 import click
+import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import polling
@@ -11,9 +12,14 @@ from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
+from swarmlet.client.typed import ask
+from swarmlet.model.api import rebalance as declared
+from swarmlet.model.api.rebalance import (
+    PlannedMoves,
+    RebalanceRequest,
+)
 from swarmlet.runtime.plain_text import one_line
 
-_PATH: Final = "/swarmlet/rebalance"
 COLUMNS: Final = (
     Column("TASK", "Name"),
     Column("FROM", "From"),
@@ -30,40 +36,44 @@ COLUMNS: Final = (
 @TIMEOUT
 @FORMAT
 @pass_app
-def rebalance(app: App, /, service: tuple[str, ...], timeout: str, **flags: bool) -> None:
+def rebalance(
+    app: App, service: tuple[str, ...], timeout: str, *, dry_run: bool, cancel: bool, detach: bool
+) -> None:
     """Move tasks to where a new deployment would put them.
 
     Tasks move by the update settings of their service. Tasks with local data stay.
     """
     limit = parse_timeout(timeout)
-    if flags["cancel"]:
-        if service or flags["dry_run"]:
+    if cancel:
+        if service or dry_run:
             raise UsageError("--cancel takes no service and no --dry-run")
-        app.note(f"{count_of(app.client.delete(_PATH)['Cancelled'], 'task')} will not move.")
+        cancelled = ask(app.client, declared.CANCEL).cancelled
+        app.note(f"{count_of(cancelled, 'task')} will not move.")
         return
-    start, body = app.monotonic(), {"Services": service, "DryRun": flags["dry_run"]}
-    plan = app.client.post(_PATH, body)
-    for name, reason in plan["Skipped"].items():
+    start = app.monotonic()
+    request = RebalanceRequest(services=service, dry_run=dry_run)
+    plan = ask(app.client, declared.START, request)
+    for name, reason in plan.skipped.items():
         app.note(one_line(f"{name} stays: {reason}"))
-    if not plan["Moves"]:
+    if not plan.moves:
         app.note("Nothing to move.")
-    while plan["Moves"]:
-        print_table(app, COLUMNS, plan["Moves"])
-        if flags["dry_run"] or flags["detach"]:
-            _describe(app, plan, dry_run=flags["dry_run"])
+    while plan.moves:
+        print_table(app, COLUMNS, msgspec.to_builtins(plan.moves))
+        if dry_run or detach:
+            _describe(app, plan, dry_run=dry_run)
             return
         left = None if limit is None else limit - (app.monotonic() - start)
-        _wait(app, {move["ID"] for move in plan["Moves"]}, left)
-        if not plan["Partial"]:
+        _wait(app, {move.id for move in plan.moves}, left)
+        if not plan.partial:
             return
-        plan = app.client.post(_PATH, body)
+        plan = ask(app.client, declared.START, request)
 
 
-def _describe(app: App, plan: dict[str, Any], *, dry_run: bool) -> None:
+def _describe(app: App, plan: PlannedMoves, *, dry_run: bool) -> None:
     if dry_run:
-        more = ", and more after that" if plan["Partial"] else ""
-        app.note(f"{count_of(len(plan['Moves']), 'task')} would move{more}.")
-    elif plan["Partial"]:
+        more = ", and more after that" if plan.partial else ""
+        app.note(f"{count_of(len(plan.moves), 'task')} would move{more}.")
+    elif plan.partial:
         app.warn("these moves are only the first part; rebalance again after them")
 
 
@@ -71,9 +81,9 @@ def _wait(app: App, task_ids: set[str], limit: float | None) -> None:
     poller, remaining, failures = polling.RetryingPoller(app, app.note), set(task_ids), list[str]()
 
     def count() -> int:
-        if status := poller.poll(lambda: app.client.get(_PATH)):
-            closed = remaining.difference(status["Open"])
-            failures.extend(text for ident, text in status["Cancelled"].items() if ident in closed)
+        if status := poller.poll(lambda: ask(app.client, declared.SHOW)):
+            closed = remaining.difference(status.open)
+            failures.extend(text for ident, text in status.cancelled.items() if ident in closed)
             remaining.difference_update(closed)
         return len(remaining)
 

@@ -4,6 +4,7 @@ import datetime as dt
 from typing import Final
 
 import click
+from msgspec import UNSET
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import ago
@@ -13,12 +14,15 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.client.api import quote_segment
+from swarmlet.client.typed import ask
 from swarmlet.display.amounts import run_time
 from swarmlet.errors import NotFound
 from swarmlet.model import older_texts
+from swarmlet.model.api import jobs
+from swarmlet.model.api.grants import Changes
+from swarmlet.model.api.jobs import JobHistory, JobReport, LoggedRun
+from swarmlet.model.api_routes import Nothing, TypedRoute
 from swarmlet.model.cron import parse_zone
-from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
 
 _JOB_COLUMNS: Final = (
@@ -48,8 +52,7 @@ _JOBS: Final = click.argument("names", metavar="JOB...", nargs=-1, required=True
 @pass_app
 def ls(app: App) -> None:
     """List scheduled jobs. ZONE is that of the schedule; the next run is in your own."""
-    jobs = app.client.get("/swarmlet/jobs")
-    rows = [_job_row(job, _shown_zone(app, job)) for job in jobs]
+    rows = [_job_row(job, _shown_zone(app, job)) for job in ask(app.client, jobs.LIST)]
     print_table(app, _JOB_COLUMNS, rows, key="ID")
 
 
@@ -62,11 +65,11 @@ def ls(app: App) -> None:
 @pass_app
 def history(app: App, name: str, log: int | None) -> None:
     """Show the latest runs of a job, with exit status, duration and the end of the log."""
-    job = app.client.get(_path(name))
+    job = ask(app.client, jobs.SHOW, id=name)
     if log is not None:
         _print_log(app, _find_run(job, log))
         return
-    rows = [_run_row(record, _shown_zone(app, job)) for record in job["Runs"]]
+    rows = [_run_row(record, _shown_zone(app, job)) for record in job.runs]
     print_table(app, _RUN_COLUMNS, rows, key="Run")
 
 
@@ -78,16 +81,16 @@ def history(app: App, name: str, log: int | None) -> None:
 def run(app: App, name: str, timeout: str, *, detach: bool) -> None:
     """Run a scheduled job now, wait for its end, and show the end of its log."""
     limit = parse_timeout(timeout)
-    number = app.client.post(f"{_path(name)}/run")["Number"]
+    number = ask(app.client, jobs.RUN, id=name).number
     if detach:
         app.out(str(number))
         return
     app.note(f"job {name}: run {number} started")
     record = _wait_for_run(app, name, number, limit)
     _print_log(app, record)
-    if record["State"] in ("failed", "stopped"):
-        raise DidNotConverge(f"run {number} of {name} {record['State']}", why=record["Message"])
-    app.note(f"job {name}: run {number} {record['State']}")
+    if record.state in ("failed", "stopped"):
+        raise DidNotConverge(f"run {number} of {name} {record.state}", why=record.message)
+    app.note(f"job {name}: run {number} {record.state}")
 
 
 @click.command(epilog=example("swarmlet job stop shop_backup"))
@@ -95,7 +98,7 @@ def run(app: App, name: str, timeout: str, *, detach: bool) -> None:
 @pass_app
 def stop(app: App, names: tuple[str, ...]) -> None:
     """Stop the current runs of jobs. Their schedules continue."""
-    _post_each(app, names, "stop")
+    _post_each(app, names, jobs.STOP)
 
 
 @click.command(epilog=example("swarmlet job suspend shop_backup"))
@@ -103,7 +106,7 @@ def stop(app: App, names: tuple[str, ...]) -> None:
 @pass_app
 def suspend(app: App, names: tuple[str, ...]) -> None:
     """Start no more scheduled runs of jobs. Current runs continue."""
-    _post_each(app, names, "suspend")
+    _post_each(app, names, jobs.SUSPEND)
 
 
 @click.command(epilog=example("swarmlet job resume shop_backup"))
@@ -111,100 +114,102 @@ def suspend(app: App, names: tuple[str, ...]) -> None:
 @pass_app
 def resume(app: App, names: tuple[str, ...]) -> None:
     """Continue suspended jobs from their next due time."""
-    _post_each(app, names, "resume")
+    _post_each(app, names, jobs.RESUME)
 
 
-def _path(name: str) -> str:
-    return f"/swarmlet/jobs/{quote_segment(name)}"
-
-
-def _post_each(app: App, names: tuple[str, ...], verb: str) -> None:
+def _post_each(app: App, names: tuple[str, ...], route: TypedRoute[Nothing, Nothing]) -> None:
     def post(name: str) -> None:
-        app.client.post(f"{_path(name)}/{verb}")
+        ask(app.client, route, id=name)
         app.out(name)
 
-    require_allowed(app, Services=names)
+    require_allowed(app, Changes(services=names))
     for_each_name(app, names, post)
 
 
-def _find_run(job: Json, number: int) -> Json:
-    for record in job["Runs"]:
-        if record["Number"] == number:
+def _find_run(job: JobHistory, number: int) -> LoggedRun:
+    for record in job.runs:
+        if record.number == number:
             return record
     raise NotFound(
-        f"the history of {job['Name']} has no run {number}",
-        advice=f"swarmlet job history {job['Name']} lists the runs that are kept",
+        f"the history of {job.name} has no run {number}",
+        advice=f"swarmlet job history {job.name} lists the runs that are kept",
     )
 
 
-def _wait_for_run(app: App, name: str, number: int, limit: float | None) -> Json:
+def _wait_for_run(app: App, name: str, number: int, limit: float | None) -> LoggedRun:
     reasons = {""}
-    for job in poll(app, lambda: app.client.get(_path(name)), limit):
+    for job in poll(app, lambda: ask(app.client, jobs.SHOW, id=name), limit):
         record = _find_run(job, number)
         if _has_log(record):
             return record
-        if job["Waiting"] not in reasons:
-            reasons.add(job["Waiting"])
-            app.note(one_line(f"  a task waits: {job['Waiting']}"))
+        if job.waiting not in reasons:
+            reasons.add(job.waiting)
+            app.note(one_line(f"  a task waits: {job.waiting}"))
     raise DidNotConverge(
         f"run {number} of {name} did not end within {limit:g} s",
         advice=f"it continues; to stop it: swarmlet job stop {name}",
     )
 
 
-def _has_log(record: Json) -> bool:
-    return record["State"] not in ("running", "stopping") and record["Log"] is not None
+def _has_log(record: LoggedRun) -> bool:
+    return record.state not in ("running", "stopping") and record.log is not None
 
 
-def _print_log(app: App, record: Json) -> None:
+def _print_log(app: App, record: LoggedRun) -> None:
     if not _has_log(record):
         app.note("the log is stored when the run has ended; until then use swarmlet service logs")
-    for line in (record["Log"] or "").splitlines():
+    for line in (record.log or "").splitlines():
         app.out(one_line(line))
 
 
-def _shown_zone(app: App, job: Json) -> dt.tzinfo | None:
+def _shown_zone(app: App, job: JobReport) -> dt.tzinfo | None:
     """Programs get times in the zone of the job's schedule, and people in their own (None)."""
-    return None if app.style == "table" else parse_zone(job["Zone"])
+    return None if app.style == "table" else parse_zone(job.zone)
 
 
-def _job_row(job: Json, zone: dt.tzinfo | None) -> TableRow:
-    last = job["LastRun"]
-    reason = " (time limit)" if last and last.get("TimedOut") else ""
-    last_run = ago.describe_age(last["StartedAt"], last["State"], f" ago{reason}") if last else ""
+def _job_row(job: JobReport, zone: dt.tzinfo | None) -> TableRow:
+    last = job.last_run
+    reason = " (time limit)" if last and last.timed_out else ""
+    last_run = ago.describe_age(last.started_at, last.state, f" ago{reason}") if last else ""
     return {
-        **{key: job[key] for key in ("ID", "Name", "Schedule", "Zone", "State")},
-        "NextRun": _format_time(job["NextRun"], zone),
+        "ID": job.id,
+        "Name": job.name,
+        "Schedule": job.schedule,
+        "Zone": job.zone,
+        "State": job.state,
+        "NextRun": _format_time(job.next_run, zone),
         "LastRun": last_run,
     }
 
 
-def _run_row(record: Json, zone: dt.tzinfo | None) -> TableRow:
-    log = record["Log"] or ""
-    times = record["Times"]
+def _run_row(record: LoggedRun, zone: dt.tzinfo | None) -> TableRow:
+    log = record.log or ""
+    times = record.times
     details = (
-        "" if record["DueAt"] else "started by hand",
+        "" if record.due_at else "started by hand",
         f"{times} times" if times > 1 else "",
-        "" if _has_only_exit_code(record) else record["Message"],
+        "" if _has_only_exit_code(record) else record.message,
         log.strip().rpartition("\n")[2],
     )
     return {
-        "Run": str(record["Number"]),
-        "Time": _format_time(record["DueAt" if record["State"] == "missed" else "StartedAt"], zone),
-        "State": record["State"],
-        "ExitCode": "" if record["ExitCode"] is None else str(record["ExitCode"]),
-        "Duration": "" if record["Duration"] is None else run_time(record["Duration"]),
-        "Node": record["Node"],
+        "Run": str(record.number),
+        "Time": _format_time(
+            record.due_at if record.state == "missed" else record.started_at, zone
+        ),
+        "State": record.state,
+        "ExitCode": "" if record.exit_code is None else str(record.exit_code),
+        "Duration": "" if record.duration is None else run_time(record.duration),
+        "Node": record.node,
         "Details": "; ".join(filter(None, details)),
         "Log": log,
     }
 
 
-def _has_only_exit_code(record: Json) -> bool:
+def _has_only_exit_code(record: LoggedRun) -> bool:
     """Whether the message of a run would only repeat the column of its exit code."""
-    if "OnlyExitCode" in record:
-        return bool(record["OnlyExitCode"])
-    return older_texts.run_has_only_exit_code(record["Message"], record["ExitCode"])
+    if record.only_exit_code is not UNSET:
+        return record.only_exit_code
+    return older_texts.run_has_only_exit_code(record.message, record.exit_code)
 
 
 def _format_time(stamp: str, zone: dt.tzinfo | None) -> str:

@@ -31,6 +31,7 @@ from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, NoSuchObject
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import AlreadyExists, InvalidInput, SwarmletError
+from swarmlet.model.api.grants import Changes
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.origins import DOTENV_SUFFIX
@@ -260,7 +261,8 @@ def _rm(kind: FileObjectKind) -> click.Command:
             with _advising(InvalidInput, f"first deploy or update the services without {name}"):
                 remove_object(app, app.client, kind.noun, name)
 
-        require_allowed(app, **{f"{kind.noun.title()}s": names})
+        is_secret = kind.noun == "secret"
+        require_allowed(app, Changes(secrets=names) if is_secret else Changes(configs=names))
         for_each_name(app, names, remove)
 
     return rm

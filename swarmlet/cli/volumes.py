@@ -35,6 +35,7 @@ from swarmlet.cli.volume_backups import (
     volume_route,
 )
 from swarmlet.cli.volume_upload import open_upload, uploaded
+from swarmlet.model.api.grants import Changes
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.labels import VOLUME_NAME
@@ -172,7 +173,7 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
         _call(app, "DELETE", volume_route(name), node=node, force=str(force))
         app.out(name)
 
-    require_allowed(app, Volumes=volumes)
+    require_allowed(app, Changes(volumes=tuple(volumes)))
     for_each_name(app, volumes, remove)
 
 

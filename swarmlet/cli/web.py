@@ -3,6 +3,7 @@
 from typing import Final
 
 import click
+import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
@@ -12,10 +13,12 @@ from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.daemon_ports import PortsNotApplied, set_ports, with_switches
 from swarmlet.cli.errors import UnsupportedCommand, UsageError
 from swarmlet.client.api import TlsAddress, if_route_is_unknown, quote_segment
+from swarmlet.client.typed import ask
+from swarmlet.model.api import daemon_ports, web_sessions
+from swarmlet.model.api.clients import WHOAMI
+from swarmlet.model.api.daemon_ports import PortQuery
+from swarmlet.model.api.web_sessions import LinkRequest, WebLink
 from swarmlet.model.daemon_ports import OFF, WEB
-from swarmlet.model.json_types import Json
-
-_PATH: Final = "/swarmlet/web-sessions"
 
 _COLUMNS: Final = (
     Column("ID", "ID"),
@@ -51,19 +54,19 @@ def web(context: click.Context, role: str | None, stacks: tuple[str, ...]) -> No
             raise UsageError("--role and --stack apply only to a new link", advice="swarmlet web")
         return
     app = context.ensure_object(App)
-    link = _create_link(app, {"Role": role or "", "Stacks": stacks})
+    link = _create_link(app, LinkRequest(role=role or "", stacks=stacks))
     _print_link(app, link)
 
 
-def _create_link(app: App, rights: Json) -> Json:
+def _create_link(app: App, rights: LinkRequest) -> WebLink:
     """Request a link, then turn the page on if it is off. So invalid rights change nothing."""
     refusal = UnsupportedCommand(
         "this manager's release of swarmlet has no web page",
         advice="upgrade swarmlet on all managers",
     )
     with if_route_is_unknown(refusal):
-        link = app.client.post(f"{_PATH}/create", rights)
-    if not link["Port"]:
+        link = ask(app.client, web_sessions.CREATE_LINK, rights)
+    if not link.port:
         try:
             set_ports(app, with_switches(app, {}, {WEB: True}), app.note)
         except PortsNotApplied as failure:  # the page is most needed while a manager is down
@@ -71,47 +74,48 @@ def _create_link(app: App, rights: Json) -> Json:
     return link
 
 
-def _listening_address(app: App, link: Json) -> tuple[str, str, int]:
+def _listening_address(app: App, link: WebLink) -> tuple[str, str, int]:
     """A serving manager's host for browsers, its own address, and the port; preferably this one."""
     swarm = app.swarm_info()
-    host, port = link["Bind"], link["Port"]
+    host, port = link.bind, link.port
     node_id = swarm["NodeID"]
-    if app.client.get("/swarmlet/whoami")["Role"] == "admin":
-        managers = app.client.get("/swarmlet/daemon-ports", {"port": WEB.name})[WEB.name]["Nodes"]
-        serving = [node for node in managers if node["State"] == "on"]
-        reasons = [f"{n['Hostname']}: {n['Error'] or OFF}" for n in managers if n not in serving]
+    if ask(app.client, WHOAMI).role == "admin":
+        managers = ask(app.client, daemon_ports.SHOW, PortQuery(WEB.name))[WEB.name].nodes
+        serving = [node for node in managers if node.state == "on"]
+        reasons = [f"{n.hostname}: {n.error or OFF}" for n in managers if n not in serving]
         if not serving:
             raise PortsNotApplied(
                 "no manager serves the web page",
                 why="; ".join(reasons),
                 advice="if the port is taken, choose another: swarmlet update --web-addr :8443",
             )
-        chosen = next((node for node in serving if node["NodeID"] == node_id), serving[0])
-        host, _, port = chosen["Address"].rpartition(":")
-        host, node_id = host.strip("[]"), chosen["NodeID"]
+        chosen = next((node for node in serving if node.node_id == node_id), serving[0])
+        host, _, number = chosen.address.rpartition(":")
+        port = int(number)
+        host, node_id = host.strip("[]"), chosen.node_id
     if host in _LOOPBACK:
-        return "localhost", "localhost", int(port)
+        return "localhost", "localhost", port
     if not (host.strip("0.:") and (host[0].isdigit() or ":" in host)):
         host = app.client.get(f"/nodes/{quote_segment(node_id)}")["Status"]["Addr"]
-    if names := [name for name in link["Names"] if "*" not in name]:
-        return names[0], host, int(port)
+    if names := [name for name in link.names if "*" not in name]:
+        return names[0], host, port
     if node_id == swarm["NodeID"] and isinstance(app.path, TlsAddress):
-        return app.path.host, host, int(port)
-    return host, host, int(port)
+        return app.path.host, host, port
+    return host, host, port
 
 
-def _print_link(app: App, link: Json) -> None:
+def _print_link(app: App, link: WebLink) -> None:
     *hosts, port = _listening_address(app, link)
     # A tunnel ends at the manager's own address: a public name leads to the closed port again.
     host, target = (f"[{name}]" if ":" in name else name for name in hosts)
-    app.out(f"https://{host}:{port}/#{link['Code']}")
-    stacks = f" of {', '.join(link['Stacks'])}" if link["Stacks"] else ""
-    app.note(f"This link logs in once, within a minute, as {link['Role']}{stacks}, for 12 hours.")
+    app.out(f"https://{host}:{port}/#{link.code}")
+    stacks = f" of {', '.join(link.stacks)}" if link.stacks else ""
+    app.note(f"This link logs in once, within a minute, as {link.role}{stacks}, for 12 hours.")
     if host == "localhost":
         app.note(f"From another machine, first run: ssh -N -L {port}:localhost:{port} MANAGER")
     else:
         app.note(f"If port {port} is closed to you: ssh -N -L {port}:{target}:{port} MANAGER")
-        app.note(f"  and then open https://localhost:{port}/#{link['Code']}")
+        app.note(f"  and then open https://localhost:{port}/#{link.code}")
     app.note("If the browser warns, let it trust the cluster: swarmlet certificate root > ca.crt")
 
 
@@ -120,12 +124,12 @@ def _print_link(app: App, link: Json) -> None:
 @pass_app
 def ls(app: App) -> None:
     """List the sessions and the unused links."""
-    sessions = app.client.get(_PATH)
+    sessions = ask(app.client, web_sessions.LIST)
     rows = [
-        session
+        msgspec.to_builtins(session)
         | {
-            "Stacks": ", ".join(session["Stacks"]) or "all",
-            "CreatedAt": ago.describe_age(session["CreatedAt"]),
+            "Stacks": ", ".join(session.stacks) or "all",
+            "CreatedAt": ago.describe_age(session.created_at),
         }
         for session in sessions
     ]
@@ -140,8 +144,8 @@ def rm(app: App, sessions: tuple[str, ...], *, ends_all: bool) -> None:
     """End sessions."""
     if bool(sessions) == ends_all:
         raise UsageError("give either sessions or --all", advice="swarmlet web ls lists them")
-    remove_each(app, _PATH, sessions)
-    for ident in app.client.delete(_PATH) if ends_all else ():
+    remove_each(app, web_sessions.END, sessions)
+    for ident in ask(app.client, web_sessions.END_ALL) if ends_all else ():
         app.out(ident)
 
 
@@ -149,6 +153,6 @@ def rm(app: App, sessions: tuple[str, ...], *, ends_all: bool) -> None:
 @pass_app
 def off(app: App) -> None:
     """Turn off the web page, and end all sessions."""
-    app.client.get("/swarmlet/daemon-ports", {"port": WEB.name})  # refuses all but admins
-    app.client.delete(_PATH)
+    ask(app.client, daemon_ports.SHOW, PortQuery(WEB.name))  # refuses all but admins
+    ask(app.client, web_sessions.END_ALL)
     set_ports(app, {WEB.label.name: OFF})

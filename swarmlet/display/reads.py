@@ -4,6 +4,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from swarmlet.model.api_routes import Request, TypedRoute
+
 #: The pause of a read that is too costly to repeat.
 ONCE: Final = float("inf")
 
@@ -14,6 +16,15 @@ class ApiRead(NamedTuple):
     path: str
     kind: Any
     every: float = 5.0
+
+    @classmethod
+    def of(
+        cls, route: TypedRoute[Request, Any], query: Request | None = None, /, **segments: str
+    ) -> "ApiRead":
+        return cls(route.target(query, **segments), route.reply)
+
+    def after(self, seconds: float) -> "ApiRead":
+        return self._replace(every=seconds)
 
 
 class ReadResult(msgspec.Struct, frozen=True):

@@ -3,7 +3,7 @@
 from typing import Final
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, TypedRoute
 
 
 class AnonymousFiles(ApiBody, frozen=True):
@@ -19,7 +19,7 @@ class AnonymousFiles(ApiBody, frozen=True):
         return f"swarmlet as-docker docker cp {self.container[:12]}:{self.path} FOLDER"
 
 
-class AnonymousQuery(ApiBody, frozen=True):
+class AnonymousQuery(ApiQuery, frozen=True):
     #: The names of the services to look at, separated by commas; "" for all.
     services: str = ""
 
@@ -32,5 +32,5 @@ class AnonymousReport(ApiBody, frozen=True):
 
 
 LIST_ANONYMOUS: Final = TypedRoute(
-    "GET", "/swarmlet/anonymous-files", Permission.VIEW, AnonymousQuery, AnonymousReport
+    "GET", "/swarmlet/anonymous-files", Permission.VIEW, AnonymousQuery, AnonymousReport, "0.6"
 )

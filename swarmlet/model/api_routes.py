@@ -1,6 +1,7 @@
-"""Declares a route of swarmlet's own API once, for its handler and for its clients."""
+"""Declares a route of swarmlet's own API once, for its handler, its clients and the reference."""
 
 from typing import Generic, NamedTuple, TypeVar
+from urllib.parse import quote, urlencode
 
 import msgspec
 
@@ -12,24 +13,47 @@ Reply = TypeVar("Reply")
 
 
 class ApiBody(msgspec.Struct, frozen=True, rename=docker_name):
-    """Base of requests and replies. In a reply, a word of an enum is a plain string.
+    """Base of replies, and of requests that are sent as JSON.
 
-    So a command accepts the new words of a later release.
+    A command reads the replies of earlier and later releases too. So a field that is younger than
+    its route has a default, and a word of an enum is a plain string.
     """
 
 
-class Nothing(ApiBody, frozen=True):
-    """The request or the reply of a route that needs none."""
+class ApiQuery(msgspec.Struct, frozen=True, omit_defaults=True, rename="kebab"):
+    """Base of requests that are sent as the parameters of the URL."""
+
+
+class Nothing(ApiQuery, frozen=True):
+    """The request of a route that needs none; or a reply without a body."""
 
 
 class TypedRoute(NamedTuple, Generic[Request, Reply]):
-    """``{x}`` in the path stands for a segment. A POST has its request as its body.
-
-    Other methods have the fields of their request in the query.
-    """
+    """``{x}`` in the path stands for a segment. ``status`` is that of a success."""
 
     method: str
     path: str
     permission: Permission
     request: type[Request]
     reply: type[Reply]
+    #: The release that has brought it, such as "0.3".
+    since: str
+    status: int = 200
+
+    def target(self, request: object = None, /, **segments: str) -> str:
+        """The path with its segments, and with the parameters of a request that is a query."""
+        path = self.path.format_map({key: quote(text, safe="") for key, text in segments.items()})
+        values = msgspec.to_builtins(request) if isinstance(request, ApiQuery) else {}
+        parameters = {name: "true" if value is True else value for name, value in values.items()}
+        return f"{path}?{urlencode(parameters)}" if parameters else path
+
+
+def body_of(request: object) -> bytes | None:
+    """The JSON of a request; None for one that is in the URL."""
+    return None if isinstance(request, ApiQuery) else msgspec.json.encode(request)
+
+
+def read_reply(answer: object, kind: type[Reply]) -> Reply:
+    """Give its type to decoded JSON. Raises msgspec.ValidationError."""
+    # An older release may send no body where this one sends an object with optional fields.
+    return msgspec.convert({} if answer is None or kind is Nothing else answer, kind)

@@ -43,5 +43,5 @@ class EncryptionRequest(ApiBody, frozen=True, kw_only=True):
 
 
 CHANGE: Final = TypedRoute(
-    "POST", "/swarmlet/encryption/change", Permission.ADMIN, EncryptionRequest, Work
+    "POST", "/swarmlet/encryption/change", Permission.ADMIN, EncryptionRequest, Work, "0.6"
 )

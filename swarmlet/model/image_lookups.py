@@ -48,5 +48,5 @@ class LookupReply(ApiBody, frozen=True):
 
 
 LOOK_UP: Final = TypedRoute(
-    "POST", "/swarmlet/images/lookup", Permission.ADMIN, LookupRequest, LookupReply
+    "POST", "/swarmlet/images/lookup", Permission.ADMIN, LookupRequest, LookupReply, "0.6"
 )

@@ -5,7 +5,7 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.json_types import Json
 from swarmlet.model.notices import SpecNotice
@@ -86,7 +86,7 @@ class PlanRequest(ApiBody, frozen=True, kw_only=True):
     starts_without_data: bool = False
 
 
-class ProgressQuery(ApiBody, frozen=True):
+class ProgressQuery(ApiQuery, frozen=True):
     #: The number of taken steps that the client knows already.
     known: Annotated[int, msgspec.Meta(ge=0)] = 0
 
@@ -143,8 +143,10 @@ class PlanProgress(PlanSummary, frozen=True, kw_only=True):
 _PLANS: Final = "/swarmlet/stacks/{name}/plans"
 _PLAN: Final = _PLANS + "/{id}"
 
-TURNS: Final = TypedRoute("GET", _PLANS, Permission.VIEW, Nothing, StackTurns)
-JOIN_LINE: Final = TypedRoute("POST", f"{_PLAN}/wait", Permission.DEPLOY, TurnRequest, PlanProgress)
-HAND_OVER: Final = TypedRoute("POST", _PLAN, Permission.DEPLOY, PlanRequest, PlanProgress)
-PROGRESS: Final = TypedRoute("GET", _PLAN, Permission.VIEW, ProgressQuery, PlanProgress)
-CANCEL: Final = TypedRoute("POST", f"{_PLAN}/cancel", Permission.DEPLOY, Nothing, Nothing)
+TURNS: Final = TypedRoute("GET", _PLANS, Permission.VIEW, Nothing, StackTurns, "0.6")
+JOIN_LINE: Final = TypedRoute(
+    "POST", f"{_PLAN}/wait", Permission.DEPLOY, TurnRequest, PlanProgress, "0.6"
+)
+HAND_OVER: Final = TypedRoute("POST", _PLAN, Permission.DEPLOY, PlanRequest, PlanProgress, "0.6")
+PROGRESS: Final = TypedRoute("GET", _PLAN, Permission.VIEW, ProgressQuery, PlanProgress, "0.6")
+CANCEL: Final = TypedRoute("POST", f"{_PLAN}/cancel", Permission.DEPLOY, Nothing, Nothing, "0.6")

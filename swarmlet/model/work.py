@@ -9,7 +9,7 @@ from typing import Final
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, TypedRoute
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import Instant
 
@@ -100,7 +100,7 @@ def work_id(*parts: object) -> str:
     return hashlib.sha256("/".join(map(str, parts)).encode()).hexdigest()[:12]
 
 
-class WorkQuery(ApiBody, frozen=True):
+class WorkQuery(ApiQuery, frozen=True):
     #: Only the work with this name or ID, however long ago it has ended.
     name: str = ""
 
@@ -110,4 +110,4 @@ class WorkList(ApiBody, frozen=True):
     work: tuple[Work, ...]
 
 
-LIST_WORK: Final = TypedRoute("GET", "/swarmlet/work", Permission.VIEW, WorkQuery, WorkList)
+LIST_WORK: Final = TypedRoute("GET", "/swarmlet/work", Permission.VIEW, WorkQuery, WorkList, "0.6")

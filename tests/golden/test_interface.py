@@ -2,16 +2,18 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from scripts.reference_pages.routes import own_routes
 
 from tests.cases import few_of
 from tests.golden import interface
 from tests.golden.interface import REQUIRES
-from tests.releases import RELEASES, TODAY, unpacked
+from tests.releases import RELEASES, TODAY, unpacked, version_of
 
 pytestmark = pytest.mark.real  # it needs the git history
 
@@ -62,3 +64,15 @@ def test_no_released_command_or_function_has_a_new_required_parameter(interfaces
     released, today = (parts[part] for parts in interfaces)
     required = (name for name in today - released if REQUIRES in name)
     assert sorted(name for name in required if name.partition(REQUIRES)[0] in released) == []
+
+
+def numbers(version):
+    return [int(part) for part in version.split(".")[:2]]
+
+
+def test_no_route_claims_to_be_younger_than_a_release_that_has_it(interfaces, request):
+    version = numbers(version_of(request.node.callspec.params["interfaces"]))
+    declared = (route.declared for route in own_routes() if route.declared)
+    younger = (each for each in declared if numbers(each.since) > version)
+    lines = {re.sub(r"\{\w+\}", "{}", f"{each.method} {each.path}") for each in younger}
+    assert sorted(lines & interfaces[0]["routes"]) == []

@@ -1,18 +1,17 @@
 """``/swarmlet/clients``: the certificates and rights of the TCP API's clients."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import wraps
 from typing import Final
 
-import msgspec
 import trio
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from swarmlet.api.core import shapes
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
-from swarmlet.api.routing import RouteHandler
+from swarmlet.api.handler import ApiCall, fresh_view, require_cluster
+from swarmlet.api.routing import typed_route
 from swarmlet.control.access import client_rights
 from swarmlet.control.problems.clients import notice_period
 from swarmlet.errors import (
@@ -24,9 +23,20 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.api import clients as declared
+from swarmlet.model.api.clients import (
+    CallerReport,
+    CertificateRequest,
+    CertificateTimes,
+    ChangedClient,
+    ClientChange,
+    ClientReport,
+    CreatedClient,
+    NewClient,
+    SignedClient,
+)
+from swarmlet.model.api_routes import Nothing, Reply, Request
 from swarmlet.model.defaults import CERT_EXPIRY
-from swarmlet.model.json_types import Json
-from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import ApiClient, Cluster, Node
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.specs import Role
@@ -56,48 +66,21 @@ _LAST_USES_TIMEOUT: Final = 2.0
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}")
 
 
-class CertificateBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """``POST /swarmlet/clients/{id}/renew``. ``life`` is in nanoseconds; 0 is the default."""
-
-    signing_request: str = ""
-    life: int = 0
-
-
-class CreateClientBody(CertificateBody, frozen=True, kw_only=True):
-    """``POST /swarmlet/clients/create``."""
-
-    name: str = ""
-    role: str = ClientRole.ADMIN
-    stacks: tuple[str, ...] = ()
-    deploy_only: bool = False
-
-
-class UpdateClientBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """``POST /swarmlet/clients/{id}/update``. An absent field keeps its value.
-
-    ``stacks`` replaces all stacks; then ``add_stacks`` and ``remove_stacks`` apply.
-    """
-
-    role: str = ""
-    stacks: tuple[str, ...] | None = None
-    add_stacks: tuple[str, ...] = ()
-    remove_stacks: tuple[str, ...] = ()
-    deploy_only: bool | None = None
-    revoke_earlier: bool = False
-
-
-def _retried(handler: RouteHandler) -> RouteHandler:
+def _retried(
+    handler: Callable[[ApiCall, Request], Awaitable[Reply]],
+) -> Callable[[ApiCall, Request], Awaitable[Reply]]:
     """Retry a handler after a version conflict on the cluster object."""
-    return wraps(handler)(lambda call: retry_on_conflict(lambda: handler(call)))
+    return wraps(handler)(lambda call, request: retry_on_conflict(lambda: handler(call, request)))
 
 
-async def identify_client(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/whoami``: the caller's name, rights and certificate, on every node."""
+async def identify_client(call: ApiCall, _: Nothing) -> CallerReport:
+    """The caller's name, rights and certificate, on every node."""
     caller = call.caller
-    response: Json = {"Name": caller.name, "Role": caller.role, "Stacks": caller.stacks}
+    report = CallerReport(name=caller.name, role=caller.role, stacks=caller.stacks)
     if certificate := _own_certificate(call):
-        response |= _times(certificate, await _last_uses(call)) | {"DeployOnly": caller.deploy_only}
-    return ApiResponse(response)
+        times = _times(certificate, await _last_uses(call))
+        return replace(report, **asdict(times), deploy_only=caller.deploy_only)
+    return report
 
 
 def _own_certificate(call: ApiCall) -> ApiClient | None:
@@ -134,20 +117,19 @@ async def _last_uses(call: ApiCall) -> dict[str, int]:
     return uses
 
 
-async def list_clients(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/clients``: list the client certificates."""
+async def list_clients(call: ApiCall, _: Nothing) -> list[ClientReport]:
+    """List the client certificates."""
     await fresh_view(call)
     uses, now = await _last_uses(call), call.backend.now()
     cluster = require_cluster(call.backend)
     clients = sorted(cluster.api_clients, key=lambda client: client.name)
-    return ApiResponse([_to_json(client, cluster, now, uses) for client in clients])
+    return [_report(client, cluster, now, uses) for client in clients]
 
 
 @_retried
-async def create_client(call: ApiCall) -> ApiResponse:
+async def create_client(call: ApiCall, body: NewClient) -> CreatedClient:
     """Sign and store a client's certificate, replacing an invalid one of the same name."""
     call.backend.view()  # fail first if this node is no manager
-    body = await call.body(CreateClientBody)
     if not _NAME.fullmatch(body.name):
         raise InvalidInput(
             f'invalid client name "{body.name[:80]}": use at most 63 letters, digits and the '
@@ -175,9 +157,12 @@ async def create_client(call: ApiCall) -> ApiResponse:
     client_rights.require_enforceable(view, client, is_limited=body.deploy_only)
     client_rights.require_apart(view, client)
     await _put(call, cluster, (*retained, client))
-    response: Json = {"Certificate": cert, "CA": cluster.root_ca.cert}
-    response["Warnings"] = list(client_rights.name_warnings(call.backend.view(), stacks))
-    return ApiResponse({**_to_json(client, cluster, now), **response}, 201)
+    return CreatedClient(
+        **asdict(_report(client, cluster, now)),
+        certificate=cert,
+        ca=cluster.root_ca.cert,
+        warnings=tuple(client_rights.name_warnings(call.backend.view(), stacks)),
+    )
 
 
 def _issue(
@@ -203,9 +188,9 @@ def _valid_certificates(client: ApiClient, cluster: Cluster, now: Instant) -> li
 
 
 @_retried
-async def renew_client(call: ApiCall) -> ApiResponse:
+async def renew_client(call: ApiCall, body: CertificateRequest) -> SignedClient:
     """Give a client another certificate. Those that it has stay valid until they expire."""
-    body, view = await call.body(CertificateBody), await fresh_view(call)
+    view = await fresh_view(call)
     cluster, now = require_cluster(call.backend), call.backend.now()
     old = _find(cluster, call.params["id"])
     if view.format < formats.V0_4:
@@ -222,16 +207,13 @@ async def renew_client(call: ApiCall) -> ApiResponse:
         new, role=old.role, stacks=old.stacks, deploy_only=old.deploy_only, earlier=earlier
     )
     await _put(call, cluster, tuple(new if c is old else c for c in cluster.api_clients))
-    return ApiResponse(
-        _to_json(new, cluster, now) | {"Certificate": cert, "CA": cluster.root_ca.cert}
-    )
+    report = _report(new, cluster, now)
+    return SignedClient(**asdict(report), certificate=cert, ca=cluster.root_ca.cert)
 
 
 @_retried
-async def update_client(call: ApiCall) -> ApiResponse:
+async def update_client(call: ApiCall, body: ClientChange) -> ChangedClient:
     """Change a client's role or stacks. Its certificate stays valid."""
-    call.backend.view()  # fail first if this node is no manager
-    body = await call.body(UpdateClientBody)
     view, cluster = await fresh_view(call), require_cluster(call.backend)
     old = _find(cluster, call.params["id"])
     role, stacks = client_rights.parse_rights(body.role or old.role, _updated_stacks(old, body))
@@ -244,10 +226,12 @@ async def update_client(call: ApiCall) -> ApiResponse:
             client_rights.require_apart(view, new)
         await _put(call, cluster, tuple(new if c is old else c for c in cluster.api_clients))
     warnings = client_rights.name_warnings(call.backend.view(), set(stacks) - set(old.stacks))
-    return ApiResponse(_to_json(new, cluster, call.backend.now()) | {"Warnings": list(warnings)})
+    return ChangedClient(
+        **asdict(_report(new, cluster, call.backend.now())), warnings=tuple(warnings)
+    )
 
 
-def _updated_stacks(old: ApiClient, body: UpdateClientBody) -> set[str]:
+def _updated_stacks(old: ApiClient, body: ClientChange) -> set[str]:
     kept = () if body.role == ClientRole.ADMIN else old.stacks
     stacks = {*(kept if body.stacks is None else body.stacks), *body.add_stacks}
     if missing := sorted(set(body.remove_stacks) - stacks):
@@ -271,13 +255,13 @@ def _find(cluster: Cluster, name: str) -> ApiClient:
 
 
 @_retried
-async def remove_client(call: ApiCall) -> ApiResponse:
+async def remove_client(call: ApiCall, _: Nothing) -> Nothing:
     """Revoke a client's certificate."""
     await fresh_view(call)
     cluster = require_cluster(call.backend)
     name = _find(cluster, call.params["id"]).name
     await _put(call, cluster, tuple(c for c in cluster.api_clients if c.name != name))
-    return ApiResponse(status=204)
+    return Nothing()
 
 
 async def _put(call: ApiCall, cluster: Cluster, clients: tuple[ApiClient, ...]) -> None:
@@ -285,27 +269,37 @@ async def _put(call: ApiCall, cluster: Cluster, clients: tuple[ApiClient, ...]) 
     await call.backend.propose(PutCluster(cluster=changed, expect=cluster.version))
 
 
-def _times(certificate: ApiClient, uses: Mapping[str, int]) -> Json:
+def _times(certificate: ApiClient, uses: Mapping[str, int]) -> CertificateTimes:
     used_at = uses.get(certificate.serial)
-    return {
-        "CreatedAt": shapes.rfc3339(certificate.created_at),
-        "ExpiresAt": shapes.rfc3339(certificate.expires_at),
-        "LastUsedAt": shapes.rfc3339(Instant(used_at)) if used_at else None,
-    }
+    return CertificateTimes(
+        created_at=shapes.rfc3339(certificate.created_at),
+        expires_at=shapes.rfc3339(certificate.expires_at),
+        last_used_at=shapes.rfc3339(Instant(used_at)) if used_at else None,
+    )
 
 
-def _to_json(
+def _report(
     client: ApiClient, cluster: Cluster, now: Instant, uses: Mapping[str, int] = {}
-) -> Json:
+) -> ClientReport:
     earlier = (c for c in _valid_certificates(client, cluster, now) if c is not client)
-    return {
-        "Name": client.name,
-        "Role": client.role,
-        "Stacks": client.stacks,
-        "Serial": client.serial,
-        "DeployOnly": client.deploy_only,
-        **_times(client, uses),
-        "Earlier": [_times(certificate, uses) for certificate in earlier],
-        "Expired": client.expires_at <= now,
-        "Void": api_certificates.has_retired_issuer(client, cluster),
-    }
+    return ClientReport(
+        name=client.name,
+        role=client.role,
+        stacks=client.stacks,
+        serial=client.serial,
+        deploy_only=client.deploy_only,
+        **asdict(_times(client, uses)),
+        earlier=tuple(_times(certificate, uses) for certificate in earlier),
+        expired=client.expires_at <= now,
+        void=api_certificates.has_retired_issuer(client, cluster),
+    )
+
+
+ROUTES: Final = (
+    typed_route(declared.LIST, list_clients),
+    typed_route(declared.CREATE, create_client),
+    typed_route(declared.UPDATE, update_client),
+    typed_route(declared.RENEW, renew_client),
+    typed_route(declared.REMOVE, remove_client),
+    typed_route(declared.WHOAMI, identify_client),
+)

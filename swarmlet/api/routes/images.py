@@ -21,6 +21,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference, refuses_login
 from swarmlet.model.json_types import Json
@@ -192,10 +193,10 @@ async def preview_platform(call: ApiCall) -> ApiResponse:
     return ApiResponse({"Warnings": warnings, "NodePlatforms": candidate_platforms(view, spec)})
 
 
-async def renew_login(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/{id}/login``: store ``X-Registry-Auth`` without an update."""
+async def renew_login(call: ApiCall, _: Nothing) -> Nothing:
+    """Store ``X-Registry-Auth`` without an update."""
     await retry_on_conflict(lambda: _write_login(call))
-    return ApiResponse(status=204)
+    return Nothing()
 
 
 async def _write_login(call: ApiCall) -> None:

@@ -8,6 +8,7 @@ from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.objects import Node
 from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
@@ -96,8 +97,8 @@ def _spec_of(requested: NodeUpdate) -> NodeSpec:
     )
 
 
-async def transfer_leadership(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/nodes/{id}/lead``: make a manager the leader."""
+async def transfer_leadership(call: ApiCall, _: Nothing) -> Nothing:
+    """Make a manager the leader."""
     node = find_node(view := await fresh_view(call), call.params["id"])
     name = node_name(view, node.id)
     if node.role is not Role.MANAGER:
@@ -109,7 +110,7 @@ async def transfer_leadership(call: ApiCall) -> ApiResponse:
     except SwarmletError as exc:
         exc.message = exc.message.replace(node.id, name)  # Raft knows only IDs
         raise
-    return ApiResponse()
+    return Nothing()
 
 
 async def remove_node(call: ApiCall) -> ApiResponse:

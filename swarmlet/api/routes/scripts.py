@@ -23,6 +23,7 @@ from swarmlet.engine.core.volumes import anonymous_volumes
 from swarmlet.engine.remote_proxy import MAY_ASK
 from swarmlet.errors import DataOutOfReach, EngineError, FailedPrecondition, NotFound, Unavailable
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api.services import StartQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.json_types import Json
@@ -44,7 +45,7 @@ _INSTEAD: Final = {"rm": "rm -sf", "kill": "kill", "pause": "stop", "unpause": "
 
 
 async def begin_script(call: ApiCall, _request: Nothing) -> Nothing:
-    """``GET /swarmlet/as-docker``: let this connection find containers by Compose's names."""
+    """Let this connection find containers by Compose's names."""
     call.backend.view()  # only a manager knows the containers of all nodes
     call.exchange.mark_as_script()
     return Nothing()
@@ -166,7 +167,7 @@ async def _change(call: ApiCall, replica: NamedReplica, action: str) -> None:
         return not any(t.is_placed for each in members for t in view.tasks_of_service(each.id))
 
     if action != "start":
-        await services.stop_service(call)
+        await services.stop_service(call, Nothing())
         await _wait(call, replica, has_ended, "stopped")
     if action != "stop":
         await _start(call, replica)
@@ -209,7 +210,7 @@ async def _start(call: ApiCall, replica: NamedReplica) -> None:
                 return True
         return False
 
-    await services.start_service(call)
+    await services.start_service(call, StartQuery())
     await _wait(call, replica, has_started, "started")
 
 

@@ -27,6 +27,8 @@ from swarmlet.control.updater import (
     with_previous_spec,
 )
 from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
+from swarmlet.model.api.services import NoRefusal, StartQuery
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
@@ -257,41 +259,41 @@ def _unedited_service(view: StoreView, name: str, version: int) -> Service:
     return service
 
 
-async def stop_service(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/{id}/stop``: end a service's tasks until it is started."""
+async def stop_service(call: ApiCall, _: Nothing) -> Nothing:
+    """End a service's tasks until it is started."""
     return await _set_stopped(call, stops=True)
 
 
-async def start_service(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/{id}/start``: give a stopped service its tasks again.
+async def start_service(call: ApiCall, query: StartQuery) -> Nothing:
+    """Give a stopped service its tasks again.
 
     With ``force=true``, also without the data that a recovery could not bring back.
     """
-    return await _set_stopped(call, stops=False)
+    return await _set_stopped(call, stops=False, force=query.force)
 
 
-async def check_start(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/services/{id}/start``: the refusal that a start would get, if any."""
+async def check_start(call: ApiCall, _: Nothing) -> NoRefusal:
+    """The refusal that a start would get, if any."""
     admission.admit_start(call, find_service(await fresh_view(call), call.params["id"]))
-    return ApiResponse({})
+    return NoRefusal()
 
 
-async def _set_stopped(call: ApiCall, *, stops: bool) -> ApiResponse:
+async def _set_stopped(call: ApiCall, *, stops: bool, force: bool = False) -> Nothing:
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     policy.require_changeable(call, service)
     # A recovery or a plan starts what it has stopped itself, so a user's stop is news then.
     is_temporary = is_held(view, service) or service.id in view.held_for_jobs
     if is_stopped(view, service) == stops and not (stops and is_temporary):
-        return ApiResponse()
+        return Nothing()
     if view.format < formats.V0_5:
         raise formats.older_manager("cannot keep a service stopped")
     if main := main_of(view, service):
         raise admission.follows_main(service, main, "stop" if stops else "start")
-    if not (stops or call.flag("force")):
+    if not (stops or force):
         admission.admit_start(call, service)
     await call.backend.propose(SetStopped(id=service.id, is_stopped=stops))
-    return ApiResponse()
+    return Nothing()
 
 
 async def remove_service(call: ApiCall) -> ApiResponse:

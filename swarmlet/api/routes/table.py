@@ -23,6 +23,8 @@ from swarmlet.api.routes import (
 )
 from swarmlet.api.routes import images as service_images
 from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes, typed_route
+from swarmlet.model.api import nodes as node_routes
+from swarmlet.model.api import services as service_routes
 from swarmlet.model.scripts import BEGIN_SCRIPT
 
 _ROWS: Final = routes(
@@ -79,25 +81,19 @@ _ROWS: Final = routes(
     ("GET", "/swarmlet/metrics", VIEW_ALL, system.get_metrics),
     ("GET", "/swarmlet/host", ADMIN, system.get_host_facts),
     ("GET", "/swarmlet/port-conflicts", VIEW, port_conflicts.list_port_conflicts),
-    ("POST", "/swarmlet/nodes/{id}/lead", ADMIN, nodes.transfer_leadership),
-    ("POST", "/swarmlet/tasks/{id}/restart", DEPLOY, tasks.restart_task),
+    typed_route(node_routes.LEAD, nodes.transfer_leadership),
+    typed_route(service_routes.RESTART_TASK, tasks.restart_task),
     ("POST", "/swarmlet/tasks/{id}/exec", OPERATE, one_offs.run_tools),
     ("POST", "/swarmlet/services/{id}/run", OPERATE, one_offs.run_one_off),
     ("POST", "/swarmlet/services/{id}/forward", OPERATE, task_ports.forward_port),
     ("POST", "/swarmlet/services/check", ADMIN, services.check_service),
     ("POST", "/swarmlet/services/check-compose", ADMIN, compose_projects.check_services),
     ("POST", "/swarmlet/services/check-platform", DEPLOY, service_images.preview_platform),
-    ("POST", "/swarmlet/services/{id}/login", DEPLOY, service_images.renew_login),
-    ("POST", "/swarmlet/services/{id}/stop", DEPLOY, services.stop_service),
-    ("GET", "/swarmlet/services/{id}/start", VIEW, services.check_start),
-    ("POST", "/swarmlet/services/{id}/start", DEPLOY, services.start_service),
+    typed_route(service_routes.RENEW_LOGIN, service_images.renew_login),
+    typed_route(service_routes.STOP, services.stop_service),
+    typed_route(service_routes.CHECK_START, services.check_start),
+    typed_route(service_routes.START, services.start_service),
     ("GET", "/swarmlet/services/{id}/history", VIEW, service_history.service_history),
-    ("GET", "/swarmlet/clients", ADMIN, clients.list_clients),
-    ("POST", "/swarmlet/clients/create", ADMIN, clients.create_client),
-    ("POST", "/swarmlet/clients/{id}/update", ADMIN, clients.update_client),
-    ("POST", "/swarmlet/clients/{id}/renew", ADMIN, clients.renew_client),
-    ("GET", "/swarmlet/whoami", VIEW, clients.identify_client),
-    ("DELETE", "/swarmlet/clients/{id}", ADMIN, clients.remove_client),
 )
 
-ROUTES: Final = (*_ROWS, typed_route(BEGIN_SCRIPT, scripts.begin_script))
+ROUTES: Final = (*_ROWS, *clients.ROUTES, typed_route(BEGIN_SCRIPT, scripts.begin_script))

@@ -6,6 +6,7 @@ from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.decision import shut_down
 from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.objects import Task
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.commands import ChangeTasks
@@ -36,8 +37,8 @@ def _service_id(view: StoreView, name: str) -> str:
         raise
 
 
-async def restart_task(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/tasks/{id}/restart``: stop a task, so that its service replaces it."""
+async def restart_task(call: ApiCall, _: Nothing) -> Nothing:
+    """Stop a task, so that its service replaces it."""
     task = await named_task(call)
     policy.require_changeable(call, call.backend.view().service(task.service_id))
     if not task.is_active:
@@ -46,7 +47,7 @@ async def restart_task(call: ApiCall) -> ApiResponse:
             advice="swarmlet task ls lists the current tasks",
         )
     await call.backend.propose(ChangeTasks(changes=(shut_down(task.id),)))
-    return ApiResponse()
+    return Nothing()
 
 
 async def inspect_task(call: ApiCall) -> ApiResponse:

@@ -5,13 +5,15 @@ import datetime as dt
 import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
+import msgspec
+from msgspec import UNSET
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import CLIENT, FOLDER, FORMAT, STACK, list_options
-from swarmlet.cli.common.output import print_object, print_warnings
+from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_duration_option
@@ -24,11 +26,20 @@ from swarmlet.cli.daemon_ports import (
     with_switches,
 )
 from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.client.api import if_route_is_unknown, quote_segment
+from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.dial import TlsAddress
+from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.api import clients
+from swarmlet.model.api.clients import (
+    CallerReport,
+    CertificateRequest,
+    ClientChange,
+    ClientReport,
+    NewClient,
+    SignedClient,
+)
 from swarmlet.model.daemon_ports import API
-from swarmlet.model.json_types import Json
 from swarmlet.runtime import durable
 from swarmlet.security import ca
 
@@ -49,6 +60,13 @@ _KEY, _CERT, _CA = "key.pem", "cert.pem", "ca.pem"
 _ROLES: Final = click.Choice(("viewer", "deployer", "admin"))
 _NO_LIMIT: Final = "every deployer may enter tasks and remove data"
 _DEPLOY_ONLY: Final = "The deployer may neither enter tasks nor remove data."
+
+
+class _CertificateOptions(TypedDict):
+    expiry: str | None
+    managers: tuple[str, ...]
+    credential: bool
+    out: str | None
 
 
 def _certificate_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -93,17 +111,36 @@ def _certificate_options(command: Callable[..., None]) -> Callable[..., None]:
 )
 @click.argument("name")
 @pass_app
-def create(app: App, /, name: str, **options: Json) -> None:
+def create(
+    app: App,
+    /,
+    name: str,
+    *,
+    role: str,
+    stacks: tuple[str, ...],
+    deploy_only: bool,
+    remote_access: bool,
+    **options: Unpack[_CertificateOptions],
+) -> None:
     """Create a key and a certificate for using the API from another machine.
 
     A viewer sees state, events and logs. A deployer also changes and enters its stacks. An admin
     controls the cluster and its hosts. The key is created here, and is not sent to the cluster.
     You can use a NAME again when its certificate has expired or is void.
     """
-    rights = {"Name": name, "Role": options.pop("role"), "Stacks": options.pop("stacks")}
-    rights["DeployOnly"] = options.pop("deploy_only")
-    opens_port = options["remote_access"]
-    _issue(app, name, lambda body: _register(app, body | rights, opens_port=opens_port), **options)
+
+    def sign(request: CertificateRequest) -> SignedClient:
+        new = NewClient(
+            signing_request=request.signing_request,
+            life=request.life,
+            name=name,
+            role=role,
+            stacks=stacks,
+            deploy_only=deploy_only,
+        )
+        return _register(app, new, opens_port=remote_access)
+
+    _issue(app, name, sign, remote_access=remote_access, **options)
 
 
 @click.command(
@@ -114,18 +151,23 @@ def create(app: App, /, name: str, **options: Json) -> None:
 @_certificate_options
 @click.argument("name", type=CLIENT)
 @pass_app
-def renew(app: App, /, name: str, **options: Json) -> None:
+def renew(app: App, /, name: str, **options: Unpack[_CertificateOptions]) -> None:
     """Create another key and certificate for a client, with the same rights.
 
     The earlier certificate works until it expires, or until client update --revoke-earlier.
     """
-    _issue(app, name, lambda body: _post(app, name, "renew", body), **options)
+
+    def sign(request: CertificateRequest) -> SignedClient:
+        with if_route_is_unknown(_older_manager("there is no client renew")):
+            return ask(app.client, clients.RENEW, request, id=name)
+
+    _issue(app, name, sign, **options)
 
 
 def _issue(  # noqa: PLR0913 - the commands' options
     app: App,
     name: str,
-    sign: Callable[[Json], Json],
+    sign: Callable[[CertificateRequest], SignedClient],
     *,
     out: str | None,
     credential: bool,
@@ -142,7 +184,7 @@ def _issue(  # noqa: PLR0913 - the commands' options
     if expiry and not life:  # the API would take it for the default
         raise BadValue("--expiry: the time must be more than 0", advice="give a longer time")
     key = ca.new_key()
-    body = {"Life": life, "SigningRequest": ca.signing_request(key).decode()}
+    body = CertificateRequest(signing_request=ca.signing_request(key).decode(), life=life)
     if credential:
         _print_credential(app, lambda: sign(body), key, managers, opens_port=remote_access)
         return
@@ -150,8 +192,8 @@ def _issue(  # noqa: PLR0913 - the commands' options
     with _new_directory(directory):
         durable.replace_file(directory / _KEY, key)
         answer = sign(body)
-        durable.replace_file(directory / _CERT, answer["Certificate"].encode())
-        durable.replace_file(directory / _CA, answer["CA"].encode())
+        durable.replace_file(directory / _CERT, answer.certificate.encode())
+        durable.replace_file(directory / _CA, answer.ca.encode())
     app.out(str(directory))
     host, certs = shlex.quote(_manager_url(app)), shlex.quote(str(directory.absolute()))
     app.note(
@@ -172,16 +214,16 @@ def _manager_url(app: App) -> str:
     return str(TlsAddress(host or "MANAGER", TCP_PORT, Path()))
 
 
-def _register(app: App, body: Json, *, opens_port: bool) -> Json:
+def _register(app: App, body: NewClient, *, opens_port: bool) -> SignedClient:
     """Have a client's certificate signed, then turn on remote access if ``opens_port``.
 
     The client is revoked if that fails, or if an older manager has given it more rights.
     """
-    answer = app.client.post("/swarmlet/clients/create", body)
+    answer = ask(app.client, clients.CREATE, body)
     try:
-        if "Role" not in answer and (body["Role"] != "admin" or body["Stacks"]):
+        if not answer.role and (body.role != "admin" or body.stacks):
             raise _older_manager("every client is an admin")
-        if body["DeployOnly"] and not answer.get("DeployOnly"):
+        if body.deploy_only and not answer.deploy_only:
             raise _older_manager(_NO_LIMIT)
         if opens_port:
             set_ports(app, with_switches(app, {}, {API: True}), app.note)
@@ -191,9 +233,10 @@ def _register(app: App, body: Json, *, opens_port: bool) -> Json:
                     advice="remove api_addr from their settings, and restart them",
                 )
     except SwarmletError:
-        app.client.delete(f"/swarmlet/clients/{quote_segment(body['Name'])}")
+        ask(app.client, clients.REMOVE, id=body.name)
         raise
-    print_warnings(app, answer)
+    for warning in answer.warnings:
+        app.warn(warning)
     return answer
 
 
@@ -204,13 +247,13 @@ def _older_manager(fact: str) -> FailedPrecondition:
     )
 
 
-def _post(app: App, name: str, verb: str, body: Json) -> Json:
-    with if_route_is_unknown(_older_manager(f"there is no client {verb}")):
-        return app.client.post(f"/swarmlet/clients/{quote_segment(name)}/{verb}", body)
-
-
 def _print_credential(
-    app: App, sign: Callable[[], Json], key: bytes, managers: tuple[str, ...], *, opens_port: bool
+    app: App,
+    sign: Callable[[], SignedClient],
+    key: bytes,
+    managers: tuple[str, ...],
+    *,
+    opens_port: bool,
 ) -> None:
     addresses = (parse_host(f"tcp://{host.removeprefix('tcp://')}", Path()) for host in managers)
     hosts = list(map(format_host, addresses))
@@ -221,33 +264,33 @@ def _print_credential(
         )
     answer = sign()
     hosts = hosts or remote_access_urls(app)
-    files = {_KEY: key, _CERT: answer["Certificate"].encode(), _CA: answer["CA"].encode()}
-    app.out(encode_credential(answer["Name"], hosts, files))
+    files = {_KEY: key, _CERT: answer.certificate.encode(), _CA: answer.ca.encode()}
+    app.out(encode_credential(answer.name, hosts, files))
     app.note(
         f"{_summary(answer)}, for {', '.join(hosts)}.\n"
         f"Store this line as the secret variable {CREDENTIAL}; it is not shown again."
     )
 
 
-def _rights(client: Json) -> str:
+def _rights(client: ClientReport | CallerReport) -> str:
     """A client's rights as text, such as ``deployer of shop``."""
-    role = str(client.get("Role", "admin"))
-    role += " (deploy only)" if role == "deployer" and client.get("DeployOnly") else ""
-    return role if role == "admin" else f"{role} of {', '.join(client['Stacks']) or 'all stacks'}"
+    role = client.role or "admin"
+    role += " (deploy only)" if role == "deployer" and client.deploy_only else ""
+    return role if role == "admin" else f"{role} of {', '.join(client.stacks) or 'all stacks'}"
 
 
-def _summary(client: Json) -> str:
-    return f"Valid as {_rights(client)} until {client['ExpiresAt'][:10]}"
+def _summary(client: ClientReport) -> str:
+    return f"Valid as {_rights(client)} until {client.expires_at[:10]}"
 
 
-def _last_use(certificate: Json) -> str:
-    if used_at := certificate.get("LastUsedAt"):
+def _last_use(used_at: str | None) -> str:
+    if used_at:
         return f"{dt.datetime.fromisoformat(used_at).astimezone():%Y-%m-%d %H:%M}"
     return "-"
 
 
-def _validity(certificate: Json) -> str:
-    return f"expires {certificate['ExpiresAt'][:10]}, last used {_last_use(certificate)}"
+def _validity(expires_at: str, used_at: str | None) -> str:
+    return f"expires {expires_at[:10]}, last used {_last_use(used_at)}"
 
 
 @contextlib.contextmanager
@@ -284,24 +327,25 @@ def ls(app: App) -> None:
 
     A certificate is void if the CA was replaced after it was created: use client renew.
     """
-    clients = app.client.get("/swarmlet/clients") or ()
+    listed = ask(app.client, clients.LIST)
     rows = [
         {
-            "Name": client["Name"],
-            "CreatedAt": client["CreatedAt"][:10],
-            "ExpiresAt": client["ExpiresAt"][:10],
-            "LastUsedAt": _last_use(client),
-            "State": "expired" if client["Expired"] else "void" if client["Void"] else "valid",
-            "Role": client.get("Role", "admin"),
-            "Stacks": ",".join(client.get("Stacks") or ()) or "all",
-            "Limit": "deploy-only" if client.get("DeployOnly") else "-",
+            "Name": client.name,
+            "CreatedAt": client.created_at[:10],
+            "ExpiresAt": client.expires_at[:10],
+            "LastUsedAt": _last_use(client.last_used_at),
+            "State": "expired" if client.expired else "void" if client.void else "valid",
+            "Role": client.role or "admin",
+            "Stacks": ",".join(client.stacks) or "all",
+            "Limit": "deploy-only" if client.deploy_only else "-",
         }
-        for client in clients
+        for client in listed
     ]
     print_table(app, COLUMNS, rows, key="Name")
-    for client in clients:
-        for certificate in client.get("Earlier", ()):
-            app.note(f"{client['Name']} also has an earlier certificate: {_validity(certificate)}")
+    for client in listed:
+        for earlier in client.earlier:
+            validity = _validity(earlier.expires_at, earlier.last_used_at)
+            app.note(f"{client.name} also has an earlier certificate: {validity}")
 
 
 @click.command(epilog=example("swarmlet client rm laptop"))
@@ -309,7 +353,7 @@ def ls(app: App) -> None:
 @pass_app
 def rm(app: App, name: tuple[str, ...]) -> None:
     """Revoke the certificates of clients. Their connections end within a second."""
-    remove_each(app, "/swarmlet/clients", name)
+    remove_each(app, clients.REMOVE, name)
 
 
 @click.command(
@@ -327,32 +371,44 @@ def rm(app: App, name: tuple[str, ...]) -> None:
 @click.option("--revoke-earlier", is_flag=True, help="Revoke all but its newest certificate.")
 @click.argument("name", type=CLIENT)
 @pass_app
-def update(app: App, /, name: str, *, all_stacks: bool, **options: Json) -> None:
+def update(  # noqa: PLR0913 - its options
+    app: App,
+    name: str,
+    *,
+    role: str | None,
+    stack: tuple[str, ...],
+    stack_add: tuple[str, ...],
+    stack_rm: tuple[str, ...],
+    all_stacks: bool,
+    deploy_only: bool | None,
+    revoke_earlier: bool,
+) -> None:
     """Change the role or the stacks of a client.
 
     Its certificate stays valid, and its open connections end within a second.
     """
-    stack, deploy_only = options["stack"], options["deploy_only"]
-    if all_stacks and (stack or options["stack_add"] or options["stack_rm"]):
+    if all_stacks and (stack or stack_add or stack_rm):
         raise UsageError(
             "--all-stacks contradicts the options that name stacks", advice="give only one"
         )
-    body = {
-        "Role": options["role"] or "",
-        "Stacks": stack if stack or all_stacks else None,
-        "AddStacks": options["stack_add"],
-        "RemoveStacks": options["stack_rm"],
-        "DeployOnly": deploy_only,
-        "RevokeEarlier": options["revoke_earlier"],
-    }
-    if not (any(body.values()) or all_stacks) and deploy_only is None:
+    change = ClientChange(
+        role=role or "",
+        stacks=stack if stack or all_stacks else None,
+        add_stacks=stack_add,
+        remove_stacks=stack_rm,
+        deploy_only=deploy_only,
+        revoke_earlier=revoke_earlier,
+    )
+    if change == ClientChange():
         raise UsageError("there is nothing to change", advice="give --role, or a --stack option")
-    if deploy_only and not all("DeployOnly" in c for c in app.client.get("/swarmlet/clients")):
+    if deploy_only and any(c.deploy_only is UNSET for c in ask(app.client, clients.LIST)):
         raise _older_manager(_NO_LIMIT)  # it would apply all but this limit
-    answer = _post(app, name, "update", body)
+    with if_route_is_unknown(_older_manager("there is no client update")):
+        changed = ask(app.client, clients.UPDATE, change, id=name)
     app.out(name)
-    print_warnings(app, answer)
-    app.note(f"{name} is now {_rights(answer)}")
+    for warning in changed.warnings:
+        app.warn(warning)
+    app.note(f"{name} is now {_rights(changed)}")
 
 
 @click.command(epilog=example("swarmlet client whoami"))
@@ -361,10 +417,10 @@ def update(app: App, /, name: str, *, all_stacks: bool, **options: Json) -> None
 def whoami(app: App) -> None:
     """Show the name and the rights with which the daemon serves you, and when they end."""
     # In releases without roles, every client is an admin.
-    caller = app.client.find("/swarmlet/whoami") or {"Name": "", "Role": "admin", "Stacks": []}
+    caller = find(app.client, clients.WHOAMI) or CallerReport(name="", role="admin")
     if app.style != "table":
-        print_object(app, caller)
-    else:
-        app.out(f"{caller['Name']}: {_rights(caller)}" if caller["Name"] else _rights(caller))
-        if "ExpiresAt" in caller:
-            app.out(f"this certificate {_validity(caller)}")
+        print_object(app, msgspec.json.decode(msgspec.json.encode(caller)))
+        return
+    app.out(f"{caller.name}: {_rights(caller)}" if caller.name else _rights(caller))
+    if caller.expires_at:
+        app.out(f"this certificate {_validity(caller.expires_at, caller.last_used_at or None)}")

@@ -5,14 +5,21 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
 import click
+import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import STACK, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, parse_option
-from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import ask
 from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import KINDS
+from swarmlet.model.api import grants
+from swarmlet.model.api.grants import (
+    GrantChange,
+    GrantsQuery,
+)
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 
@@ -37,7 +44,7 @@ def _kind_options(function: _F) -> _F:
     return function
 
 
-def _values(options: Mapping[str, Json]) -> dict[str, list[str]]:
+def _values(options: Mapping[str, Json]) -> dict[str, tuple[str, ...]]:
     """The canonical values of the options that were given, by kind. Raises BadValue."""
     values = {}
     for name, kind in KINDS.items():
@@ -47,16 +54,16 @@ def _values(options: Mapping[str, Json]) -> dict[str, list[str]]:
         texts = given if kind.metavar else ["true"]
         if kind.is_single and len(texts) > 1:
             raise BadValue(f"--{name} can be given only once")
-        values[name] = [parse_option(f"--{name}", kind.canonical, text) for text in texts]
+        values[name] = tuple(parse_option(f"--{name}", kind.canonical, text) for text in texts)
     return values
 
 
-def _change(app: App, stack: str, body: Mapping[str, Json]) -> None:
-    if not any(body.values()):
+def _change(app: App, stack: str, change: GrantChange) -> None:
+    if change == GrantChange():
         raise BadValue("no grant is named", advice="add an option such as --port 8080; see --help")
-    reply = app.client.post(f"/swarmlet/stacks/{quote_segment(stack)}/grants", body)
+    reply = ask(app.client, grants.CHANGE, change, name=stack)
     app.out(stack)
-    for warning in reply["Warnings"]:
+    for warning in reply.warnings:
         app.warn(warning)
 
 
@@ -76,7 +83,7 @@ def add(app: App, /, stack: str, **options: Json) -> None:
     The stack need not exist yet. Options can be repeated; a quota or a priority replaces the last.
     With a pattern such as 'pr-*', all matching stacks get the grants, and share the quota.
     """
-    _change(app, stack, {"Add": _values(options)})
+    _change(app, stack, GrantChange(add=_values(options)))
 
 
 @click.command(
@@ -91,7 +98,7 @@ def rm(app: App, /, stack: str, *, remove_all: bool, **options: Json) -> None:
 
     Services that use them keep running, but deployers can then neither change nor enter them.
     """
-    _change(app, stack, {"Remove": _values(options), "RemoveAll": remove_all})
+    _change(app, stack, GrantChange(remove=_values(options), remove_all=remove_all))
 
 
 @click.command(epilog=example("swarmlet grant ls", "swarmlet grant ls shop"))
@@ -105,9 +112,10 @@ def ls(app: App, stack: str | None) -> None:
     """
     query = encode_filters(label=[f"{STACK_LABEL}={stack}"]) if stack else {}  # for the audit log
     rows = [
-        row | {"ID": f"{shlex.quote(row['Stack'])} {_option(row['Kind'], row['Value'])}"}
-        for row in app.client.get("/swarmlet/grants", query)
-        if stack is None or stack_patterns.intersect(stack, row["Stack"])
+        msgspec.to_builtins(row)
+        | {"ID": f"{shlex.quote(row.stack)} {_option(row.kind, row.value)}"}
+        for row in ask(app.client, grants.LIST, GrantsQuery(**query))
+        if stack is None or stack_patterns.intersect(stack, row.stack)
     ]
     print_table(app, COLUMNS, rows, key="ID")
 

@@ -7,11 +7,12 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import ApiNode, decode
+from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_duration_option, parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
+from swarmlet.client.typed import decode
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
 from swarmlet.runtime.plain_text import file_text, one_line

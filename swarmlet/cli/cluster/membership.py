@@ -14,11 +14,12 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import require_support
 from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, spec_sections
-from swarmlet.cli.common.api_objects import ApiNode, decode
+from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.node.reports import volume_losses
 from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks
 from swarmlet.host.core.facts import HostFacts

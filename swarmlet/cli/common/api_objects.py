@@ -4,13 +4,12 @@ A command that prints an object whole, or writes it back, keeps its JSON for tha
 the fields that they do not know.
 """
 
-import threading
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import field
 
-from swarmlet.cli.errors import CliError
+from swarmlet.client.typed import decode
 from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import docker_name
@@ -236,19 +235,3 @@ class ApiNode(_Part, frozen=True):
 
 #: The dashboard runs commands in threads, and msgspec can crash if two are the first to use a type.
 _PREPARED: Final = msgspec.json.Decoder(tuple[ApiService, ApiTask, ApiNode])
-
-#: Does the same for every other type that a command passes to :func:`decode`.
-_DECODING: Final = threading.Lock()
-
-
-def decode(answer: Json, kind: type[T]) -> T:
-    """Give a type to an answer of the API. Raises CliError."""
-    try:
-        with _DECODING:
-            return msgspec.convert(answer, kind)
-    except msgspec.ValidationError as error:
-        raise CliError(
-            "this command does not understand the daemon's answer",
-            why=str(error),
-            advice="use the same release of swarmlet as the daemon",
-        ) from error

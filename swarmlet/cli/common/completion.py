@@ -15,10 +15,11 @@ from click.shell_completion import CompletionItem
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago, services, tasks
-from swarmlet.cli.common.api_objects import ApiNode, decode
+from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.output import count_of
-from swarmlet.client.typed import ask
+from swarmlet.client.typed import ask, decode
 from swarmlet.display.cells import short_image
+from swarmlet.model.api import clients, https, notifications
 from swarmlet.model.work import LIST_WORK, WorkQuery
 
 #: Seconds for fetching the candidates. They include a first login by ssh, from far away.
@@ -180,18 +181,18 @@ def _files(path: str) -> Callable[[App], Iterable[Completion]]:
 
 
 def _clients(app: App) -> Iterable[Completion]:
-    for client in app.client.get("/swarmlet/clients"):
-        yield client["Name"], f"until {client['ExpiresAt'][:10]}"
+    for client in ask(app.client, clients.LIST):
+        yield client.name, f"until {client.expires_at[:10]}"
 
 
 def _receivers(app: App) -> Iterable[Completion]:
-    for receiver in app.client.get("/swarmlet/notifications")["Receivers"]:
-        yield receiver["Name"], receiver["Address"]
+    for receiver in ask(app.client, notifications.SHOW).receivers:
+        yield receiver.name, receiver.address
 
 
 def _certificates(app: App) -> Iterable[Completion]:
-    for certificate in app.client.get("/swarmlet/certificates"):
-        yield certificate["Host"], certificate["State"]
+    for certificate in ask(app.client, https.CERTIFICATES):
+        yield certificate.host, certificate.state
 
 
 def _work(app: App) -> Iterable[Completion]:

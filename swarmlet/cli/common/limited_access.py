@@ -1,8 +1,11 @@
 """Checks permissions up front, so that a command is not refused after half of its changes."""
 
+import msgspec
+
 from swarmlet.cli.app import App
 from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.client.dial import TlsAddress
+from swarmlet.model.api.grants import CHECK_CHANGES, Changes
 from swarmlet.model.json_types import Json
 
 
@@ -23,7 +26,8 @@ def ask_first(app: App, path: str, body: Json) -> Json:
         return None
 
 
-def require_allowed(app: App, **changes: Json) -> None:
-    """Raise RemoteError unless the caller may make all changes, such as ``Services=names``."""
-    if "Stacks" in changes or sum(map(len, changes.values())) > 1:
-        ask_first(app, "/swarmlet/changes/check", changes)
+def require_allowed(app: App, changes: Changes) -> None:
+    """Raise RemoteError unless the caller may make all of these changes."""
+    # A single request is refused as a whole anyway.
+    if changes.stacks or sum(map(len, msgspec.structs.astuple(changes))) > 1:
+        ask_first(app, CHECK_CHANGES.path, msgspec.to_builtins(changes))

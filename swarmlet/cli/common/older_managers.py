@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping, Sequence
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.hooks import hook_labels
 from swarmlet.model.https.routes import is_option

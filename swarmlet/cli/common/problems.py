@@ -4,14 +4,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
 
-import msgspec
-
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
 from swarmlet.client.api import RemoteError
+from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
-from swarmlet.model import older_texts
-from swarmlet.model.objects import NodeCause
+from swarmlet.model.api.problems import LIST_PROBLEMS, ApiProblem
 from swarmlet.model.problems import ProblemKind, Severity
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
@@ -20,32 +18,6 @@ from swarmlet.runtime.plain_text import one_line
 _TIMEOUT: Final = 20.0
 
 _RANKS: Final = {severity.name.lower(): severity.value for severity in Severity}
-
-
-class ApiProblem(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """An entry of ``/swarmlet/problems``. Managers of 0.3 send no severity and no advice."""
-
-    id: str = msgspec.field(name="ID")
-    kind: str
-    object: str
-    stack: str = ""
-    service: str = ""
-    since: str | None = None
-    title: str
-    reason: str
-    severity: str = ""
-    advice: str = ""
-    caused_by: tuple[str, ...] = ()
-    #: The cause in the status of the node that has the problem, or "". Unset from 0.3 and 0.4.
-    node_cause: str | msgspec.UnsetType = msgspec.UNSET
-
-    @property
-    def is_state_differing(self) -> bool:
-        """Whether the problem is a manager whose state differs from that of the others."""
-        cause: str | msgspec.UnsetType | None = self.node_cause
-        if cause is msgspec.UNSET:
-            cause = older_texts.node_cause(self.reason, is_ready=True)
-        return cause == NodeCause.STATE_DIFFERS
 
 
 class ProblemReport(NamedTuple):
@@ -92,7 +64,7 @@ def fetch_problems(app: App, *, is_older: bool = False) -> ProblemReport:
     doubts: list[str] = []
     with closing(app.client_with_timeout(timeout=_TIMEOUT)) as client:
         client.on_stale = doubts.append
-        found = msgspec.convert(client.get("/swarmlet/problems"), list[ApiProblem])
+        found = ask(client, LIST_PROBLEMS)
         if is_older:
             client.get("/nodes")
     # The daemon lists effects beside their cause, where a warning can precede another outage.

@@ -5,14 +5,17 @@ from contextlib import suppress
 
 from swarmlet.cli.app import App, for_each_name
 from swarmlet.client.api import Client, RemoteError, quote_segment
+from swarmlet.client.typed import ask
+from swarmlet.model.api_routes import Nothing, TypedRoute
 from swarmlet.model.json_types import Json
 
 
-def remove_each(app: App, path: str, names: Sequence[str]) -> None:
-    """Remove objects that the API finds only by their whole names, and print these."""
+def remove_each(app: App, route: TypedRoute[Nothing, Nothing], names: Sequence[str]) -> None:
+    """Remove objects by a route whose last segment is their whole name, and print these."""
+    segment = route.path.rpartition("/")[2].strip("{}")
 
     def remove(name: str) -> None:
-        app.client.delete(f"{path}/{quote_segment(name)}")
+        ask(app.client, route, **{segment: name})
         app.out(name)
 
     for_each_name(app, names, remove)

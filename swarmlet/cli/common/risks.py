@@ -1,19 +1,16 @@
 """Fetches the cluster's risks, prints them, and accepts them."""
 
 from collections.abc import Collection
-from typing import Final
-
-import msgspec
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.older_managers import is_before_0_5
 from swarmlet.cli.common.polling import retry_on_conflict
+from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
-from swarmlet.model.risks import ACCEPTED, MAX_SHOWN, Risk
+from swarmlet.model.api.problems import LIST_RISKS
+from swarmlet.model.risks import ACCEPTED, MAX_SHOWN
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
-
-RISKS_PATH: Final = "/swarmlet/risks"
 
 
 def print_risks(app: App) -> None:
@@ -22,11 +19,11 @@ def print_risks(app: App) -> None:
     They go to stderr, because scripts compare the output of ``status`` with "No problems."
     """
     try:
-        listed = [] if is_before_0_5(app) else app.client.get(RISKS_PATH)
+        listed = [] if is_before_0_5(app) else ask(app.client, LIST_RISKS)
     except SwarmletError as error:
         app.warn(f"the risks were not checked: {error.message}")
         return
-    risks = [risk for risk in msgspec.convert(listed, list[Risk]) if not risk.is_accepted]
+    risks = [risk for risk in listed if not risk.is_accepted]
     for number, risk in enumerate(risks[:MAX_SHOWN], 1):
         text = f": {risk.title}; fix: {risk.advice}"
         if risk.acceptance:

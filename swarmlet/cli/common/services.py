@@ -5,13 +5,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.client.api import encode_filters, if_route_is_unknown, quote_segment
+from swarmlet.client.typed import ask, decode, find
 from swarmlet.display import ports
 from swarmlet.display.cells import format_mode, mode_of, short_image
 from swarmlet.model import autoscaling
+from swarmlet.model.api.services import CHECK_START, START, STOP, StartQuery
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
@@ -67,17 +69,18 @@ def set_stopped(app: App, service_id: str, *, stopped: bool, force: bool = False
         "this manager's release of swarmlet cannot stop and start services",
         advice="upgrade swarmlet on all managers, or use swarmlet service scale",
     )
-    verb = "stop" if stopped else "start"
     with if_route_is_unknown(too_old):
-        path = f"/swarmlet/services/{quote_segment(service_id)}/{verb}"
-        app.client.post(f"{path}?force=true" if force else path)
+        if stopped:
+            ask(app.client, STOP, id=service_id)
+        else:
+            ask(app.client, START, StartQuery(force=force), id=service_id)
 
 
 def require_startable(app: App, services: Iterable[ApiService]) -> None:
     """Raise RemoteError if a stopped service lacks its data, before any of them is changed."""
     for service in services:
         if service.stopped:
-            app.client.find(f"/swarmlet/services/{quote_segment(service.id)}/start")
+            find(app.client, CHECK_START, id=service.id)
 
 
 def _natural_sort_key(name: str) -> list[tuple[int, str]]:

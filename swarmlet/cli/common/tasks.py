@@ -5,9 +5,10 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask, decode
+from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask
 from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED, short_image
 from swarmlet.display.ports import single_port
 from swarmlet.errors import SwarmletError

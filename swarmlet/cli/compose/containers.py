@@ -3,10 +3,11 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.cli.common.api_objects import ApiService, ApiTask, decode
+from swarmlet.cli.common.api_objects import ApiService, ApiTask
 from swarmlet.cli.common.services import ports_by_address
 from swarmlet.cli.common.task_lookup import RUNNING
 from swarmlet.client.api import Client, encode_filters
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.model.compose_names import container_name
 from swarmlet.model.publish_addresses import ANY_IPV4

@@ -8,7 +8,7 @@ import click
 
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import is_before_0_5
@@ -24,6 +24,8 @@ from swarmlet.cli.stacks.config import load_stack
 from swarmlet.cli.stacks.data_advice import Advice
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove
+from swarmlet.client.typed import decode
+from swarmlet.model.api.grants import Changes
 from swarmlet.model.hooks import PRE_STOP, hooks_of
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
@@ -49,7 +51,7 @@ def stop(app: App, names: tuple[str, ...]) -> None:
 def stop_in_order(app: App, project: ComposeProject, names: Iterable[str]) -> None:
     """Stop those of the services that are deployed, and wait until they have ended."""
     chosen = {name: project.deployed[name].details for name in names if name in project.deployed}
-    require_allowed(app, Services=[service.id for service in chosen.values()])
+    require_allowed(app, Changes(services=tuple(service.id for service in chosen.values())))
     full_names = {service.spec.name for service in chosen.values()}
     # A sidecar ends with its main service, and cannot be stopped before it.
     own = [
@@ -129,7 +131,9 @@ def rm(app: App, names: tuple[str, ...], *, stops: bool) -> None:
     def look() -> Removal:
         deployed = [name for name in project.named or project.enabled if name in project.deployed]
         leaving = [name for name in deployed if stops or not _is_active(app, project, name)]
-        require_allowed(app, Services=[project.deployed[name].details.id for name in leaving])
+        require_allowed(
+            app, Changes(services=tuple(project.deployed[name].details.id for name in leaving))
+        )
         return _prepare(app, project, _Choice(leaving))
 
     def look_again() -> Removal:
@@ -159,10 +163,12 @@ def _choose(app: App, project: ComposeProject, how: Json) -> _Choice:
     leaving = [name for name in project.deployed if name not in staying]
     volumes = _own_volumes(app, project, meant, staying) if how["volumes"] else []
     if is_whole:
-        require_allowed(app, Stacks=[project.name], StackVolumes=[project.name] if volumes else [])
+        require_allowed(
+            app, Changes(stacks=(project.name,), stack_volumes=(project.name,) if volumes else ())
+        )
     else:
         ids = [project.deployed[name].details.id for name in leaving]
-        require_allowed(app, Services=ids, Volumes=volumes)
+        require_allowed(app, Changes(services=tuple(ids), volumes=tuple(volumes)))
     forgets_images = is_whole and (how["volumes"] or how["rmi"] == "all")
     return _Choice(leaving, volumes, is_whole, forgets_images)
 

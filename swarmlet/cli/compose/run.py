@@ -7,7 +7,6 @@ import click
 from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.options import FILE, HUSH
 from swarmlet.cli.compose import deploying, run_mounts
 from swarmlet.cli.compose import options as flags
@@ -22,6 +21,7 @@ from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.task.run import ENTRYPOINT, WRITE_VOLUMES, parse_entrypoint, run_one_off
+from swarmlet.client.typed import decode
 from swarmlet.model.json_types import Json
 from swarmlet.model.one_offs import OneOffRequest
 from swarmlet.model.sidecars import main_name_in

@@ -8,10 +8,14 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common.options import ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client.api import quote_segment
-from swarmlet.model.json_types import Json
+from swarmlet.client.typed import ask
+from swarmlet.model.api import https
+from swarmlet.model.api.https import (
+    ListedCertificate,
+    OrderedName,
+)
+from swarmlet.model.api_routes import Nothing, TypedRoute
 
-_PATH: Final = "/swarmlet/certificates"
 _CERTIFICATE: Final = ObjectNameType("certificate")
 
 _COLUMNS: Final = (
@@ -29,20 +33,20 @@ _COLUMNS: Final = (
 @pass_app
 def ls(app: App) -> None:
     """List the certificates of routes, and why one is missing."""
-    rows = [_row(certificate) for certificate in app.client.get(_PATH)]
+    rows = [_row(certificate) for certificate in ask(app.client, https.CERTIFICATES)]
     print_table(app, _COLUMNS, rows, key="Name")
 
 
-def _row(certificate: Json) -> TableRow:
+def _row(certificate: ListedCertificate) -> TableRow:
     return {
-        "Name": certificate["Host"],
-        "State": certificate["State"],
-        "Source": certificate["Source"],
-        "Issuer": certificate["Issuer"],
-        "Fingerprint": certificate["Fingerprint"],
-        "Expires": (certificate["ExpiresAt"] or "").partition("T")[0],
-        "Renewal": (certificate["RenewAt"] or "").partition("T")[0],
-        "Details": certificate["Message"],
+        "Name": certificate.host,
+        "State": certificate.state,
+        "Source": certificate.source,
+        "Issuer": certificate.issuer,
+        "Fingerprint": certificate.fingerprint,
+        "Expires": (certificate.expires_at or "").partition("T")[0],
+        "Renewal": (certificate.renew_at or "").partition("T")[0],
+        "Details": certificate.message,
     }
 
 
@@ -58,7 +62,7 @@ def root(app: App) -> None:
     A browser that trusts it accepts any site that the cluster signs, under any name. So trust it
     only for single commands, or in a browser profile for this purpose.
     """
-    app.out(app.client.get(f"{_PATH}/root")["Certificate"].strip())
+    app.out(ask(app.client, https.ROOT).certificate.strip())
 
 
 @click.command(epilog=example("swarmlet certificate retry shop.example.com"))
@@ -66,7 +70,7 @@ def root(app: App) -> None:
 @pass_app
 def retry(app: App, names: tuple[str, ...]) -> None:
     """Order the certificates of names again now, after a failure."""
-    for_each_name(app, names, partial(_ask_leader, app, "retry", "the leader tries again"))
+    for_each_name(app, names, partial(_ask_leader, app, https.RETRY, "the leader tries again"))
 
 
 @click.command(epilog=example("swarmlet certificate renew shop.example.com"))
@@ -77,10 +81,9 @@ def renew(app: App, names: tuple[str, ...]) -> None:
 
     The old certificates are not revoked. Let's Encrypt issues five a week for one name.
     """
-    for_each_name(app, names, partial(_ask_leader, app, "renew", "its renewal is due"))
+    for_each_name(app, names, partial(_ask_leader, app, https.RENEW, "its renewal is due"))
 
 
-def _ask_leader(app: App, action: str, outcome: str, name: str) -> None:
-    reply = app.client.post(f"{_PATH}/{quote_segment(name)}/{action}") or {}
-    ordered = reply.get("Host", name)  # the wildcard, for a name that uses its certificate
+def _ask_leader(app: App, route: TypedRoute[Nothing, OrderedName], outcome: str, name: str) -> None:
+    ordered = ask(app.client, route, host=name).host or name
     app.note(f"{ordered}: {outcome}; swarmlet certificate ls shows the result")

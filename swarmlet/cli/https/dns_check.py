@@ -4,11 +4,14 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final
 
-import msgspec
-
 from swarmlet.cli.app import App
 from swarmlet.cli.common.older_managers import is_before_0_5, require_0_5
+from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api import https
+from swarmlet.model.api.https import (
+    DnsQuery,
+)
 from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE, DnsDomain, LegoVerdict
 
 #: In seconds; longer than the managers take to give up.
@@ -43,7 +46,6 @@ def check_dns_settings(app: App, changes: Mapping[str, str]) -> None:
 def _ask_managers(app: App, entry: DnsDomain, image: str) -> dict[str, LegoVerdict]:
     if is_before_0_5(app):
         return {"the manager": LegoVerdict(unchecked="runs an older version")}
-    query = {"dns": f"{entry.domain}={entry.provider}:{entry.secret}", "image": image}
+    query = DnsQuery(f"{entry.domain}={entry.provider}:{entry.secret}", image)
     client = app.client_with_timeout(timeout=_TIMEOUT)
-    reply = client.post("/swarmlet/certificates/check-dns", query=query)
-    return msgspec.convert(reply, dict[str, LegoVerdict])
+    return ask(client, https.CHECK_DNS, query)

@@ -5,7 +5,6 @@ from contextlib import closing, suppress
 from typing import Final
 
 import click
-import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FilterValues, list_options
@@ -13,10 +12,15 @@ from swarmlet.cli.common.polling import POLL
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems_or_doubt
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import is_unknown_route
+from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import NOTE, OK, PROBLEM, WARNING
 from swarmlet.host.core.network_checks import CheckResult
 from swarmlet.model import older_texts
+from swarmlet.model.api import https
+from swarmlet.model.api.https import (
+    RoutesQuery,
+)
 from swarmlet.model.https import http2
 from swarmlet.model.https.reports import (
     InactiveLabels,
@@ -113,11 +117,15 @@ def _print_findings(app: App, reports: Sequence[RoutesReport], listed: ProblemRe
         app.note(one_line(line))
 
 
-def fetch_report(app: App, path: str = "/swarmlet/routes", **filters: str) -> RoutesReport:
+def fetch_report(app: App, *, service: str = "", stack: str = "") -> RoutesReport:
     """Fetch the status of all routes, or of those of a ``service`` or a ``stack``."""
-    query = {key: name for key, name in filters.items() if name}
     with closing(app.client_with_timeout(timeout=_TIMEOUT)) as client:
-        return msgspec.convert(client.get(path, query), RoutesReport)
+        return ask(client, https.ROUTES, RoutesQuery(service, stack or None))
+
+
+def _fetch_own_proxy(app: App) -> RoutesReport:
+    with closing(app.client_with_timeout(timeout=_TIMEOUT)) as client:
+        return ask(client, https.PROXY)
 
 
 def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> TableRow:
@@ -242,7 +250,7 @@ def route_findings(app: App, listed: ProblemReport, *, cluster: bool) -> list[Ch
     report = own = RoutesReport()
     with suppress(SwarmletError):  # an older daemon has neither route, and a worker only the first
         if not cluster:
-            own = fetch_report(app, "/swarmlet/proxy")
+            own = _fetch_own_proxy(app)
         report = fetch_report(app)
         own = report if cluster else own
     findings = [finding for node in own.nodes if (finding := _proxy_finding(node))]

@@ -14,6 +14,8 @@ from typing import IO, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import CliError
+from swarmlet.client.typed import find
+from swarmlet.model.api.clients import WHOAMI
 from swarmlet.model.constraints import normalize_architecture
 from swarmlet.model.images.store import INDEX_TYPES
 from swarmlet.model.json_types import Json
@@ -42,8 +44,8 @@ class EngineCli:
                 f"unix://{engine}" if os.access(engine, os.W_OK) else api
             )
         elif os.environ.get("DOCKER_HOST") == str(app.client.path) and is_limited(app):
-            caller = app.client.find("/swarmlet/whoami")
-            if caller and caller["Role"] != "admin":  # only admins may use a manager's engine
+            caller = find(app.client, WHOAMI)
+            if caller and caller.role != "admin":  # only admins may use a manager's engine
                 for name in ("DOCKER_HOST", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"):
                     self._environment.pop(name, None)
 

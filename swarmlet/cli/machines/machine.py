@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiNode, decode
+from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.errors import CliError, PartialFailure, render_error
 from swarmlet.cli.machines import bundle, ssh
 from swarmlet.cli.machines.core.facts import (
@@ -25,6 +25,7 @@ from swarmlet.cli.machines.core.facts import (
 from swarmlet.cli.machines.core.plan import ClusterNode, is_newer
 from swarmlet.cli.system.install import VERSIONS
 from swarmlet.client.dial import SshAddress
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import HostCheckResult
 from swarmlet.model.json_types import Json

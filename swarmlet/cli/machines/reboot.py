@@ -28,8 +28,9 @@ from swarmlet.cli.machines.ssh import LoginFailed, last_line
 from swarmlet.cli.node.change import edit_node, wait_for_load_balancers, wait_until_drained
 from swarmlet.cli.node.reports import reboot_outlook, visitors
 from swarmlet.cli.node.show import get_node
-from swarmlet.client.api import quote_segment
+from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.nodes import LEAD
 from swarmlet.model.json_types import Json
 from swarmlet.model.reboots import PROGRESS, Outlook, Reboot
 from swarmlet.runtime.clock import utc_now
@@ -326,7 +327,7 @@ class RollingReboot:
         plan.check_quorum_without(node, nodes)
         others = [n for n in nodes if n.manager_address and n.is_up and n.id != node.id]
         if others and any(n.is_leader and n.id == node.id for n in nodes):
-            self._app.client.post(f"/swarmlet/nodes/{quote_segment(others[0].id)}/lead")
+            ask(self._app.client, LEAD, id=others[0].id)
         machine.report("rebooting", done=False)
         self._app.close()  # its connection may lead through this machine
         with suppress(LoginFailed):  # the machine may go down before it answers

@@ -12,7 +12,6 @@ import msgspec
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.common.removal import note_removal
 from swarmlet.cli.errors import CliError, DidNotConverge, UsageError
@@ -31,6 +30,7 @@ from swarmlet.cli.node import reports
 from swarmlet.cli.node.change import NODES, set_spec, wait_until_drained
 from swarmlet.cli.node.show import get_node
 from swarmlet.client.api import quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.ids import ENGINE_ID

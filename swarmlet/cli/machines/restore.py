@@ -16,8 +16,10 @@ from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import BadValue, CliError, UsageError
 from swarmlet.cli.machines.machine import Machine, run_on_each
 from swarmlet.cli.system import backup
+from swarmlet.client.typed import decode
+from swarmlet.model.api import recovery
+from swarmlet.model.api_routes import Reply, TypedRoute
 from swarmlet.model.cluster_backups import layout
-from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.recovery import FoundBackup, RecoveryRequest, RecoveryStatus
@@ -103,15 +105,17 @@ def _warn_of_copies(app: App, place: str, machines: Sequence[Machine]) -> None:
         )
 
 
-def _post(machine: Machine, step: str, request: RecoveryRequest) -> Json:
+def _post(
+    machine: Machine, route: TypedRoute[RecoveryRequest, Reply], request: RecoveryRequest
+) -> Reply:
     body = msgspec.to_builtins(request)
-    return machine.call_api("POST", f"/swarmlet/recovery/{step}", body, timeout=_READ_WITHIN)
+    return decode(machine.call_api("POST", route.path, body, timeout=_READ_WITHIN), route.reply)
 
 
 def survey(app: App, first: Machine, request: RecoveryRequest) -> FoundBackup:
     """Have a machine read the backup, and say what it holds."""
     with app.note_if_slow(f" · {first.name}: reading {one_line(request.source)} …"):
-        found = msgspec.convert(_post(first, "survey", request), FoundBackup)
+        found = _post(first, recovery.SURVEY, request)
     app.note(f"\nFound the cluster {one_line(found.cluster_name)} in {one_line(request.source)}:")
     rows = list(_describe(found))
     width = min(max(len(title) for title, _ in rows), _TITLE_WIDTH)
@@ -163,14 +167,14 @@ def with_subnets(request: RecoveryRequest, machines: Sequence[Machine]) -> Recov
 def begin(first: Machine, request: RecoveryRequest, found: FoundBackup) -> None:
     """Make a machine the only manager of the cluster that was found, with its services stopped."""
     # By its ID: the real cluster beside a rehearsal may have saved a later state meanwhile.
-    _post(first, "begin", replace(request, backup=found.id))
+    _post(first, recovery.BEGIN, replace(request, backup=found.id))
     # Its checks come later, while the data is loaded.
     first.node = replace(first.node, is_member=True, is_manager=True)
     first.report("restored the cluster's state")
 
 
 def read_status(manager: Machine) -> RecoveryStatus:
-    return msgspec.convert(manager.call_api("GET", "/swarmlet/recovery"), RecoveryStatus)
+    return decode(manager.call_api("GET", recovery.SHOW.path), recovery.SHOW.reply)
 
 
 def require_same(app: App, manager: Machine, request: RecoveryRequest) -> None:
@@ -205,4 +209,4 @@ def require_same(app: App, manager: Machine, request: RecoveryRequest) -> None:
 
 def load(manager: Machine) -> None:
     """Tell the cluster that its machines are there. It does the rest by itself."""
-    manager.call_api("POST", "/swarmlet/recovery/load")
+    manager.call_api("POST", recovery.LOAD.path)

@@ -3,8 +3,6 @@
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-import msgspec
-
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.polling import poll
@@ -14,8 +12,10 @@ from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.https.route import fetch_report
 from swarmlet.cli.service import wait
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
+from swarmlet.client.typed import ask
 from swarmlet.display.cells import HALTED
 from swarmlet.model import rehearsal
+from swarmlet.model.api import clients, recovery
 from swarmlet.model.https.reports import NameState, ProxyState, RouteReport, RoutesReport
 from swarmlet.model.paths import name_first
 from swarmlet.model.recovery import Chore, RecoveryStatus
@@ -79,11 +79,7 @@ def finish(app: App, context: str, addresses: Sequence[str]) -> None:
 
 def _wait_for_data(app: App) -> RecoveryStatus:
     shown = set[str]()
-
-    def read() -> RecoveryStatus:
-        return msgspec.convert(app.client.get("/swarmlet/recovery"), RecoveryStatus)
-
-    for status in poll(app, read):
+    for status in poll(app, lambda: ask(app.client, recovery.SHOW)):
         lines = [f" ✓ {line}" for line in status.loaded] + [
             f" · {line} …" for line in status.loading
         ]
@@ -241,7 +237,7 @@ def _access_chores(app: App) -> Iterator[Chore]:
     published = sorted(s.spec.name for s in list_services(app) if s.endpoint.ports)
     if published:
         yield Chore(text=f"give the clients of {name_first(published, _NAMED)} the new addresses")
-    if names := sorted(client["Name"] for client in app.client.get("/swarmlet/clients") or ()):
+    if names := sorted(client.name for client in ask(app.client, clients.LIST)):
         yield Chore(
             text=f"give the new managers' addresses to the clients: {name_first(names, _NAMED)}",
             advice="for each: swarmlet client renew NAME --credential",

@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import urlencode
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, ApiTask, decode
+from swarmlet.cli.common.api_objects import ApiService, ApiTask
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.diagnostics import CHECK_PATH, ChecksFailed
@@ -21,6 +21,7 @@ from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.core.traffic import ClientPath
 from swarmlet.cli.machines.machine import Machine, try_each
 from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget

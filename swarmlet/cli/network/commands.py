@@ -21,6 +21,7 @@ from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.model.api.grants import Changes
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.json_types import Json
 
@@ -154,7 +155,7 @@ def rm(app: App, network: tuple[str, ...], *, force: bool) -> None:
         for name in network
         if not (force and is_limited(app)) or app.client.find(f"/networks/{quote_segment(name)}")
     ]
-    require_allowed(app, Networks=present)
+    require_allowed(app, Changes(networks=tuple(present)))
     for_each_name(app, network, remove)
 
 

@@ -8,7 +8,7 @@ import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context, polling, tasks
-from swarmlet.cli.common.api_objects import ApiNode, decode
+from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.labels import warn_of_ignored_labels
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
@@ -17,6 +17,8 @@ from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node import reports
 from swarmlet.cli.node.show import get_node, resolve_node
 from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.client.typed import ask, decode
+from swarmlet.model.api.nodes import LEAD
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause
 from swarmlet.model.volumes.reports import DrainWait
@@ -122,7 +124,7 @@ def demote(app: App, node: tuple[str, ...]) -> None:
 @pass_app
 def lead(app: App, node: str) -> None:
     """Make a manager the leader, for example before you stop the present leader."""
-    app.client.post(f"/swarmlet/nodes/{quote_segment(get_node(app, node).id)}/lead")
+    ask(app.client, LEAD, id=get_node(app, node).id)
     app.out(f"Node {node} is the leader.")
 
 

@@ -6,11 +6,12 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import tasks
-from swarmlet.cli.common.api_objects import ApiNode, decode
+from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.options import INSPECT_FORMAT, NO_RESOLVE, NODE, FilterValues, list_options
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import format_labels
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_some

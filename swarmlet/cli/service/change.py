@@ -8,7 +8,7 @@ import click
 from swarmlet.cli import secret
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services, values
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import require_support
@@ -22,7 +22,10 @@ from swarmlet.cli.headings import CommandWithHeadings
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.service import edit, editor, flags, logins, registry, wait
 from swarmlet.client.api import quote_segment
+from swarmlet.client.typed import ask, decode
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.grants import Changes
+from swarmlet.model.api.services import OVERRIDE
 from swarmlet.model.https.routes import labels_by_route
 from swarmlet.model.json_types import Json
 from swarmlet.model.releases import PROMOTE, STEPS
@@ -283,7 +286,7 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
         app.out(f"{name} scaled to {replicas[name]}")
         done.append(str(services.get_service(app, name)["ID"]))
 
-    require_allowed(app, Replicas={name: int(count) for name, count in replicas.items()})
+    require_allowed(app, Changes(replicas={name: int(count) for name, count in replicas.items()}))
     for_each_name(app, list(replicas), scale_service)
     if not detach:
         _wait_and_report(app, done, limit, "swarmlet service ls", scaling=True)
@@ -366,8 +369,7 @@ def override(app: App, service: str) -> None:
     So does a drain that waits because no other node can start a task. This may take the
     application down. Later work waits again.
     """
-    ident = quote_segment(services.get_service(app, service)["ID"])
-    names = app.client.post(f"/swarmlet/services/{ident}/override")["Tasks"]
+    names = ask(app.client, OVERRIDE, id=services.get_service(app, service)["ID"]).tasks
     app.out(f"{', '.join(dict.fromkeys(names))} may stop now.")
 
 
@@ -376,7 +378,7 @@ def override(app: App, service: str) -> None:
 @pass_app
 def rm(app: App, service: tuple[str, ...]) -> None:
     """Remove services and stop their tasks."""
-    require_allowed(app, Services=service)
+    require_allowed(app, Changes(services=service))
     removed: list[ServiceSpec] = []
 
     def remove(name: str) -> None:

@@ -5,9 +5,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.service import older_health
 from swarmlet.client.api import Client, encode_filters, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.model import autoscaling
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import TaskState

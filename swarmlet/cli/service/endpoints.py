@@ -8,11 +8,12 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask, decode
+from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask
 from swarmlet.cli.common.options import FORMAT, SERVICE
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.display.ports import port_ranges
 from swarmlet.model.basic_labels import WEIGHT

@@ -6,8 +6,9 @@ manager's own rules.
 
 from msgspec.structs import replace
 
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.client.api import Client, encode_filters
+from swarmlet.client.typed import decode
 from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import UpdateCause, UpdateState, UpdateStatus

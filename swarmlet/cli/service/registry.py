@@ -16,6 +16,7 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.service.image_lookups import LOGIN_HEADER, look_up, look_up_one
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.api.services import RENEW_LOGIN
 from swarmlet.model.image_lookups import Answer, Lookup, Question
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference, refuses_login
 from swarmlet.model.json_types import Json
@@ -348,7 +349,7 @@ def _warn_of_copies(app: App, problems: Json) -> None:
 
 def send_login(app: App, service_id: str, headers: RegistryHeaders) -> None:
     """Give a service the login in ``headers``, and change nothing else. Raises RemoteError."""
-    app.client.post(f"/swarmlet/services/{quote_segment(service_id)}/login", headers=headers)
+    app.client.post(RENEW_LOGIN.target(id=service_id), headers=headers)
 
 
 def renew_login(app: App, service: ApiService, headers: RegistryHeaders) -> bool:

@@ -6,7 +6,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, services, tasks
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.history import HistoryView, describe_origin, diff_option
 from swarmlet.cli.common.options import (
@@ -21,6 +21,7 @@ from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_service
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.display.changes import (
     NOT_STORED,
     author_cells,

@@ -8,7 +8,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, task_lookup
-from swarmlet.cli.common.api_objects import ApiObject, ApiService, ApiTask, decode
+from swarmlet.cli.common.api_objects import ApiObject, ApiService, ApiTask
 from swarmlet.cli.common.options import SERVICE, TASK
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.problems import fetch_problems_or_doubt
@@ -16,6 +16,7 @@ from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import failure_log_tail
 from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import SIDECAR_LABEL

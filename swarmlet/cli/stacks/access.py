@@ -4,17 +4,18 @@ import copy
 from collections.abc import Mapping, Sequence
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiObject, decode
+from swarmlet.cli.common.api_objects import ApiObject
 from swarmlet.cli.common.limited_access import ask_first, is_limited
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.stacks import config, secrets
 from swarmlet.cli.stacks.config import LoadedStack
-from swarmlet.cli.stacks.history import stack_path
+from swarmlet.client.typed import decode
 from swarmlet.errors import NotAllowed
+from swarmlet.model.api.grants import CHECK_STACK
 from swarmlet.model.json_types import Json
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stack_reports import DeniedSetting, StackCheck
+from swarmlet.model.stack_reports import DeniedSetting
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -38,9 +39,9 @@ def check_stack(app: App, loaded: LoadedStack, name: str, *, prune: bool) -> dic
     for file in files:
         if file.body:
             body.setdefault(f"{file.kind.noun.title()}s", []).append(file.body | {"Data": ""})
-    if (reply := ask_first(app, stack_path(name, "check"), body)) is None:
+    if (reply := ask_first(app, CHECK_STACK.target(name=name), body)) is None:
         return {}
-    check = decode(reply, StackCheck)
+    check = decode(reply, CHECK_STACK.reply)
     _raise_denials(name, check.denials, check.denial_count)
     for warning in check.warnings:
         app.warn(warning)

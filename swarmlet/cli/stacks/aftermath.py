@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, ApiTask, decode
+from swarmlet.cli.common.api_objects import ApiService, ApiTask
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.common.tasks import fetch_tasks
@@ -15,6 +15,7 @@ from swarmlet.cli.service.wait import print_failure_log
 from swarmlet.cli.stacks import rollback
 from swarmlet.cli.stacks.history import read_history
 from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.display.changes import OPEN_STATES
 from swarmlet.errors import SwarmletError

@@ -4,12 +4,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import EditableService, decode
+from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.older_managers import require_idle_creation, require_support
 from swarmlet.cli.common.services import ports_by_address
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks.effects import find_effects
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import HALTED
 from swarmlet.display.ports import port_ranges
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range

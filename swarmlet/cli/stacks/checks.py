@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiService, EditableService, decode
+from swarmlet.cli.common.api_objects import ApiService, EditableService
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stacks import (
     compose_projects,
@@ -14,6 +14,7 @@ from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.privileges import require_privileges
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
 from swarmlet.model import sidecars
 from swarmlet.model.network_policies.groups import had_closed_host, host_problem

@@ -7,7 +7,7 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services as listing
 from swarmlet.cli.common import tasks
-from swarmlet.cli.common.api_objects import ApiObject, ApiService, EditableService, decode
+from swarmlet.cli.common.api_objects import ApiObject, ApiService, EditableService
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.options import NO_RESOLVE, STACK, TIMEOUT, YES, FilterValues, list_options
@@ -19,6 +19,8 @@ from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stacks import data, networks, removal, secrets
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import decode
+from swarmlet.model.api.grants import Changes
 from swarmlet.model.json_types import Json
 from swarmlet.model.stack_plans import Cleanup
 from swarmlet.model.volumes.reports import DataKind
@@ -135,5 +137,5 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
             data.name_what_stays(app, had, data.list_data(app, name))
         app.out(name)
 
-    require_allowed(app, Stacks=stack, StackVolumes=stack if how["volumes"] else ())
+    require_allowed(app, Changes(stacks=stack, stack_volumes=stack if how["volumes"] else ()))
     for_each_name(app, stack, remove_stack)

@@ -16,7 +16,10 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import packing, secrets
 from swarmlet.cli.stacks.absolute_paths import local_names
 from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import find
 from swarmlet.model.access import grants, stack_patterns
+from swarmlet.model.api.grants import LIST as LIST_GRANTS
+from swarmlet.model.api.grants import GrantsQuery
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
@@ -73,10 +76,10 @@ def _granted_volumes(app: App, project: Project, stack: str) -> set[str]:
     if not (names_others and is_limited(app)):
         return set()
     return {
-        grant["Value"]
-        for grant in app.client.find("/swarmlet/grants") or ()
-        if grant["Kind"] == grants.VOLUME.name and not grant["Value"].startswith(f"{stack}_")
-        if stack_patterns.any_matches([grant["Stack"]], stack)
+        grant.value
+        for grant in find(app.client, LIST_GRANTS, GrantsQuery()) or ()
+        if grant.kind == grants.VOLUME.name and not grant.value.startswith(f"{stack}_")
+        if stack_patterns.any_matches([grant.stack], stack)
     }
 
 

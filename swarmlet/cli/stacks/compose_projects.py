@@ -7,7 +7,9 @@ import msgspec
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.client.api import RemoteError, encode_filters
+from swarmlet.client.typed import find
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.clients import WHOAMI
 from swarmlet.model.compose_projects import COPYING_LABEL, newly_written
 from swarmlet.model.specs import ServiceSpec
 
@@ -46,8 +48,8 @@ def require_no_begun_import(app: App, name: str) -> None:
 
 
 def _is_admin(app: App) -> bool:
-    caller = app.client.find("/swarmlet/whoami") if is_limited(app) else None
-    return caller is None or caller["Role"] == "admin"
+    caller = find(app.client, WHOAMI) if is_limited(app) else None
+    return caller is None or caller.role == "admin"
 
 
 def _may_claim(spec: ServiceSpec, old: ServiceSpec | None) -> bool:

@@ -5,9 +5,9 @@ from contextlib import closing
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.older_managers import is_before_0_5
 from swarmlet.client.api import quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.model.volumes.reports import DataKind, StackData
 
 #: Timeout in seconds for all nodes to list their volumes.

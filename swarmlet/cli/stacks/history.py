@@ -6,13 +6,13 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.history import HistoryView, describe_origin, diff_option
 from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.client.api import if_route_is_unknown, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.display.changes import (
     author_cells,
     deployment_result,

@@ -7,13 +7,13 @@ import copy
 from collections.abc import Collection, Mapping
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import anonymous_files, meaning
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL

@@ -21,6 +21,7 @@ from swarmlet.cli.stacks import ordered
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.turn import Turn
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.grants import Changes
 from swarmlet.model.dependencies import deployment_stages
 from swarmlet.model.plan_routes import PlanRequest
 from swarmlet.model.service_health import ServiceState
@@ -286,7 +287,7 @@ def _command(verb: str, *kinds: str) -> click.Command:
     ) -> None:
         waiting = Waiting(detach, parse_timeout(timeout))
         services = targets.services_of(targets.find_targets(app, names, verb, kinds))
-        require_allowed(app, Services=[service.id for service in services])
+        require_allowed(app, Changes(services=tuple(service.id for service in services)))
         _ACTIONS[verb](app, services, waiting, **own)
 
     return _FORCE(command) if verb == "start" else command

@@ -7,10 +7,10 @@ from functools import partial
 import msgspec
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.network.commands import REMOVING
 from swarmlet.cli.stacks import idempotent
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.model.json_types import Json, JsonObject
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.stack.resources import StackNetwork

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, EditableService, decode
+from swarmlet.cli.common.api_objects import ApiService, EditableService
 from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.common.polling import poll, retry_on_conflict
 from swarmlet.cli.common.services import (
@@ -42,6 +42,7 @@ from swarmlet.cli.stacks.secrets import list_stack_files, remove_files
 from swarmlet.cli.stacks.steps import StackChange, writing_order
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.dependencies import Dependency, DependencyCondition, deployment_stages

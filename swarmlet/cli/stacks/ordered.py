@@ -8,11 +8,12 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import PlanWatcher
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
 from swarmlet.model.dependencies import Dependency, dependencies_in, deployment_stages
 from swarmlet.model.plan_routes import PlanRequest, StepReport, StepRequest

@@ -4,7 +4,7 @@ import copy
 from collections.abc import Sequence
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import decode
+from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import host_access
 from swarmlet.model.json_types import Json

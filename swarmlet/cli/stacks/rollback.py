@@ -6,7 +6,6 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT, F
 from swarmlet.cli.common.polling import poll
@@ -15,6 +14,7 @@ from swarmlet.cli.errors import DidNotConverge, NoSuchObject
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.stacks.history import no_history, stack_path
 from swarmlet.client.api import if_route_is_unknown
+from swarmlet.client.typed import decode
 from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX

@@ -5,7 +5,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.output import print_notices
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.errors import DidNotConverge
@@ -15,6 +15,7 @@ from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem, parse
 from swarmlet.cli.service.wait import ServiceDidNotConverge, StillStarting
 from swarmlet.cli.stacks.aftermath import print_failed_log
 from swarmlet.cli.stacks.turn import Turn, describe
+from swarmlet.client.typed import decode
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
 from swarmlet.model import plan_routes
 from swarmlet.model.plan_routes import (

@@ -8,7 +8,6 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack, report_stack_errors
@@ -25,6 +24,7 @@ from swarmlet.cli.swarm_import.core.project_plan import DataMove, ProjectDefinit
 from swarmlet.cli.swarm_import.project_paths import ProjectPaths
 from swarmlet.cli.swarm_import.project_sides import ProjectSides
 from swarmlet.client.api import quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL, familiar_image_name
 from swarmlet.model.specs import ServiceSpec

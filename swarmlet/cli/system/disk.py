@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.options import FORMAT, NODE
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.tasks import fetch_tasks
@@ -19,6 +19,7 @@ from swarmlet.cli.diagnostics import list_check_targets, query_nodes
 from swarmlet.cli.errors import PartialFailure
 from swarmlet.cli.system.disk_owners import note_largest_owners, print_owners
 from swarmlet.client.api import Client, RemoteError, quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
 from swarmlet.model.compose_projects import CREATED_LABEL, PROJECT_LABEL

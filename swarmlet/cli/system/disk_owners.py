@@ -1,15 +1,17 @@
 """The part of ``system df`` that shows each node's free space, and what fills its disks."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.silent_nodes import require_all_nodes, warn_of_silent_node
 from swarmlet.cli.common.table import Column, TableRow, print_table, render_table
 from swarmlet.client.api import RemoteError, if_route_is_unknown
+from swarmlet.client.typed import ask
 from swarmlet.display.disks import describe_owner, how_to_free, owner_size
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api import usage
+from swarmlet.model.api.usage import DiskOwnersQuery
 from swarmlet.model.disks import DiskOwner, DiskReport, NodeDisk, NodeDisks
 from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime.plain_text import one_line
@@ -37,7 +39,7 @@ _FEW_INODES: Final = 0.1
 
 def print_owners(app: App, node: str) -> None:
     """Print all owners on one node, or on all for "". Raises PartialFailure."""
-    report = _fetch(app, {"others": "1", "node": node})
+    report = _fetch(app, DiskOwnersQuery(node, others=True))
     if app.style == "table":
         print_table(app, COLUMNS, list(_table_rows(report)))
         _note_how_to_free(app, report)
@@ -53,7 +55,7 @@ def note_largest_owners(app: App, *, named: Collection[str]) -> None:
     ``named`` are the missing nodes of which the caller warns.
     """
     try:
-        report = _fetch(app, {})
+        report = _fetch(app, DiskOwnersQuery())
     except (RemoteError, FailedPrecondition) as error:
         app.warn(f"free space, logs and copies are not shown: {error.message}")
         return
@@ -67,14 +69,14 @@ def note_largest_owners(app: App, *, named: Collection[str]) -> None:
             warn_of_silent_node(app, node)
 
 
-def _fetch(app: App, query: Mapping[str, str]) -> DiskReport:
+def _fetch(app: App, query: DiskOwnersQuery) -> DiskReport:
     too_old = FailedPrecondition(
         "the daemon runs an older release of swarmlet, which cannot measure what fills a disk",
         advice="swarmlet upgrade installs this release on all nodes",
     )
     client = app.client_with_timeout(timeout=TIMEOUT)
     with if_route_is_unknown(too_old), app.note_if_slow("reading the disks; up to a minute"):
-        return decode(client.get("/swarmlet/disks/owners", query), DiskReport)
+        return ask(client, usage.DISK_OWNERS, query)
 
 
 def _disks(report: DiskReport) -> Iterator[tuple[NodeDisks, NodeDisk]]:

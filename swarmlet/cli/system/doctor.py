@@ -17,7 +17,6 @@ from swarmlet.cli.common.older_managers import removed_headers_note
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems, fetch_problems_or_doubt
-from swarmlet.cli.common.risks import RISKS_PATH
 from swarmlet.cli.common.table import TableRow, render_table
 from swarmlet.cli.diagnostics import (
     COLUMNS,
@@ -30,7 +29,7 @@ from swarmlet.cli.diagnostics import (
 )
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.https.route import PROXY_CHECK, ROUTES_CHECK, route_findings
-from swarmlet.cli.notifications import STATUS_PATH, describe_silence, receiver_fault
+from swarmlet.cli.notifications import describe_silence, receiver_fault
 from swarmlet.client.api import (
     DaemonUnreachable,
     RemoteError,
@@ -38,6 +37,7 @@ from swarmlet.client.api import (
     TlsAddress,
     quote_segment,
 )
+from swarmlet.client.typed import ask
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.errors import SwarmletError
 from swarmlet.host import probe
@@ -59,9 +59,11 @@ from swarmlet.host.core.network_checks import (
     QueryFailure,
 )
 from swarmlet.host.repair import FIXES
+from swarmlet.model.api import notifications
+from swarmlet.model.api.problems import LIST_RISKS
+from swarmlet.model.api_routes import Nothing, Reply, TypedRoute
 from swarmlet.model.json_types import Json
 from swarmlet.model.problems import ProblemKind
-from swarmlet.model.risks import Risk
 from swarmlet.runtime import clock, systemd
 from swarmlet.runtime.plain_text import one_line
 
@@ -335,20 +337,27 @@ def _fetch_optional(app: App, path: str) -> Json:
     return None
 
 
+def _ask_optional(app: App, route: TypedRoute[Nothing, Reply]) -> Reply | None:
+    """None on any error, as from an older daemon, a worker, or for a non-admin."""
+    client = app.client_with_timeout(timeout=ALIVE_WITHIN)
+    with suppress(SwarmletError), closing(client):
+        return ask(client, route)
+    return None
+
+
 def _notification_findings(app: App) -> Iterator[CheckResult]:
-    status = _fetch_optional(app, STATUS_PATH) or {"Receivers": (), "Silences": ()}
-    for receiver in status["Receivers"]:
-        name = receiver["Name"]
+    status = _ask_optional(app, notifications.SHOW) or notifications.Notifications()
+    for receiver in status.receivers:
         fault = receiver_fault(status, receiver)
-        fix = f"swarmlet notify test {name} tries it again" if receiver["Error"] else ""
-        detail = f"{name}: {fault or 'no failure'}"
+        fix = f"swarmlet notify test {receiver.name} tries it again" if receiver.error else ""
+        detail = f"{receiver.name}: {fault or 'no failure'}"
         yield CheckResult("cluster", _NOTIFICATIONS, NOTE if fault else OK, detail, fix)
-    for silence in status["Silences"]:
+    for silence in status.silences:
         yield CheckResult("cluster", _NOTIFICATIONS, OK, describe_silence(silence))
 
 
 def _risk_findings(app: App) -> Iterator[CheckResult]:
-    for risk in msgspec.convert(_fetch_optional(app, RISKS_PATH) or (), list[Risk]):
+    for risk in _ask_optional(app, LIST_RISKS) or ():
         if risk.is_accepted:
             yield CheckResult("cluster", _RISKS, NOTE, f"{risk.kind}, accepted: {risk.title}")
         else:

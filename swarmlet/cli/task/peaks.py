@@ -6,16 +6,18 @@ from itertools import groupby
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.silent_nodes import require_all_nodes
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import period_query
 from swarmlet.cli.errors import BadValue, NoSuchObject
 from swarmlet.cli.machines.core import traffic
 from swarmlet.client.api import if_route_is_unknown
+from swarmlet.client.typed import ask
 from swarmlet.display.amounts import format_count
 from swarmlet.display.times import from_stamp
 from swarmlet.errors import About, FailedPrecondition
+from swarmlet.model.api import usage
+from swarmlet.model.api.usage import PeaksQuery
 from swarmlet.model.peaks import PEAKS_KEPT_FOR, PeakHistory, PeakSeries
 from swarmlet.model.quantities import format_bytes, format_duration
 from swarmlet.runtime.clock import SECOND, utc_now
@@ -79,8 +81,7 @@ def _fetch(app: App, names: Sequence[str], since: str, until: str) -> PeakHistor
     )
     client = app.client_with_timeout(timeout=_TIMEOUT)
     with if_route_is_unknown(too_old):
-        answer = client.get("/swarmlet/peaks", query | {"services": ",".join(names)})
-    return decode(answer, PeakHistory)
+        return ask(client, usage.PEAKS, PeaksQuery(services=",".join(names), **query))
 
 
 def _check_period(query: dict[str, str]) -> None:

@@ -8,7 +8,10 @@ from swarmlet.cli.common.limited_access import is_limited, require_allowed
 from swarmlet.cli.common.options import INSPECT_FORMAT, NO_RESOLVE, TASK, FilterValues, list_options
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.errors import UsageError
-from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import ask
+from swarmlet.model.api.grants import Changes
+from swarmlet.model.api.services import RESTART_TASK
 
 
 @click.command(epilog=example("swarmlet task ls", "swarmlet task ls -f desired-state=running"))
@@ -36,12 +39,15 @@ def restart(app: App, task: tuple[str, ...]) -> None:
                 f"{name} is a service, not one of its tasks",
                 advice=f"swarmlet service update --force {name} replaces all of them",
             )
-        app.client.post(f"/swarmlet/tasks/{quote_segment(latest['ID'])}/restart")
+        ask(app.client, RESTART_TASK, id=latest["ID"])
         app.out(name)
 
     if len(task) > 1 and is_limited(app):
         require_allowed(
-            app, Services=[task_lookup.find_latest_task(app, t)["ServiceID"] for t in task]
+            app,
+            Changes(
+                services=tuple(task_lookup.find_latest_task(app, t)["ServiceID"] for t in task)
+            ),
         )
     for_each_name(app, task, restart_task)
 

@@ -7,11 +7,11 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.options import FORMAT, NO_TRUNC, ObjectNameType
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.task.peaks import print_peaks
+from swarmlet.client.typed import decode
 from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.display.resources.tasks import task_name, task_node, task_usage
 from swarmlet.errors import About

@@ -3,8 +3,6 @@
 from collections.abc import Sequence
 from typing import Final
 
-import msgspec
-
 from swarmlet.display import amounts
 from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import ClusterModel
@@ -12,32 +10,11 @@ from swarmlet.display.reads import ApiRead
 from swarmlet.display.resources import services
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec
 from swarmlet.display.times import from_stamp, local_time, time_left
+from swarmlet.model.api import jobs
+from swarmlet.model.api.jobs import JobReport, LoggedRun
 from swarmlet.model.dashboard import BoardRow, ServiceRow
 
 _STYLES: Final = {"complete": "good", "scheduled": "good", "running": "busy", "failed": "bad"}
-
-
-class ListedRun(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    number: int
-    state: str
-    started_at: str
-    duration: int | None = None
-    exit_code: int | None = None
-    node: str = ""
-    message: str = ""
-    log: str | None = None
-
-
-class ListedJob(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """An entry of ``/swarmlet/jobs``. Only the answer about one job has ``runs``."""
-
-    id: str = msgspec.field(name="ID")
-    schedule: str
-    zone: str
-    state: str
-    next_run: str = ""
-    last_run: ListedRun | None = None
-    runs: tuple[ListedRun, ...] = ()
 
 
 def _state_cell(state: str) -> Span:
@@ -46,7 +23,7 @@ def _state_cell(state: str) -> Span:
 
 # --- jobs ---------------------------------------------------------------------------------------
 
-JOBS: Final = ApiRead("/swarmlet/jobs", list[ListedJob])
+JOBS: Final = ApiRead.of(jobs.LIST)
 
 
 class JobRow(BoardRow, frozen=True):
@@ -54,7 +31,7 @@ class JobRow(BoardRow, frozen=True):
 
     name: str
     service: ServiceRow
-    job: ListedJob | None
+    job: JobReport | None
 
 
 def job_rows(cluster: ClusterModel, _: ListScope) -> Sequence[JobRow]:
@@ -123,11 +100,11 @@ TABLE: Final[TableSpec] = TableSpec(
 
 class RunRow(BoardRow, frozen=True):
     job_id: str
-    run: ListedRun
+    run: LoggedRun
 
 
 def _job_of(scope: ListScope) -> ApiRead:
-    return ApiRead(f"/swarmlet/jobs/{scope.id}", ListedJob)
+    return ApiRead.of(jobs.SHOW, id=scope.id)
 
 
 def _run_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[RunRow]:

@@ -12,7 +12,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.work import LIST_WORK, Work, WorkList, WorkState
 
-WORK: Final = ApiRead(LIST_WORK.path, WorkList, every=1.0)
+WORK: Final = ApiRead.of(LIST_WORK).after(1.0)
 
 _STYLES: Final[dict[str, str]] = {
     WorkState.RUNNING: "busy",

@@ -4,15 +4,14 @@ The checks of each request are in :mod:`swarmlet.api.access`.
 """
 
 from collections.abc import Iterator
-from typing import Annotated, Final
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.access import ownership, policy
 from swarmlet.api.access.permissions import require_permission
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, routes
+from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routing import OPERATE, routes, typed_reply, typed_route
 from swarmlet.control.access import confinement, grant_changes, quota, verdict
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE
 from swarmlet.control.access.denials import MAX_LISTED, Denial, StackScope
@@ -24,6 +23,16 @@ from swarmlet.errors import About, NotAllowed, NotFound
 from swarmlet.features.base import Feature
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.model.access.grants import CPUS, KINDS, MEMORY, VOLUME
+from swarmlet.model.api import grants as declared
+from swarmlet.model.api.grants import (
+    ChangedGrants,
+    Changes,
+    GrantChange,
+    GrantReport,
+    GrantsQuery,
+    PlannedStack,
+)
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.https.routes import declared_routes
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.naming import STACK_LABEL
@@ -38,70 +47,29 @@ from swarmlet.state.commands import PutGrants
 from swarmlet.state.lookup import find_config, find_network, find_secret, find_service
 from swarmlet.state.store import StoreView
 
-#: The most objects of one kind in a stack that a deployer deploys.
-_LIMITED: Final = msgspec.Meta(max_length=1000)
 
-
-class GrantsBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A change of a stack's grants: values by the name of their kind."""
-
-    add: dict[str, tuple[str, ...]] = {}
-    remove: dict[str, tuple[str, ...]] = {}
-    remove_all: bool = False
-
-
-class StackCheckBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What a deployment would write, push or remove. Its services refer to objects by name."""
-
-    services: Annotated[tuple[ServiceSpec, ...], _LIMITED] = ()
-    networks: Annotated[tuple[NetworkSpec, ...], _LIMITED] = ()
-    secrets: Annotated[tuple[SecretSpec, ...], _LIMITED] = ()
-    configs: Annotated[tuple[ConfigSpec, ...], _LIMITED] = ()
-    images: Annotated[tuple[str, ...], _LIMITED] = ()
-    obsolete: Annotated[tuple[str, ...], _LIMITED] = ()
-
-
-class ChangesBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What one command would change, in several requests. ``replicas`` are by service.
-
-    ``services`` are changed or removed; the other objects are removed.
-    """
-
-    services: Annotated[tuple[str, ...], _LIMITED] = ()
-    replicas: Annotated[dict[str, int], _LIMITED] = {}
-    networks: Annotated[tuple[str, ...], _LIMITED] = ()
-    secrets: Annotated[tuple[str, ...], _LIMITED] = ()
-    configs: Annotated[tuple[str, ...], _LIMITED] = ()
-    volumes: Annotated[tuple[str, ...], _LIMITED] = ()
-    stacks: Annotated[tuple[str, ...], _LIMITED] = ()
-    #: The stacks whose volumes are removed too.
-    stack_volumes: Annotated[tuple[str, ...], _LIMITED] = ()
-
-
-async def list_grants(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/grants``: the grants of stacks, with what is ``Used`` of each quota."""
+async def list_grants(call: ApiCall, _: GrantsQuery) -> list[GrantReport]:
+    """The grants of stacks, with what is ``Used`` of each quota."""
     view = await fresh_view(call)
     whole = call.unfiltered.view()  # stacks that the caller does not see use a shared quota too
-    return ApiResponse(
-        [
-            {
-                "Stack": stack,
-                "Kind": kind.name,
-                "Value": value,
-                "Used": quota.format_amount(kind, quota.stack_use(whole, stack, kind))
-                if kind in {CPUS, MEMORY}
-                else "",
-            }
-            for stack in sorted(view.grants)
-            for kind in KINDS.values()
-            for value in view.grants[stack].of(kind)
-        ]
-    )
+    return [
+        GrantReport(
+            stack=stack,
+            kind=kind.name,
+            value=value,
+            used=quota.format_amount(kind, quota.stack_use(whole, stack, kind))
+            if kind in {CPUS, MEMORY}
+            else "",
+        )
+        for stack in sorted(view.grants)
+        for kind in KINDS.values()
+        for value in view.grants[stack].of(kind)
+    ]
 
 
-async def change_grants(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/stacks/{name}/grants``: remove grants, then add others."""
-    body, stack = await call.body(GrantsBody), call.params["name"]
+async def change_grants(call: ApiCall, body: GrantChange) -> ChangedGrants:
+    """Remove grants, then add others."""
+    stack = call.params["name"]
 
     async def write() -> None:
         view = await fresh_view(call)
@@ -112,14 +80,14 @@ async def change_grants(call: ApiCall) -> ApiResponse:
             await call.backend.propose(PutGrants(stack=stack, values=values, expect=old.version))
 
     await retry_on_conflict(write)
-    return ApiResponse({"Warnings": list(grant_changes.warnings(call.backend.view(), stack))})
+    return ChangedGrants(warnings=tuple(grant_changes.warnings(call.backend.view(), stack)))
 
 
-async def check_stack(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/stacks/{name}/check``: the verdict on a deployment, without a write."""
+async def check_stack(call: ApiCall) -> StackCheck:
+    """The verdict on a deployment, without a write."""
     if call.caller.is_admin:
-        return ApiResponse(StackCheck())
-    body, stack = await call.body(StackCheckBody), call.params["name"]
+        return StackCheck()
+    body, stack = await call.body(PlannedStack), call.params["name"]
     await fresh_view(call)
     view = call.unfiltered.view()
     planned = [_planned(view, verdict.confine(view, spec)) for spec in body.services]
@@ -141,14 +109,13 @@ async def check_stack(call: ApiCall) -> ApiResponse:
     else:
         for service in planned:
             require_backup_place(view, service.spec, service.previous_spec)
-    answer = StackCheck(
+    return StackCheck(
         denials=tuple(DeniedSetting(d.path, d.reason, d.remedy) for d in denials[:MAX_LISTED]),
         denial_count=len(denials),
         services=tuple(service.spec for service in planned),
         warnings=tuple(w for s in body.services for w in confinement.alias_warnings(view, s)),
         limits="" if all(s.id for s in planned) else confinement.limits(view, stack),
     )
-    return ApiResponse(answer)
 
 
 def _taken_denials(view: StoreView, service: Service) -> Iterator[Denial]:
@@ -177,13 +144,13 @@ def _planned(view: StoreView, spec: ServiceSpec) -> Service:
     return Service(id=old.id, spec=spec, previous_spec=old.spec, update_status=status)
 
 
-async def check_changes(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/changes/check``: refuse what a deployer may not change, without a write."""
-    await require_changes_allowed(call, await call.body(ChangesBody))
-    return ApiResponse(status=204)
+async def check_changes(call: ApiCall, changes: Changes) -> Nothing:
+    """Refuse what a deployer may not change, without a write."""
+    await require_changes_allowed(call, changes)
+    return Nothing()
 
 
-async def require_changes_allowed(call: ApiCall, body: ChangesBody) -> None:
+async def require_changes_allowed(call: ApiCall, body: Changes) -> None:
     try:
         await _require_allowed(call, body)
     except (NotAllowed, NotFound) as exc:
@@ -191,7 +158,7 @@ async def require_changes_allowed(call: ApiCall, body: ChangesBody) -> None:
         raise type(exc)(message, advice=exc.advice, about=exc.about) from exc
 
 
-async def _require_allowed(call: ApiCall, body: ChangesBody) -> None:
+async def _require_allowed(call: ApiCall, body: Changes) -> None:
     if (caller := call.caller).is_admin:
         return
     listings = {}
@@ -237,10 +204,10 @@ def _find_network(view: StoreView, name: str) -> Network:
 
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/grants", VIEW, list_grants),
-    ("POST", "/swarmlet/stacks/{name}/grants", ADMIN, change_grants),
-    ("POST", "/swarmlet/stacks/{name}/check", DEPLOY, check_stack),
-    ("POST", "/swarmlet/changes/check", DEPLOY, check_changes),
+    typed_route(declared.LIST, list_grants),
+    typed_route(declared.CHANGE, change_grants),
+    typed_reply(declared.CHECK_STACK, check_stack),
+    typed_route(declared.CHECK_CHANGES, check_changes),
 )
 
 ACCESS: Final = Feature(routes=ROUTES)

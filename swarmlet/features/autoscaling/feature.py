@@ -2,18 +2,19 @@
 
 from typing import Final
 
-import msgspec
 import trio
 from msgspec.structs import replace
 
 from swarmlet.api.access import policy
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routes.admission import spec_problems
-from swarmlet.api.routing import DEPLOY, routes
+from swarmlet.api.routing import routes, typed_reply
 from swarmlet.errors import Unavailable
 from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.features.base import Feature
 from swarmlet.model import label_places, service_labels
+from swarmlet.model.api import services
+from swarmlet.model.autoscaling import ScalingReport
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.lookup import find_service
@@ -22,8 +23,8 @@ from swarmlet.state.lookup import find_service
 DRY_RUN_TIMEOUT: Final = 20.0
 
 
-async def dry_run(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/{id}/autoscale/dry-run``: the autoscaler's plan for a spec."""
+async def dry_run(call: ApiCall) -> ScalingReport:
+    """The autoscaler's plan for a spec."""
     service = find_service(await fresh_view(call), call.params["id"])
     trial = await call.body(ServiceSpec)
     raise_problems(await call.step(spec_problems, trial))
@@ -33,12 +34,12 @@ async def dry_run(call: ApiCall) -> ApiResponse:
     warnings = [f"{name}: {reason}" for name, reason in ignored]
     with trio.move_on_after(DRY_RUN_TIMEOUT):
         report = await call.backend.part(ScalingReports).fetch(service.id, trial)
-        return ApiResponse(msgspec.to_builtins(replace(report, notes=(*warnings, *report.notes))))
+        return replace(report, notes=(*warnings, *report.notes))
     raise Unavailable("the leader did not finish the dry run in time", advice="try again")
 
 
 ROUTES: Final = routes(
-    ("POST", "/swarmlet/services/{id}/autoscale/dry-run", DEPLOY, dry_run),
+    typed_reply(services.TRY_AUTOSCALING, dry_run),
 )
 
 AUTOSCALING: Final = Feature(routes=ROUTES, parts=(ScalingReports,))

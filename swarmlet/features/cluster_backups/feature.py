@@ -199,7 +199,7 @@ async def enable_backups(call: ApiCall) -> ApiResponse:
 
 
 async def confirm_password(call: ApiCall, receipt: PasswordReceipt) -> Nothing:
-    """``POST /swarmlet/cluster-backups/confirm``: record that the password was shown to a user."""
+    """Record that the password was shown to a user."""
     if progress_of(await fresh_view(call)).is_password_unseen:
         await call.backend.propose(NoteBackupPassword(place=receipt.place, is_unseen=False))
     return Nothing()

@@ -5,21 +5,20 @@
 
 from typing import Final
 
-import msgspec
 import trio
 from msgspec.structs import replace
 
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
-from swarmlet.api.routing import ADMIN, routes
+from swarmlet.api.handler import ApiCall, fresh_view, require_cluster
+from swarmlet.api.routing import typed_route
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.features.base import Feature
 from swarmlet.features.daemon_ports import messages
 from swarmlet.features.daemon_ports.messages import DaemonPortState
 from swarmlet.model import daemon_ports
+from swarmlet.model.api import daemon_ports as declared
+from swarmlet.model.api.daemon_ports import PortOnNode, PortQuery, PortReport, PortSettings
 from swarmlet.model.daemon_ports import OFF, PORTS, DaemonPort
 from swarmlet.model.field_errors import raise_problems
-from swarmlet.model.json_types import Json
-from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import Node
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.specs import Role
@@ -33,25 +32,18 @@ from swarmlet.state.store import StoreView
 _NODE_TIMEOUT: Final = messages.SETTINGS_WAIT + 1
 
 
-class DaemonPortsBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """New values of the cluster's labels. "" removes a label."""
-
-    labels: dict[str, str] = {}
-
-
-async def inspect_ports(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/daemon-ports``: where the daemons' optional ports are open (``?port=``)."""
+async def inspect_ports(call: ApiCall, query: PortQuery) -> dict[str, PortReport]:
+    """Where the daemons' optional ports are open (``?port=``)."""
     await fresh_view(call)
-    name = call.query.get("port")
-    return await _report(call, [port for port in PORTS if name in {None, port.name}])
+    return await _report(call, [port for port in PORTS if query.port in {None, port.name}])
 
 
-async def update_ports(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/daemon-ports``: change the settings, and report as ``GET`` does.
+async def update_ports(call: ApiCall, settings: PortSettings) -> dict[str, PortReport]:
+    """Change the settings, and report as ``GET`` does.
 
     One request does both, because a remote client may be closing the port that it uses.
     """
-    labels = (await call.body(DaemonPortsBody)).labels
+    labels = settings.labels
     if unknown := labels.keys() - daemon_ports.select_labels(labels).keys():
         known = ", ".join(label.name for label in daemon_ports.GROUP.labels)
         raise InvalidInput(f"unknown label {quote_input(min(unknown))}; known are {known}")
@@ -75,7 +67,7 @@ async def _write(call: ApiCall, changes: dict[str, str]) -> None:
         await call.backend.propose(PutCluster(cluster=changed, expect=cluster.version))
 
 
-async def _report(call: ApiCall, ports: list[DaemonPort]) -> ApiResponse:
+async def _report(call: ApiCall, ports: list[DaemonPort]) -> dict[str, PortReport]:
     labels = daemon_ports.select_labels(require_cluster(call.backend).spec.labels)
     nodes = sorted(call.backend.view().nodes(), key=lambda node: node.hostname)
     replies: dict[str, dict[str, DaemonPortState] | str] = {}
@@ -91,39 +83,37 @@ async def _report(call: ApiCall, ports: list[DaemonPort]) -> ApiResponse:
 
     await for_each_node([n for n in nodes if any(_serves(n, port) for port in ports)], read_state)
     view = call.backend.view()
-    return ApiResponse(
-        {
-            port.name: {
-                "Setting": labels.get(port.label.name, OFF),
-                "Nodes": [
-                    _node_to_json(view, node, port, replies[node.id])
-                    for node in nodes
-                    if _serves(node, port)
-                ],
-            }
-            for port in ports
-        }
-    )
+    return {
+        port.name: PortReport(
+            setting=labels.get(port.label.name, OFF),
+            nodes=tuple(
+                _port_on_node(view, node, port, replies[node.id])
+                for node in nodes
+                if _serves(node, port)
+            ),
+        )
+        for port in ports
+    }
 
 
 def _serves(node: Node, port: DaemonPort) -> bool:
     return node.role is Role.MANAGER or not port.managers_only
 
 
-def _node_to_json(
+def _port_on_node(
     view: StoreView, node: Node, port: DaemonPort, reply: dict[str, DaemonPortState] | str
-) -> Json:
+) -> PortOnNode:
     """One port of a node. ``reply`` is the node's reply, or the reason why there is none."""
     state = DaemonPortState(error=reply) if isinstance(reply, str) else reply[port.name]
     error = state.error or _published_by_service(view, state.address)
-    return {
-        "NodeID": node.id,
-        "Hostname": node.display_name,
-        "State": "unknown" if isinstance(reply, str) else _state_name(state.address, error),
-        "Address": state.address,
-        "OwnSetting": state.is_own,
-        "Error": error,
-    }
+    return PortOnNode(
+        node_id=node.id,
+        hostname=node.display_name,
+        state="unknown" if isinstance(reply, str) else _state_name(state.address, error),
+        address=state.address,
+        own_setting=state.is_own,
+        error=error,
+    )
 
 
 def _state_name(address: str, error: str) -> str:
@@ -137,9 +127,9 @@ def _published_by_service(view: StoreView, address: str) -> str:
     return f"service {service.spec.name} publishes port {port}" if service else ""
 
 
-ROUTES: Final = routes(
-    ("GET", "/swarmlet/daemon-ports", ADMIN, inspect_ports),
-    ("POST", "/swarmlet/daemon-ports", ADMIN, update_ports),
+ROUTES: Final = (
+    typed_route(declared.SHOW, inspect_ports),
+    typed_route(declared.CHANGE, update_ports),
 )
 
 DAEMON_PORTS: Final = Feature(routes=ROUTES)

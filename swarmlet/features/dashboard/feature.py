@@ -26,7 +26,7 @@ from swarmlet.api.handler import (
     require_cluster,
     stale_reason,
 )
-from swarmlet.api.routing import ADMIN, VIEW, routes
+from swarmlet.api.routing import VIEW, routes, typed_route
 from swarmlet.control.problems.risks import find_risks
 from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.features.base import Feature
@@ -38,6 +38,7 @@ from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.manager.event_log import EventPage
+from swarmlet.model.api import usage
 from swarmlet.model.cluster_name import name_on_board
 from swarmlet.model.dashboard import (
     LIVE_STEP,
@@ -304,9 +305,9 @@ class ProblemWatch:
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/board", VIEW, stream_board),
-    ("GET", "/swarmlet/peaks", VIEW, usage_routes.get_peaks),
-    ("GET", "/swarmlet/disks", VIEW, usage_routes.get_disks),
-    ("GET", "/swarmlet/disks/owners", ADMIN, usage_routes.get_disk_owners),
+    typed_route(usage.PEAKS, usage_routes.get_peaks),
+    typed_route(usage.DISKS, usage_routes.get_disks),
+    typed_route(usage.DISK_OWNERS, usage_routes.get_disk_owners),
 )
 
 DASHBOARD: Final = Feature(routes=ROUTES, parts=(UsageMonitor, PeakRecorder, DiskMeter))

@@ -18,6 +18,7 @@ from swarmlet.features.dashboard.core.peak_sums import PeakSums
 from swarmlet.features.dashboard.disk_meter import DISK_OWNERS, OwnersQuery
 from swarmlet.features.dashboard.peak_recorder import READ_PEAKS, PeakQuery
 from swarmlet.features.problems.survey import DISK_SPACE
+from swarmlet.model.api.usage import DiskOwnersQuery, NodeQuery, PeaksQuery
 from swarmlet.model.disks import DiskOwner, NodeDisk, NodeDisks, OwnerKind
 from swarmlet.model.peaks import PEAK_WINDOW, PEAKS_KEPT_FOR, window_start
 from swarmlet.model.silent_nodes import SilentNode
@@ -41,13 +42,13 @@ class _Asked(NamedTuple):
     resources: Resources = Resources()
 
 
-async def get_peaks(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/peaks``: the peaks of nodes and services, for each five minutes of two days.
+async def get_peaks(call: ApiCall, asked: PeaksQuery) -> ApiResponse:
+    """The peaks of nodes and services, for each five minutes of two days.
 
     ``since`` and ``until`` limit the time, ``node`` names one node, and ``services`` has names of
     services or stacks, with commas between them. A worker answers only for itself.
     """
-    query = _parse_peak_query(call)
+    query = _parse_peak_query(call, asked)
     count = max(0, (query.until - query.since) // PEAK_WINDOW + 1)
     sums = PeakSums(query.since, count)
 
@@ -61,7 +62,7 @@ async def get_peaks(call: ApiCall) -> ApiResponse:
                 return
             rest = replace(rest, since=page.continues_at)
 
-    missing = await _ask_nodes(await _select_nodes(call), ask, PEAKS_TIMEOUT)
+    missing = await _ask_nodes(await _select_nodes(call, asked.node), ask, PEAKS_TIMEOUT)
     history = {
         "start": query.since,
         "step": PEAK_WINDOW,
@@ -72,10 +73,10 @@ async def get_peaks(call: ApiCall) -> ApiResponse:
     return await streaming.respond_json(call, json_object(history))
 
 
-def _parse_peak_query(call: ApiCall) -> PeakQuery:
+def _parse_peak_query(call: ApiCall, asked: PeaksQuery) -> PeakQuery:
     now = call.backend.now()
-    since = parse_time(call.query.get("since", ""))
-    until = parse_time(call.query.get("until", "")) or now
+    since = parse_time(asked.since)
+    until = parse_time(asked.until) or now
     if since > until:
         raise InvalidInput("the period ends before it begins: since must be before until and now")
     stacks = None
@@ -85,12 +86,12 @@ def _parse_peak_query(call: ApiCall) -> PeakQuery:
         since=window_start(max(since, now - PEAKS_KEPT_FOR)),
         until=Instant(min(until, now)),
         stacks=stacks,
-        names=tuple(filter(None, call.query.get("services", "").split(","))),
+        names=tuple(filter(None, asked.services.split(","))),
     )
 
 
-async def get_disks(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/disks``: the free space for the state and the engine of each node.
+async def get_disks(call: ApiCall, asked: NodeQuery) -> ApiResponse:
+    """The free space for the state and the engine of each node.
 
     ``node`` names one node. A worker answers only for itself.
     """
@@ -101,17 +102,17 @@ async def get_disks(call: ApiCall) -> ApiResponse:
         disks = tuple(NodeDisk(space=space) for space in spaces)
         reports.append(NodeDisks(id=node.id, name=node.name, disks=disks))
 
-    missing = await _ask_nodes(await _select_nodes(call), ask, SPACE_TIMEOUT)
+    missing = await _ask_nodes(await _select_nodes(call, asked.node), ask, SPACE_TIMEOUT)
     return await _respond_disks(call, reports, missing)
 
 
-async def get_disk_owners(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/disks/owners``: measure what fills the disks of each node.
+async def get_disk_owners(call: ApiCall, asked: DiskOwnersQuery) -> ApiResponse:
+    """Measure what fills the disks of each node.
 
     ``node`` names one node. ``others=1`` also reads the folders that are not the cluster's. A
     worker answers only for itself.
     """
-    query = OwnersQuery(others=call.flag("others"))
+    query = OwnersQuery(others=asked.others)
     reports: list[NodeDisks] = []
 
     async def ask(node: _Asked) -> None:
@@ -121,7 +122,7 @@ async def get_disk_owners(call: ApiCall) -> ApiResponse:
             disks = tuple(_with_services(call.backend.view(), disk) for disk in disks)
         reports.append(replace(report, id=node.id, name=node.name, disks=disks))
 
-    missing = await _ask_nodes(await _select_nodes(call), ask, OWNERS_TIMEOUT)
+    missing = await _ask_nodes(await _select_nodes(call, asked.node), ask, OWNERS_TIMEOUT)
     return await _respond_disks(call, reports, missing)
 
 
@@ -149,9 +150,8 @@ def _is_manager(call: ApiCall) -> bool:
     return call.backend.local_state().role is not Role.WORKER
 
 
-async def _select_nodes(call: ApiCall) -> list[_Asked]:
+async def _select_nodes(call: ApiCall, reference: str) -> list[_Asked]:
     """The nodes to ask. Raises NotFound, and NotASwarmManager if a worker is asked for a node."""
-    reference = call.query.get("node", "")
     if not reference and not _is_manager(call):
         return [_Asked(call.backend.local_state().node_id, socket.gethostname())]
     view = await fresh_view(call)

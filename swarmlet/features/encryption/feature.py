@@ -21,7 +21,7 @@ from swarmlet.state import formats
 
 
 async def change_encryption(call: ApiCall, request: EncryptionRequest) -> Work:
-    """``POST /swarmlet/encryption/change``: let the leader turn encryption on or off."""
+    """Let the leader turn encryption on or off."""
     goal = Encryption.ON if request.enabled else Encryption.OFF
 
     async def begin() -> Work:

@@ -25,6 +25,8 @@ from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.images import lookups, messages, pruning
 from swarmlet.features.images.node import NodeImages
+from swarmlet.model.api.nodes import IMAGE_COPIES, IMAGE_LOSSES
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.image_lookups import LOOK_UP
 from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
 from swarmlet.model.json_types import Json
@@ -218,8 +220,8 @@ async def prune_images(call: ApiCall) -> ApiResponse:
 # --- drain and removal of nodes -----------------------------------------------------------------
 
 
-async def await_hand_over(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/image-copies``: wait for a drained node's images to be copied."""
+async def await_hand_over(call: ApiCall, _: Nothing) -> ImageCopies:
+    """Wait for a drained node's images to be copied."""
     view = await fresh_view(call)
     node = lookup.find_node(view, call.params["id"])
     pending, problem = False, ""
@@ -231,15 +233,15 @@ async def await_hand_over(call: ApiCall) -> ApiResponse:
             if lost := image_holders.last_copies(view := call.backend.view(), node.id):
                 problem = f"{image_holders.describe_loss(view, node.id, lost)}: {exc.message}"
     failed = bool(problem) and any(other.schedulable for other in call.backend.view().nodes())
-    return ApiResponse(ImageCopies(pending, problem, failed))
+    return ImageCopies(pending, problem, failed)
 
 
-async def list_losses(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/image-losses``: the pushed images that no other node has."""
+async def list_losses(call: ApiCall, _: Nothing) -> list[ImageLoss]:
+    """The pushed images that no other node has."""
     node = lookup.find_node(view := await fresh_view(call), call.params["id"])
     lost = image_holders.last_copies(view, node.id)
     message = image_holders.describe_loss(view, node.id, lost)
-    return ApiResponse([ImageLoss(message)] if lost else [])
+    return [ImageLoss(message)] if lost else []
 
 
 async def remove_node(call: ApiCall) -> ApiResponse:
@@ -268,8 +270,8 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/services/{id}/image-tag", VIEW, lookups.inspect_tag),
     ("GET", "/swarmlet/images/volumes", DEPLOY, lookups.list_declared_volumes),
     ("GET", "/swarmlet/images/mirrored", VIEW, lookups.check_mirrored),
-    ("GET", "/swarmlet/nodes/{id}/image-copies", ADMIN, await_hand_over),
-    ("GET", "/swarmlet/nodes/{id}/image-losses", ADMIN, list_losses),
+    typed_route(IMAGE_COPIES, await_hand_over),
+    typed_route(IMAGE_LOSSES, list_losses),
     ("GET", "/swarmlet/images", VIEW, list_images),
     ("GET", "/swarmlet/images/usage", VIEW_ALL, get_usage),
     ("POST", "/swarmlet/images/login", ADMIN, get_login),

@@ -63,8 +63,7 @@ async def _inspect_in_registry(call: ApiCall, name: str, deadline: float) -> Jso
     patience = math.inf if call.caller.is_admin else REGISTRY_PATIENCE
     answer = await ask_registry(call, name, login=login, patience=patience)
     with trio.move_on_at(deadline):
-        answer = await _with_platform(call, name, answer, login)
-    return answer
+        return await _with_platform(call, name, answer, login)
 
 
 def _login_of_service(call: ApiCall, name: str) -> str:
@@ -196,7 +195,7 @@ async def _volumes_in_engines(call: ApiCall, name: str) -> list[str] | None:
 
 
 async def look_up_several(call: ApiCall, request: LookupRequest) -> LookupReply:
-    """``POST /swarmlet/images/lookup``: the digests, or the ``VOLUME`` paths, of several images."""
+    """The digests, or the ``VOLUME`` paths, of several images."""
     await fresh_view(call)
     answers: dict[int, Answer] = {}
 

@@ -4,12 +4,13 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routing import VIEW, routes
+from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routing import routes, typed_route
 from swarmlet.control.network_policies.reports import ConnectionEnd, explain
 from swarmlet.errors import InvalidInput
 from swarmlet.features.base import Feature
 from swarmlet.features.network_policies.node import RefusalCounter
+from swarmlet.model.api.network_policies import WHY, ConnectionQuery, ConnectionVerdict
 from swarmlet.model.network_policies.labels import PolicyPeer, parse_ports
 from swarmlet.model.quantities import quote_input
 from swarmlet.state.lookup import find_node, find_service
@@ -17,16 +18,17 @@ from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 
 
-async def explain_connection(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/network/why?from=&to=&port=``: whether policies allow a connection."""
+async def explain_connection(call: ApiCall, query: ConnectionQuery) -> ConnectionVerdict:
+    """Whether policies allow a connection."""
     view = await fresh_view(call)
-    source, target = (_find_end(view, call.query.get(key, "")) for key in ("from", "to"))
+    source = _find_end(view, query.client)
+    target = _find_end(view, query.server)
     if isinstance(source, str) and _is_loopback(source):
         source = PolicyPeer.NODES
-    port = _parse_port(call.query["port"]) if call.query.get("port") else None
+    port = _parse_port(query.port) if query.port else None
     answer = explain(call.unfiltered.view(), view, source, target, port)
-    return ApiResponse(
-        {"Allowed": answer.allowed, "Summary": answer.summary, "Reasons": answer.reasons}
+    return ConnectionVerdict(
+        allowed=answer.allowed, summary=answer.summary, reasons=tuple(answer.reasons)
     )
 
 
@@ -56,6 +58,6 @@ def _parse_port(text: str) -> tuple[str, int]:
     raise InvalidInput(f"one port is wanted, such as 5432 or 53/udp, not {quote_input(text)}")
 
 
-ROUTES: Final = routes(("GET", "/swarmlet/network/why", VIEW, explain_connection))
+ROUTES: Final = routes(typed_route(WHY, explain_connection))
 
 NETWORK_POLICIES: Final = Feature(routes=ROUTES, parts=(RefusalCounter,))

@@ -6,15 +6,24 @@ from typing import Final
 import msgspec
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
-from swarmlet.api.routing import ADMIN, routes
+from swarmlet.api.handler import ApiCall, fresh_view, require_cluster
+from swarmlet.api.routing import typed_route
 from swarmlet.control.notifications import heartbeat
 from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.base import Feature
 from swarmlet.features.notifications.leaderless import LeaderlessAlarm
 from swarmlet.features.notifications.node import ReceiverTester
+from swarmlet.model.api import notifications
+from swarmlet.model.api.notifications import (
+    Notifications,
+    ReceiverReport,
+    ReceiverRequest,
+    ReceiverTest,
+    SilenceReport,
+    SilenceRequest,
+)
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.cluster_name import name_in_messages, parse_name
-from swarmlet.model.json_types import Json
 from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
 from swarmlet.model.notifications.records import (
     MAX_SILENCE,
@@ -32,20 +41,6 @@ from swarmlet.state.notifications import waiting_messages
 from swarmlet.state.store import StoreView
 
 
-class _ReceiverBody(msgspec.Struct, rename="pascal"):
-    url: str = msgspec.field(default="", name="URL")
-    name: str = ""
-    form: str = ""
-    cluster_name: str = ""
-
-
-class _SilenceBody(msgspec.Struct, rename="pascal"):
-    scope: SilenceScope = SilenceScope.CLUSTER
-    name: str = ""
-    #: In nanoseconds.
-    duration: int = 0
-
-
 async def _writable_view(call: ApiCall) -> StoreView:
     view = await fresh_view(call)
     if view.format < formats.V0_3:
@@ -55,43 +50,39 @@ async def _writable_view(call: ApiCall) -> StoreView:
     return view
 
 
-async def show_notifications(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/notifications``: the receivers and the silences."""
+async def show_notifications(call: ApiCall, _: Nothing) -> Notifications:
+    """The receivers and the silences."""
     view = await fresh_view(call)
     now = call.backend.now()
-    obstacle = heartbeat.heartbeat_obstacle(view, now) if view.receivers else ""
     silences = (silence for silence in view.silences.ordered().values() if silence.until > now)
-    return ApiResponse(
-        {
-            "Receivers": [_receiver_to_json(view, r) for r in view.receivers.ordered().values()],
-            "Silences": [_silence_to_json(view, silence) for silence in silences],
-            "HeartbeatObstacle": obstacle,
-        }
+    return Notifications(
+        receivers=tuple(_receiver_report(view, r) for r in view.receivers.ordered().values()),
+        silences=tuple(_silence_report(view, silence) for silence in silences),
+        heartbeat_obstacle=heartbeat.heartbeat_obstacle(view, now) if view.receivers else "",
     )
 
 
-def _receiver_to_json(view: StoreView, receiver: NotificationReceiver) -> Json:
+def _receiver_report(view: StoreView, receiver: NotificationReceiver) -> ReceiverReport:
     chosen = receiver.cluster_name
-    return {
-        "Name": receiver.name,
-        "Form": receiver.form,
-        "Address": parse_receiver_url(receiver.url).shown,
-        "ClusterName": name_in_messages(view.cluster, chosen) if view.cluster else chosen,
-        "Waiting": len(waiting_messages(view, receiver)),
-        "Dropped": receiver.dropped,
-        "Error": receiver.error,
-        "FailingSince": rfc3339(receiver.failing_since) if receiver.error else None,
-    }
+    return ReceiverReport(
+        name=receiver.name,
+        form=receiver.form,
+        address=parse_receiver_url(receiver.url).shown,
+        cluster_name=name_in_messages(view.cluster, chosen) if view.cluster else chosen,
+        waiting=len(waiting_messages(view, receiver)),
+        dropped=receiver.dropped,
+        error=receiver.error,
+        failing_since=rfc3339(receiver.failing_since) if receiver.error else None,
+    )
 
 
-def _silence_to_json(view: StoreView, silence: Silence) -> Json:
+def _silence_report(view: StoreView, silence: Silence) -> SilenceReport:
     name = node_name(view, silence.target) if silence.scope is SilenceScope.NODE else silence.target
-    return {"Scope": silence.scope, "Name": name, "Until": rfc3339(silence.until)}
+    return SilenceReport(scope=silence.scope, name=name, until=rfc3339(silence.until))
 
 
-async def create_receiver(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/receivers/create``: add a receiver of notifications."""
-    body = await call.body(_ReceiverBody)
+async def create_receiver(call: ApiCall, body: ReceiverRequest) -> ReceiverReport:
+    """Add a receiver of notifications."""
     try:
         url = parse_receiver_url(body.url)
         if body.cluster_name:
@@ -113,7 +104,7 @@ async def create_receiver(call: ApiCall) -> ApiResponse:
     )
     await call.backend.propose(AddReceiver(receiver=receiver))
     view = call.backend.view()
-    return ApiResponse(_receiver_to_json(view, view.receivers.get(receiver.name, receiver)), 201)
+    return _receiver_report(view, view.receivers.get(receiver.name, receiver))
 
 
 def _cluster_name(call: ApiCall) -> str:
@@ -131,34 +122,32 @@ async def _existing_name(call: ApiCall) -> str:
     return name
 
 
-async def delete_receiver(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/receivers/{name}``: remove a receiver of notifications."""
+async def delete_receiver(call: ApiCall, _: Nothing) -> Nothing:
+    """Remove a receiver of notifications."""
     await call.backend.propose(DeleteReceiver(name=await _existing_name(call)))
-    return ApiResponse()
+    return Nothing()
 
 
-async def try_receiver(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/receivers/{name}/test``: the receiver's answer to a test message."""
+async def try_receiver(call: ApiCall, _: Nothing) -> ReceiverTest:
+    """The receiver's answer to a test message."""
     name = await _existing_name(call)
     result = await call.backend.part(ReceiverTester).test(name)
-    return ApiResponse({"OK": result.ok, "Answer": result.answer})
+    return ReceiverTest(ok=result.ok, answer=result.answer)
 
 
-async def create_silence(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/silences/create``: hold back notifications; replaces an earlier silence."""
-    body = await call.body(_SilenceBody)
+async def create_silence(call: ApiCall, body: SilenceRequest) -> SilenceReport:
+    """Hold back notifications; replaces an earlier silence."""
     if not 0 < body.duration <= MAX_SILENCE:
         raise InvalidInput("a silence lasts more than 0 seconds, and at most 30 days")
     view = await _writable_view(call)
     until = Instant(call.backend.now() + body.duration)
     silence = Silence(scope=body.scope, target=_target(view, body), until=until)
     await call.backend.propose(PutSilence(silence=silence))
-    return ApiResponse(_silence_to_json(view, silence), 201)
+    return _silence_report(view, silence)
 
 
-async def end_silence(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/silences/end``: end a silence, also that of a removed object."""
-    body = await call.body(_SilenceBody)
+async def end_silence(call: ApiCall, body: SilenceRequest) -> Nothing:
+    """End a silence, also that of a removed object."""
     view = await fresh_view(call)
     silences = {
         silence.target: silence
@@ -172,10 +161,10 @@ async def end_silence(call: ApiCall) -> ApiResponse:
     await call.backend.propose(
         PutSilence(silence=msgspec.structs.replace(silence, until=Instant(0)))
     )
-    return ApiResponse()
+    return Nothing()
 
 
-def _target(view: StoreView, body: _SilenceBody) -> str:
+def _target(view: StoreView, body: SilenceRequest) -> str:
     """The node's ID or the name that a silence stores. Raises NotFound for a misspelled one."""
     if bool(body.name) == (body.scope is SilenceScope.CLUSTER):
         raise InvalidInput("a silence has a Name exactly if its Scope is node, stack or service")
@@ -192,13 +181,13 @@ def _target(view: StoreView, body: _SilenceBody) -> str:
     return body.name
 
 
-ROUTES: Final = routes(
-    ("GET", "/swarmlet/notifications", ADMIN, show_notifications),
-    ("POST", "/swarmlet/receivers/create", ADMIN, create_receiver),
-    ("DELETE", "/swarmlet/receivers/{name}", ADMIN, delete_receiver),
-    ("POST", "/swarmlet/receivers/{name}/test", ADMIN, try_receiver),
-    ("POST", "/swarmlet/silences/create", ADMIN, create_silence),
-    ("POST", "/swarmlet/silences/end", ADMIN, end_silence),
+ROUTES: Final = (
+    typed_route(notifications.SHOW, show_notifications),
+    typed_route(notifications.ADD_RECEIVER, create_receiver),
+    typed_route(notifications.REMOVE_RECEIVER, delete_receiver),
+    typed_route(notifications.TEST_RECEIVER, try_receiver),
+    typed_route(notifications.SILENCE, create_silence),
+    typed_route(notifications.END_SILENCE, end_silence),
 )
 
 NOTIFICATIONS: Final = Feature(routes=ROUTES, parts=(ReceiverTester, LeaderlessAlarm))

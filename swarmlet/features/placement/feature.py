@@ -3,17 +3,23 @@
 from itertools import chain
 from typing import Final
 
-import msgspec
-
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routing import ADMIN, VIEW_ALL, routes
+from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routing import typed_route
 from swarmlet.control import evictions
 from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
 from swarmlet.model import placement
+from swarmlet.model.api import rebalance
+from swarmlet.model.api.rebalance import (
+    CancelledMoves,
+    PlannedMove,
+    PlannedMoves,
+    RebalanceProgress,
+    RebalanceRequest,
+)
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.defaults import update_policy
-from swarmlet.model.json_types import JsonObject
 from swarmlet.model.objects import EvictionState, Task
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
@@ -21,17 +27,9 @@ from swarmlet.state.lookup import find_service, node_name
 from swarmlet.state.store import StoreView, task_batches
 
 
-class RebalanceBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """The body of ``POST /swarmlet/rebalance``. An empty ``services`` means all services."""
-
-    services: tuple[str, ...] = ()
-    dry_run: bool = False
-
-
-async def start_rebalance(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/rebalance``: start a rebalance, and return the planned moves."""
+async def start_rebalance(call: ApiCall, body: RebalanceRequest) -> PlannedMoves:
+    """Start a rebalance, and return the planned moves."""
     view = await fresh_view(call)
-    body = await call.body(RebalanceBody)
     if view.format < formats.V0_2 and not body.dry_run:
         raise FailedPrecondition(placement.NEEDS_UPGRADE, advice="upgrade all managers first")
     _require_idle(view)
@@ -42,8 +40,8 @@ async def start_rebalance(call: ApiCall) -> ApiResponse:
         _require_idle(call.backend.view())
         await call.backend.propose(*plan.commands())
     moves = sorted(plan.moves, key=lambda move: (move.task.service_name, move.task.slot))
-    entries = [_move_to_json(view, task, target) for task, target in moves]
-    return ApiResponse({"Moves": entries, "Skipped": plan.skipped, "Partial": plan.is_partial})
+    entries = tuple(_planned_move(view, task, target) for task, target in moves)
+    return PlannedMoves(moves=entries, skipped=plan.skipped, partial=plan.is_partial)
 
 
 def _require_idle(view: StoreView) -> None:
@@ -54,24 +52,24 @@ def _require_idle(view: StoreView) -> None:
         )
 
 
-def _move_to_json(view: StoreView, task: Task, target: str) -> JsonObject:
+def _planned_move(view: StoreView, task: Task, target: str) -> PlannedMove:
     service = view.service(task.service_id)
     start_first = service is not None and update_policy(service.spec.update_config).start_first
-    return {
-        "ID": task.id,
-        "Name": evictions.slot_name(task),
-        "From": node_name(view, task.node_id),
-        "To": node_name(view, target),
-        "Order": "start-first" if start_first else "stop-first",
-    }
+    return PlannedMove(
+        id=task.id,
+        name=evictions.slot_name(task),
+        from_=node_name(view, task.node_id),
+        to=node_name(view, target),
+        order="start-first" if start_first else "stop-first",
+    )
 
 
-async def inspect_rebalance(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/rebalance``: the tasks still to move, and why other moves were cancelled."""
+async def inspect_rebalance(call: ApiCall, _: Nothing) -> RebalanceProgress:
+    """The tasks still to move, and why other moves were cancelled."""
     view = await fresh_view(call)
-    open_ = [task.id for task in evictions.rebalancing_tasks(view)]
+    open_ = tuple(task.id for task in evictions.rebalancing_tasks(view))
     cancelled = await run_steps(map(_cancelled_moves, task_batches(view.tasks())))
-    return ApiResponse({"Open": open_, "Cancelled": dict(chain.from_iterable(cancelled))})
+    return RebalanceProgress(open=open_, cancelled=dict(chain.from_iterable(cancelled)))
 
 
 def _cancelled_moves(tasks: list[Task]) -> list[tuple[str, str]]:
@@ -82,8 +80,8 @@ def _cancelled_moves(tasks: list[Task]) -> list[tuple[str, str]]:
     ]
 
 
-async def cancel_rebalance(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/rebalance``: drop the moves that have not started."""
+async def cancel_rebalance(call: ApiCall, _: Nothing) -> CancelledMoves:
+    """Drop the moves that have not started."""
     annotations = [
         evictions.advance(
             task, EvictionState.CANCELLED, f"the move of {evictions.slot_name(task)} was cancelled"
@@ -93,13 +91,13 @@ async def cancel_rebalance(call: ApiCall) -> ApiResponse:
     ]
     if annotations:
         await call.backend.propose(*evictions.annotation_commands(annotations))
-    return ApiResponse({"Cancelled": len(annotations)})
+    return CancelledMoves(cancelled=len(annotations))
 
 
-ROUTES: Final = routes(
-    ("GET", "/swarmlet/rebalance", VIEW_ALL, inspect_rebalance),
-    ("POST", "/swarmlet/rebalance", ADMIN, start_rebalance),
-    ("DELETE", "/swarmlet/rebalance", ADMIN, cancel_rebalance),
+ROUTES: Final = (
+    typed_route(rebalance.SHOW, inspect_rebalance),
+    typed_route(rebalance.START, start_rebalance),
+    typed_route(rebalance.CANCEL, cancel_rebalance),
 )
 
 PLACEMENT: Final = Feature(routes=ROUTES)

@@ -51,7 +51,7 @@ def _has_file(folder: str) -> bool:
 
 
 async def list_anonymous_files(call: ApiCall, query: AnonymousQuery) -> AnonymousReport:
-    """``GET /swarmlet/anonymous-files``: where tasks have files in anonymous volumes."""
+    """Where tasks have files in anonymous volumes."""
     services = set(query.services.split(",")) - {""}
     found: list[AnonymousFiles] = []
 

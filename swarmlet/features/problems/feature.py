@@ -3,10 +3,11 @@
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routing import VIEW, routes, typed_route
+from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routing import routes, typed_route
 from swarmlet.control.problems.risks import find_risks
 from swarmlet.errors import Unavailable
 from swarmlet.features.base import Feature
@@ -15,31 +16,40 @@ from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model import causes
 from swarmlet.model.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
+from swarmlet.model.api.problems import LIST_PROBLEMS, LIST_RISKS, ApiProblem
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause
 from swarmlet.model.problem_groups import group_problems
 from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.risks import Risk
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.store import StoreView
 
 
 def problem_to_json(problem: ClusterProblem) -> Json:
-    return {
-        "ID": problem.id,
-        "Kind": problem.kind,
-        "Object": problem.object,
-        "Stack": problem.stack,
-        "Service": problem.service,
-        "Since": rfc3339(problem.since) if problem.since else None,
-        "Title": problem.title,
-        "Reason": problem.reason,
-        "Severity": problem.severity.name.lower(),
-        "Advice": problem.advice,
-    }
+    """A problem in a notification, which has its own way to name causes."""
+    fields = msgspec.to_builtins(_described(problem))
+    return {name: value for name, value in fields.items() if name != "CausedBy"}
 
 
-async def list_problems(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/problems``: the cluster's present problems, regardless of silences."""
+def _described(problem: ClusterProblem) -> ApiProblem:
+    return ApiProblem(
+        id=problem.id,
+        kind=problem.kind,
+        object=problem.object,
+        stack=problem.stack,
+        service=problem.service,
+        since=rfc3339(problem.since) if problem.since else None,
+        title=problem.title,
+        reason=problem.reason,
+        severity=problem.severity.name.lower(),
+        advice=problem.advice,
+    )
+
+
+async def list_problems(call: ApiCall, _: Nothing) -> list[ApiProblem]:
+    """The cluster's present problems, regardless of silences."""
     await fresh_view(call)
     finder = call.backend.part(ProblemFinder)
     if not call.stale_reasons and not await finder.refresh():
@@ -48,12 +58,12 @@ async def list_problems(call: ApiCall) -> ApiResponse:
     view = call.backend.view()
     groups = group_problems(await finder.find(view))
     problems = (problem for group in groups for problem in group.members)
-    return ApiResponse([_list_entry(view, problem) for problem in problems])
+    return [_list_entry(view, problem) for problem in problems]
 
 
-def _list_entry(view: StoreView, problem: ClusterProblem) -> Json:
-    more = {"CausedBy": problem.caused_by, "NodeCause": _node_cause(view, problem) or ""}
-    return problem_to_json(problem) | more
+def _list_entry(view: StoreView, problem: ClusterProblem) -> ApiProblem:
+    node_cause = _node_cause(view, problem) or ""
+    return replace(_described(problem), caused_by=problem.caused_by, node_cause=node_cause)
 
 
 def _node_cause(view: StoreView, problem: ClusterProblem) -> NodeCause | None:
@@ -64,18 +74,17 @@ def _node_cause(view: StoreView, problem: ClusterProblem) -> NodeCause | None:
     return causes.of_node(node.status) if node else None
 
 
-async def list_risks(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/risks``: the protection that the cluster lacks, also if that is accepted."""
+async def list_risks(call: ApiCall, _: Nothing) -> list[Risk]:
+    """The protection that the cluster lacks, also if that is accepted."""
     await fresh_view(call)
     anonymous = (await list_anonymous_files(call, AnonymousQuery())).found
     view = call.unfiltered.view()
-    risks = await run_steps(find_risks(view, call.caller, call.backend.now(), anonymous))
-    return ApiResponse(msgspec.to_builtins(risks))
+    return await run_steps(find_risks(view, call.caller, call.backend.now(), anonymous))
 
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/problems", VIEW, list_problems),
-    ("GET", "/swarmlet/risks", VIEW, list_risks),
+    typed_route(LIST_PROBLEMS, list_problems),
+    typed_route(LIST_RISKS, list_risks),
 )
 
 PROBLEMS: Final = Feature(

@@ -10,13 +10,16 @@ from msgspec.structs import replace
 from swarmlet.api.backend import RestoreRequest
 from swarmlet.api.core import bodies
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
+from swarmlet.api.handler import ApiCall, fresh_view, require_cluster
 from swarmlet.api.routes.swarm import read_state_body
-from swarmlet.api.routing import ADMIN, routes
+from swarmlet.api.routing import routes, typed_reply, typed_route
 from swarmlet.control.recovery import beginning, progress
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.features.base import Feature
-from swarmlet.model.recovery import RecoveryRequest, RecoveryStatus
+from swarmlet.model.api import recovery as declared
+from swarmlet.model.api.recovery import RestoredNode
+from swarmlet.model.api_routes import Nothing
+from swarmlet.model.recovery import FoundBackup, RecoveryRequest, RecoveryStatus
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.lazy import LazyModule, load
 from swarmlet.state.commands import PutRecovery
@@ -38,14 +41,14 @@ async def _open(call: ApiCall) -> tuple[RecoveryRequest, opening.OpenedBackup]:
     return request, await opening.open_backup(request, call.backend.now())
 
 
-async def survey(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/recovery/survey``: what a backup would bring back. It changes nothing."""
+async def survey(call: ApiCall) -> FoundBackup:
+    """What a backup would bring back. It changes nothing."""
     _, opened = await _open(call)
-    return ApiResponse(await opening.describe(opened))
+    return await opening.describe(opened)
 
 
-async def begin(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/recovery/begin``: restore a cluster here, with all services stopped."""
+async def begin(call: ApiCall) -> RestoredNode:
+    """Restore a cluster here, with all services stopped."""
     request, opened = await _open(call)
     restore = RestoreRequest(
         state=opening.encode_state(opened),
@@ -54,11 +57,11 @@ async def begin(call: ApiCall) -> ApiResponse:
         rehearsal=request.rehearsal,
     )
     result = await call.backend.lifecycle.restore(restore)
-    return ApiResponse({"NodeID": result.node_id})
+    return RestoredNode(node_id=result.node_id)
 
 
-async def load_data(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/recovery/load``: have the cluster load all that is not back, and start."""
+async def load_data(call: ApiCall, _: Nothing) -> Nothing:
+    """Have the cluster load all that is not back, and start."""
 
     async def write() -> None:
         view = await fresh_view(call)
@@ -73,16 +76,16 @@ async def load_data(call: ApiCall) -> ApiResponse:
         await call.backend.propose(PutRecovery(recovery=anew))
 
     await retry_on_conflict(write)
-    return ApiResponse()
+    return Nothing()
 
 
-async def inspect(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/recovery``: how far the recovery is; ``Source`` is "" if there was none."""
+async def inspect(call: ApiCall, _: Nothing) -> RecoveryStatus:
+    """How far the recovery is; ``Source`` is "" if there was none."""
     view = await fresh_view(call)
     recovery = view.recovery
     if recovery is None:
-        return ApiResponse(RecoveryStatus(source="", taken=""))
-    status = RecoveryStatus(
+        return RecoveryStatus(source="", taken="")
+    return RecoveryStatus(
         source=recovery.source,
         backup_id=recovery.backup_id,
         taken=rfc3339(recovery.taken_at),
@@ -95,14 +98,13 @@ async def inspect(call: ApiCall) -> ApiResponse:
         loaded=tuple(progress.loaded_lines(view, recovery)),
         chores=tuple(progress.chores(view, recovery)),
     )
-    return ApiResponse(status)
 
 
 ROUTES: Final = routes(
-    ("POST", "/swarmlet/recovery/survey", ADMIN, survey),
-    ("POST", "/swarmlet/recovery/begin", ADMIN, begin),
-    ("POST", "/swarmlet/recovery/load", ADMIN, load_data),
-    ("GET", "/swarmlet/recovery", ADMIN, inspect),
+    typed_reply(declared.SURVEY, survey),
+    typed_reply(declared.BEGIN, begin),
+    typed_route(declared.LOAD, load_data),
+    typed_route(declared.SHOW, inspect),
 )
 
 RECOVERY: Final = Feature(routes=ROUTES)

@@ -3,18 +3,22 @@
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from msgspec.structs import asdict
+
 from swarmlet.api import streaming
 from swarmlet.api.access.policy import require_changeable
 from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routing import DEPLOY, VIEW, routes
+from swarmlet.api.routing import typed_route
 from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.schedules.runs import has_only_exit_code, waiting_reason
 from swarmlet.control.schedules.timing import SchedulePlan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
-from swarmlet.model.json_types import Json
+from swarmlet.model.api import jobs as declared
+from swarmlet.model.api.jobs import JobHistory, JobReport, LoggedRun, RunReport
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.objects import Service
 from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleStatus
@@ -29,47 +33,49 @@ _T = TypeVar("_T")
 _TRIES: Final = 5
 
 
-async def list_jobs(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/jobs``: the jobs, with their schedules and last runs."""
+async def list_jobs(call: ApiCall, _: Nothing) -> ApiResponse:
+    """The jobs, with their schedules and last runs."""
     view = await fresh_view(call)
     jobs = (
-        _job_to_json(view, service, policy) if (policy := schedule_policy(service.spec)) else None
+        _job_report(view, service, policy) if (policy := schedule_policy(service.spec)) else None
         for service in sorted(view.services(), key=lambda service: service.spec.name)
     )
     return await streaming.respond_json(call, json_stream.json_array(jobs))
 
 
-async def inspect_job(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/jobs/{id}``: a job with its runs, the newest first."""
+async def inspect_job(call: ApiCall, _: Nothing) -> JobHistory:
+    """A job with its runs, the newest first."""
     view = await fresh_view(call)
     service, policy = _find_job(view, call.params["id"])
     status = view.schedule(service.id) or ScheduleStatus()
-    runs = [_run_to_json(run) | {"Log": run.log} for run in reversed(status.runs)]
-    details = {"Runs": runs, "Waiting": waiting_reason(view, service)}
-    return ApiResponse(_job_to_json(view, service, policy) | details)
+    return JobHistory(
+        **asdict(_job_report(view, service, policy)),
+        runs=tuple(LoggedRun(**asdict(_run_report(r)), log=r.log) for r in reversed(status.runs)),
+        waiting=waiting_reason(view, service),
+    )
 
 
-async def run_job(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/jobs/{id}/run``: start a run now."""
-    return ApiResponse(_run_to_json(await _change(call, SchedulePlan.run_now)), 201)
+async def run_job(call: ApiCall, _: Nothing) -> RunReport:
+    """Start a run now."""
+    return _run_report(await _change(call, SchedulePlan.run_now))
 
 
-async def stop_job(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/jobs/{id}/stop``: stop the runs that are under way."""
+async def stop_job(call: ApiCall, _: Nothing) -> Nothing:
+    """Stop the runs that are under way."""
     await _change(call, lambda plan: plan.stop("at a user's request"))
-    return ApiResponse()
+    return Nothing()
 
 
-async def suspend_job(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/jobs/{id}/suspend``: start no more scheduled runs."""
+async def suspend_job(call: ApiCall, _: Nothing) -> Nothing:
+    """Start no more scheduled runs."""
     await _change(call, lambda plan: plan.set_suspended(suspended=True))
-    return ApiResponse()
+    return Nothing()
 
 
-async def resume_job(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/jobs/{id}/resume``: start scheduled runs again."""
+async def resume_job(call: ApiCall, _: Nothing) -> Nothing:
+    """Start scheduled runs again."""
     await _change(call, lambda plan: plan.set_suspended(suspended=False))
-    return ApiResponse()
+    return Nothing()
 
 
 async def _change(call: ApiCall, action: Callable[[SchedulePlan], _T]) -> _T:
@@ -99,7 +105,7 @@ def _find_job(view: StoreView, reference: str) -> tuple[Service, SchedulePolicy]
     return service, policy
 
 
-def _job_to_json(view: StoreView, service: Service, policy: SchedulePolicy) -> Json:
+def _job_report(view: StoreView, service: Service, policy: SchedulePolicy) -> JobReport:
     status = view.schedule(service.id) or ScheduleStatus()
     state = "running" if any(run.is_open for run in status.runs) else "scheduled"
     has_begun = any(task.running_at for task in view.active_tasks(service.id))
@@ -113,41 +119,41 @@ def _job_to_json(view: StoreView, service: Service, policy: SchedulePolicy) -> J
         state = "suspended"
     due = schedules.next_run(policy, status)
     last = status.last(*set(RunState) - {RunState.RUNNING, RunState.STOPPING, RunState.SKIPPED})
-    return {
-        "ID": service.id,
-        "Name": service.spec.name,
-        "Schedule": policy.expression,
-        "Zone": str(policy.times.zone),
-        "State": state,
-        "NextRun": rfc3339(due) if due else "",
-        "LastRun": _run_to_json(last) if last else None,
-    }
+    return JobReport(
+        id=service.id,
+        name=service.spec.name,
+        schedule=policy.expression,
+        zone=str(policy.times.zone),
+        state=state,
+        next_run=rfc3339(due) if due else "",
+        last_run=_run_report(last) if last else None,
+    )
 
 
-def _run_to_json(run: JobRun) -> Json:
-    return {
-        "Number": run.number,
-        "State": run.state,
-        "Times": run.times,
-        "DueAt": rfc3339(run.due_at) if run.due_at else "",
-        "StartedAt": rfc3339(run.started_at),
-        "Duration": max(0, run.ended_at - run.started_at) if run.ended_at else None,
-        "Message": run.message,
-        "TimedOut": run.timed_out,
-        "TaskID": run.task_id,
-        "Node": run.node,
-        "ExitCode": run.exit_code,
-        "OnlyExitCode": has_only_exit_code(run),
-    }
+def _run_report(run: JobRun) -> RunReport:
+    return RunReport(
+        number=run.number,
+        state=run.state,
+        times=run.times,
+        due_at=rfc3339(run.due_at) if run.due_at else "",
+        started_at=rfc3339(run.started_at),
+        duration=max(0, run.ended_at - run.started_at) if run.ended_at else None,
+        message=run.message,
+        timed_out=run.timed_out,
+        task_id=run.task_id,
+        node=run.node,
+        exit_code=run.exit_code,
+        only_exit_code=has_only_exit_code(run),
+    )
 
 
-ROUTES: Final = routes(
-    ("GET", "/swarmlet/jobs", VIEW, list_jobs),
-    ("GET", "/swarmlet/jobs/{id}", VIEW, inspect_job),
-    ("POST", "/swarmlet/jobs/{id}/run", DEPLOY, run_job),
-    ("POST", "/swarmlet/jobs/{id}/stop", DEPLOY, stop_job),
-    ("POST", "/swarmlet/jobs/{id}/suspend", DEPLOY, suspend_job),
-    ("POST", "/swarmlet/jobs/{id}/resume", DEPLOY, resume_job),
+ROUTES: Final = (
+    typed_route(declared.LIST, list_jobs),
+    typed_route(declared.SHOW, inspect_job),
+    typed_route(declared.RUN, run_job),
+    typed_route(declared.STOP, stop_job),
+    typed_route(declared.SUSPEND, suspend_job),
+    typed_route(declared.RESUME, resume_job),
 )
 
 SCHEDULES: Final = Feature(routes=ROUTES)

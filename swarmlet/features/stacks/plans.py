@@ -66,7 +66,7 @@ _FIRST_LOOK: Final = 0.2
 
 
 async def list_turns(call: ApiCall, _: Nothing) -> StackTurns:
-    """``GET /swarmlet/stacks/{name}/plans``: what a new plan would have to wait for."""
+    """What a new plan would have to wait for."""
     view = await _supported_view(call)
     return StackTurns(
         origins=_origins(view, call.params["name"]),
@@ -95,7 +95,7 @@ def _stored_dotenv(call: ApiCall) -> bytes | None:
 
 
 async def join_line(call: ApiCall, request: TurnRequest) -> PlanProgress:
-    """``POST /swarmlet/stacks/{name}/plans/{id}/wait``: take a place in line."""
+    """Take a place in line."""
     _require_new_id(call, await _supported_view(call))
     plan = Plan(
         id=call.params["id"],
@@ -108,7 +108,7 @@ async def join_line(call: ApiCall, request: TurnRequest) -> PlanProgress:
 
 
 async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
-    """``POST /swarmlet/stacks/{name}/plans/{id}``: let the leader carry out a plan.
+    """Let the leader carry out a plan.
 
     It is a conflict if another plan comes first, or if the stack is not as the client has seen it.
     """
@@ -165,7 +165,7 @@ def _replaced_plans(call: ApiCall, view: StoreView, request: PlanRequest) -> tup
 
 
 async def inspect_plan(call: ApiCall, query: ProgressQuery) -> PlanProgress:
-    """``GET /swarmlet/stacks/{name}/plans/{id}``: how far a plan is, or how it has ended."""
+    """How far a plan is, or how it has ended."""
     view = await _supported_view(call)
     plan = find_plan(view, call.params["name"], call.params["id"])
     if plan is None or plan.is_open:
@@ -176,7 +176,7 @@ async def inspect_plan(call: ApiCall, query: ProgressQuery) -> PlanProgress:
 
 
 async def cancel_plan(call: ApiCall, _: Nothing) -> Nothing:
-    """``POST /swarmlet/stacks/{name}/plans/{id}/cancel``: let a plan take no further step."""
+    """Let a plan take no further step."""
     await _supported_view(call)
     plan = _find(call)
     require_may_end(call.caller, call.params["name"], plan)

@@ -7,8 +7,9 @@ from swarmlet.api.handler import ApiCall
 from swarmlet.control.access.ownership import StackObject
 from swarmlet.control.stacks import cleanup
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.features.access.feature import ChangesBody, require_changes_allowed
+from swarmlet.features.access.feature import require_changes_allowed
 from swarmlet.features.volumes.client import VolumeClient
+from swarmlet.model.api.grants import Changes
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.plan_routes import PlanRequest
 from swarmlet.model.stack_plans import Cleanup, Goal, Plan, PlanKind, StepAction
@@ -30,7 +31,7 @@ async def admit_cleanup(call: ApiCall, request: PlanRequest) -> list[tuple[str, 
         raise InvalidInput("Cleanup: all volumes go only with the whole stack")
     if not stack:  # it would stand for all services outside of stacks
         raise InvalidInput("the name of the stack is empty")
-    changes = ChangesBody(
+    changes = Changes(
         stacks=(stack,) if wanted.is_whole else (),
         volumes=wanted.volumes,
         stack_volumes=(stack,) if wanted.all_volumes else (),

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, routes
+from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, routes, typed_route
 from swarmlet.features.base import Feature
 from swarmlet.features.volumes.locator import VolumeLocator
 from swarmlet.features.volumes.node.server import VolumeServer
@@ -14,13 +14,14 @@ from swarmlet.features.volumes.routes import (
     operations,
     plain_containers,
 )
+from swarmlet.model.api import nodes
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/volumes", VIEW, cluster_volumes.list_volumes),
     ("GET", "/swarmlet/volumes/{name}", VIEW, cluster_volumes.inspect_volume),
     ("DELETE", "/swarmlet/volumes/{name}", OPERATE, cluster_volumes.remove_volume),
-    ("GET", "/swarmlet/nodes/{id}/moving-volumes", ADMIN, cluster_volumes.list_moving),
-    ("GET", "/swarmlet/nodes/{id}/volume-losses", ADMIN, cluster_volumes.list_losses),
+    typed_route(nodes.MOVING_VOLUMES, cluster_volumes.list_moving),
+    typed_route(nodes.VOLUME_LOSSES, cluster_volumes.list_losses),
     ("GET", "/swarmlet/volume-protection", VIEW, cluster_volumes.list_protection),
     ("GET", "/swarmlet/services-at-risk", VIEW, cluster_volumes.list_services_at_risk),
     ("POST", "/containers/create", ADMIN, plain_containers.create_container),

@@ -12,12 +12,13 @@ from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources.work import cancel_effect
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
+from swarmlet.model.api import grants, jobs, nodes
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.json_types import Json
-from swarmlet.model.node_reports import NodeVisitors
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import PROMOTE
-from swarmlet.model.work import LIST_WORK, Work, WorkList
+from swarmlet.model.work import LIST_WORK, Work, WorkQuery
 
 #: Stands for the typed number in the command line of a dialog.
 PLACEHOLDER: Final = "REPLICAS"
@@ -70,7 +71,7 @@ async def plan_action(api: LocalApi, cluster: ClusterModel, request: ActionReque
         return ActionPlan(request, "End", work.title, [cancel_effect(work)], words)
     action, is_for_node = ACTIONS[request.action], request.action in {"drain", "activate"}
     if not is_for_node:  # the API refuses, so that the audit log has the refusal
-        await api.call("POST", "/swarmlet/changes/check", {"Services": [request.target]})
+        await api.ask(grants.CHECK_CHANGES, grants.Changes(services=(request.target,)))
     row = (cluster.nodes if is_for_node else cluster.services).get(request.target)
     if row is None:
         raise NotFound(f"{quote_input(request.target)} no longer exists")
@@ -86,11 +87,10 @@ async def plan_action(api: LocalApi, cluster: ClusterModel, request: ActionReque
 async def _drain_risks(api: LocalApi, request: ActionRequest, row: BoardRow) -> list[str]:
     if request.action != "drain":
         return []
-    losses = await api.call("GET", api_path("/swarmlet/nodes/{}/volume-losses", row.id))
-    budgets = await api.call("GET", api_path("/swarmlet/nodes/{}/budgets", row.id))
-    lines = (*(loss["Message"] for loss in losses), *budgets["Warnings"], *budgets["Waiting"])
-    visitors = await api.call("GET", api_path("/swarmlet/nodes/{}/visitors", row.id))
-    sites = msgspec.convert(visitors, NodeVisitors).drain_warnings("it")
+    losses = await api.ask(nodes.VOLUME_LOSSES, Nothing(), id=row.id)
+    budgets = await api.ask(nodes.BUDGETS, Nothing(), id=row.id)
+    lines = (*(loss.message for loss in losses), *budgets.warnings, *budgets.waiting)
+    sites = (await api.ask(nodes.VISITORS, Nothing(), id=row.id)).drain_warnings("it")
     return [f"! {line}" for line in (*lines, *sites)]
 
 
@@ -183,8 +183,8 @@ async def _set_availability(api: LocalApi, request: ActionRequest) -> list[str]:
 
 
 async def _run_job(api: LocalApi, request: ActionRequest) -> list[str]:
-    run = await api.call("POST", api_path("/swarmlet/jobs/{}/run", request.target))
-    return [f"Run {run['Number']} is recorded as {run['State']}. Its result will be in the list."]
+    run = await api.ask(jobs.RUN, Nothing(), id=request.target)
+    return [f"Run {run.number} is recorded as {run.state}. Its result will be in the list."]
 
 
 async def _roll_back_stack(api: LocalApi, request: ActionRequest) -> list[str]:
@@ -199,8 +199,7 @@ async def _roll_back_stack(api: LocalApi, request: ActionRequest) -> list[str]:
 
 
 async def _find_work(api: LocalApi, ident: str) -> Work:
-    answer = await api.call("GET", api_path(LIST_WORK.path, Name=ident))
-    for work in msgspec.convert(answer, WorkList).work:
+    for work in (await api.ask(LIST_WORK, WorkQuery(ident))).work:
         if work.id == ident:
             return work
     raise NotFound(f"{quote_input(ident)} no longer exists")

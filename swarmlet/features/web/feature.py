@@ -2,16 +2,17 @@
 
 from typing import Final
 
-from swarmlet.api.routing import VIEW, routes
+from swarmlet.api.routing import typed_route
 from swarmlet.features.base import Feature
 from swarmlet.features.web import routes as handlers
+from swarmlet.model.api import web_sessions
 
-ROUTES: Final = routes(
-    ("GET", "/swarmlet/web-sessions", VIEW, handlers.list_sessions),
-    ("DELETE", "/swarmlet/web-sessions", VIEW, handlers.end_all_sessions),
-    ("POST", "/swarmlet/web-sessions/create", VIEW, handlers.create_link),
-    ("POST", "/swarmlet/web-sessions/{id}/login", VIEW, handlers.log_in),
-    ("DELETE", "/swarmlet/web-sessions/{id}", VIEW, handlers.end_session),
+ROUTES: Final = (
+    typed_route(web_sessions.LIST, handlers.list_sessions),
+    typed_route(web_sessions.END_ALL, handlers.end_all_sessions),
+    typed_route(web_sessions.CREATE_LINK, handlers.create_link),
+    typed_route(web_sessions.LOG_IN, handlers.log_in),
+    typed_route(web_sessions.END, handlers.end_session),
 )
 
 WEB: Final = Feature(routes=ROUTES)

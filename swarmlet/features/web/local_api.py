@@ -17,6 +17,7 @@ from swarmlet.engine.connection import RawHeaders
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.access.roles import Caller
+from swarmlet.model.api_routes import ApiQuery, Reply, Request, TypedRoute, read_reply
 from swarmlet.model.json_types import Json
 
 ApiHandler = Callable[[Exchange, Caller], Awaitable[None]]
@@ -120,6 +121,14 @@ class LocalApi:
     async def call(self, method: str, target: str, body: Json = None) -> Json:
         """Send a request, and return its decoded response; None if that is empty."""
         return msgspec.json.decode(await self.read(method, target, body) or b"null")
+
+    async def ask(
+        self, route: TypedRoute[Request, Reply], request: Request, /, **segments: str
+    ) -> Reply:
+        """Send a request to a declared route, and return its reply."""
+        body = None if isinstance(request, ApiQuery) else request
+        answer = await self.call(route.method, route.target(request, **segments), body)
+        return read_reply(answer, route.reply)
 
     async def follow(self, target: str, on_line: ChunkReceiver) -> None:
         """Pass each line of a streamed response to a callback, until the response ends."""

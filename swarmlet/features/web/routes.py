@@ -4,21 +4,21 @@ These handlers write through ``call.unfiltered``, because viewers have sessions 
 """
 
 from contextlib import suppress
-from typing import Annotated, Final
+from typing import Final
 
-import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
+from swarmlet.api.handler import ApiCall, fresh_view, require_cluster
 from swarmlet.api.local_user import identify_local_user
 from swarmlet.control.access.client_rights import parse_rights
 from swarmlet.errors import FailedPrecondition, NotAllowed, NotFound, OutOfSequence
 from swarmlet.model import daemon_ports
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.api.web_sessions import LinkRequest, LoginRequest, SessionReport, WebLink
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.https.certificates import THE_ISSUERS
-from swarmlet.model.json_types import Json
 from swarmlet.model.objects import ApiClient, Cluster
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.web import LINK_LIFETIME, SESSION_LIFETIME, WebSession
@@ -30,33 +30,16 @@ from swarmlet.state.commands import DeleteWebSessions, PutCertificateIssuers, Pu
 
 _ID_LENGTH: Final = 12
 
-_Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
 
-
-class WebLinkBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """The rights of a new link. By default they are the caller's."""
-
-    role: str = ""
-    stacks: tuple[str, ...] = ()
-
-
-class WebLoginBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A link's code, and the digests of the secrets that take its place."""
-
-    code: str
-    cookie_digest: _Digest
-    key_digest: _Digest
-
-
-async def create_link(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/web-sessions/create``: a code for one login, and where to use it.
+async def create_link(call: ApiCall, body: LinkRequest) -> WebLink:
+    """A code for one login, and where to use it.
 
     ``Port`` is 0 while the page is off. Then only an admin gets a code, and turns the page on.
     """
     view = await fresh_view(call)
     cluster, now = require_cluster(call.unfiltered), call.backend.now()
     client = _client_of(call.caller, cluster)
-    role, stacks = _narrowed(call.caller, await call.body(WebLinkBody))
+    role, stacks = _narrowed(call.caller, body)
     if view.format < formats.V0_3:
         raise FailedPrecondition(
             "a manager with an older release of swarmlet cannot store sessions",
@@ -78,12 +61,13 @@ async def create_link(call: ApiCall) -> ApiResponse:
         code_digest=web.digest(code),
     )
     await call.unfiltered.propose(PutWebSession(id=ident, session=link))
-    place = {
-        "Bind": address.host if address else "",
-        "Port": address.port if address else 0,
-        "Names": daemon_ports.API_NAMES.get(cluster.spec.labels, ()),
-    }
-    return ApiResponse(_to_json(ident, link) | place | {"Code": code}, 201)
+    return WebLink(
+        **asdict(_report(ident, link)),
+        bind=address.host if address else "",
+        port=address.port if address else 0,
+        names=daemon_ports.API_NAMES.get(cluster.spec.labels, ()),
+        code=code,
+    )
 
 
 def _client_of(caller: Caller, cluster: Cluster) -> ApiClient | None:
@@ -96,7 +80,7 @@ def _client_of(caller: Caller, cluster: Cluster) -> ApiClient | None:
     raise NotAllowed("only a client with a valid certificate can request a link to the web page")
 
 
-def _narrowed(caller: Caller, body: WebLinkBody) -> tuple[ClientRole, tuple[str, ...]]:
+def _narrowed(caller: Caller, body: LinkRequest) -> tuple[ClientRole, tuple[str, ...]]:
     """The requested rights. Raises NotAllowed if they exceed the caller's."""
     role, stacks = parse_rights(body.role or caller.role, body.stacks or caller.stacks)
     if not caller.is_admin and role not in {ClientRole.VIEWER, caller.role}:
@@ -122,10 +106,10 @@ async def _create_issuers(call: ApiCall, cluster: Cluster) -> None:
             await call.unfiltered.propose(PutCertificateIssuers(issuers=issuers, expect=0))
 
 
-async def log_in(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/web-sessions/{id}/login``: turn a link into a session, once."""
+async def log_in(call: ApiCall, body: LoginRequest) -> SessionReport:
+    """Turn a link into a session, once."""
     await fresh_view(call)
-    body, ident, now = await call.body(WebLoginBody), call.params["id"], call.backend.now()
+    ident, now = call.params["id"], call.backend.now()
     link = web.link_of(call.unfiltered.view(), body.code, now)
     if link is not None and ident == web.session_id_of(body.code):
         session = replace(
@@ -138,7 +122,7 @@ async def log_in(call: ApiCall) -> ApiResponse:
         )
         with suppress(OutOfSequence):  # another browser has used the link
             await call.unfiltered.propose(PutWebSession(id=ident, session=session))
-            return ApiResponse(_to_json(ident, session))
+            return _report(ident, session)
     raise NotAllowed(
         "this link was already used, or is older than a minute",
         advice="swarmlet web prints a new one",
@@ -159,37 +143,37 @@ async def _visible_sessions(call: ApiCall) -> dict[str, WebSession]:
     }
 
 
-async def list_sessions(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/web-sessions``: the sessions of the web page, the oldest first."""
+async def list_sessions(call: ApiCall, _: Nothing) -> list[SessionReport]:
+    """The sessions of the web page, the oldest first."""
     sessions = sorted((await _visible_sessions(call)).items(), key=lambda row: row[1].created_at)
-    return ApiResponse([_to_json(ident, session) for ident, session in sessions])
+    return [_report(ident, session) for ident, session in sessions]
 
 
-async def end_session(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/web-sessions/{id}``: end a session of the web page."""
+async def end_session(call: ApiCall, _: Nothing) -> Nothing:
+    """End a session of the web page."""
     ident = call.params["id"]
     if ident not in await _visible_sessions(call):
         raise NotFound(f"there is no session {quote_input(ident)}", advice="see swarmlet web ls")
     await call.unfiltered.propose(DeleteWebSessions(ids=(ident,)))
-    return ApiResponse()
+    return Nothing()
 
 
-async def end_all_sessions(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/web-sessions``: end the sessions that the caller sees; return the IDs."""
+async def end_all_sessions(call: ApiCall, _: Nothing) -> list[str]:
+    """End the sessions that the caller sees; return the IDs."""
     ids = tuple(sorted(await _visible_sessions(call)))
     if ids:
         await call.unfiltered.propose(DeleteWebSessions(ids=ids))
-    return ApiResponse(ids)
+    return list(ids)
 
 
-def _to_json(ident: str, session: WebSession) -> dict[str, Json]:
-    return {
-        "ID": ident,
-        "Name": session.name,
-        "Role": session.role,
-        "Stacks": session.stacks,
-        "State": "unused link" if session.code_digest else "logged in",
-        "Address": session.address,
-        "CreatedAt": rfc3339(session.created_at),
-        "ExpiresAt": rfc3339(session.expires_at),
-    }
+def _report(ident: str, session: WebSession) -> SessionReport:
+    return SessionReport(
+        id=ident,
+        name=session.name,
+        role=session.role,
+        stacks=session.stacks,
+        state="unused link" if session.code_digest else "logged in",
+        address=session.address,
+        created_at=rfc3339(session.created_at),
+        expires_at=rfc3339(session.expires_at),
+    )

@@ -27,12 +27,15 @@ from swarmlet.features.web.core import guards
 from swarmlet.features.web.core.guards import is_known_host
 from swarmlet.features.web.core.places import parse_place
 from swarmlet.features.web.feeds import BoardFeeds
-from swarmlet.features.web.local_api import ApiHandler, LocalApi, api_path
+from swarmlet.features.web.local_api import ApiHandler, LocalApi
 from swarmlet.features.web.logs import log_query, send_log_file
 from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.features.web.tab import BrowserTab
 from swarmlet.features.web.websocket import JsonSocket
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.api import web_sessions
+from swarmlet.model.api.web_sessions import LoginRequest
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.https.certificates import DAY, THE_ISSUERS
 from swarmlet.model.web import WebSession
 from swarmlet.runtime.wakeup import Wakeup
@@ -190,13 +193,11 @@ class WebServer:
         stranger = Caller(name="a browser", role=ClientRole.VIEWER, stacks=("-",), address=address)
         ident = web.session_id_of(code) if link else "unknown"
         cookie, key = web.new_secret(ident), web.new_secret(ident)
-        body = {
-            "Code": code,
-            "CookieDigest": web.digest(cookie),
-            "KeyDigest": web.digest(key),
-        }
+        login = LoginRequest(
+            code=code, cookie_digest=web.digest(cookie), key_digest=web.digest(key)
+        )
         api = LocalApi(self._handler, link.caller(address) if link else stranger)
-        await api.call("POST", api_path("/swarmlet/web-sessions/{}/login", ident), body)
+        await api.ask(web_sessions.LOG_IN, login, id=ident)
         return ApiResponse({"key": key}, headers=[guards.set_cookie(self._cookie_name(), cookie)])
 
     async def _confirm_session(self, _exchange: Exchange, _visitor: _Visitor) -> ApiResponse:
@@ -204,7 +205,7 @@ class WebServer:
         return ApiResponse({})
 
     async def _log_out(self, _exchange: Exchange, visitor: _Visitor) -> ApiResponse:
-        await visitor.api.call("DELETE", api_path("/swarmlet/web-sessions/{}", visitor.session_id))
+        await visitor.api.ask(web_sessions.END, Nothing(), id=visitor.session_id)
         return ApiResponse({}, headers=[guards.set_cookie(self._cookie_name(), "")])
 
     async def _action_request(self, exchange: Exchange, visitor: _Visitor) -> actions.ActionRequest:

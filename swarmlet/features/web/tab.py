@@ -19,6 +19,8 @@ from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
 from swarmlet.features.web.logs import PageLine, log_query, read_log
 from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.features.web.websocket import JsonSocket
+from swarmlet.model.api import jobs, notifications
+from swarmlet.model.api.usage import DISKS, NodeQuery
 from swarmlet.model.json_types import Json
 from swarmlet.model.service_health import HealthReport, SlotProblemCause
 from swarmlet.model.work import LIST_WORK
@@ -57,13 +59,13 @@ def _source(place: PagePlace) -> _Source | None:
         "service": _Source(api_path("/services/{}", place.name, health="why")),
         "history": _Source(api_path("/swarmlet/services/{}/history", place.name)),
         "stack": _Source(api_path("/swarmlet/stacks/{}/deployments", place.name), 0.8),
-        "jobs": _Source("/swarmlet/jobs"),
-        "job": _Source(api_path("/swarmlet/jobs/{}", place.name), 0.8),
+        "jobs": _Source(jobs.LIST.path),
+        "job": _Source(jobs.SHOW.target(id=place.name), 0.8),
         "work": _Source(LIST_WORK.path, 1.0, follows_rows=False),
-        "notifications": _Source("/swarmlet/notifications", follows_rows=False),
-        "node": _Source(api_path("/swarmlet/disks", node=place.name), 30.0, follows_rows=False),
+        "notifications": _Source(notifications.SHOW.path, follows_rows=False),
+        "node": _Source(DISKS.target(NodeQuery(place.name)), 30.0, follows_rows=False),
         # These call all nodes.
-        "nodes": _Source("/swarmlet/disks", 30.0, follows_rows=False),
+        "nodes": _Source(DISKS.path, 30.0, follows_rows=False),
         "volumes": _Source("/swarmlet/volumes", 5.0, follows_rows=False),
         "audit": _Source(audit, 3.0, follows_rows=False, has_lines=True),
     }.get(place.view)

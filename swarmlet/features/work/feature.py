@@ -12,7 +12,7 @@ from swarmlet.runtime.pacing import run_steps
 
 
 async def list_work(call: ApiCall, query: WorkQuery) -> WorkList:
-    """``GET /swarmlet/work``: the work that is under way, has stopped halfway or has just ended."""
+    """The work that is under way, has stopped halfway or has just ended."""
     view = await fresh_view(call)
     # A manager without a quorum would say for ever that work runs, or give an earlier outcome.
     for reason in filter(None, (call.backend.stale_reason(), *call.stale_reasons)):

@@ -12,5 +12,5 @@ class PasswordReceipt(ApiBody, frozen=True, kw_only=True):
 
 
 CONFIRM: Final = TypedRoute(
-    "POST", "/swarmlet/cluster-backups/confirm", Permission.ADMIN, PasswordReceipt, Nothing
+    "POST", "/swarmlet/cluster-backups/confirm", Permission.ADMIN, PasswordReceipt, Nothing, "0.6"
 )

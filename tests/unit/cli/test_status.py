@@ -6,8 +6,9 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from msgspec.structs import replace
-from swarmlet.cli.common.problems import ApiProblem, ProblemReport
+from swarmlet.cli.common.problems import ProblemReport
 from swarmlet.cli.https.route import _print_findings
+from swarmlet.model.api.problems import ApiProblem
 from swarmlet.model.https.reports import (
     CertificateReport,
     InactiveLabels,

@@ -12,67 +12,73 @@ from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.control.https.certificate_upkeep import put_command
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.https.certificates.lego_check import LegoChecker, check_request
-from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE
+from swarmlet.model.api.https import (
+    DnsQuery,
+    ListedCertificate,
+    OrderedName,
+    RootCertificate,
+)
+from swarmlet.model.api_routes import Nothing
+from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE, LegoVerdict
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate
 from swarmlet.model.https.names import parse_host, wildcard_above
 from swarmlet.model.https.routes import TLS_SECRET
-from swarmlet.model.json_types import Json
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import format_time
 from swarmlet.state.store import StoreView
 
 
-async def list_certificates(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/certificates``: the state of each route's certificate, without keys."""
+async def list_certificates(call: ApiCall, _: Nothing) -> ApiResponse:
+    """The state of each route's certificate, without keys."""
     view = await fresh_view(call)
-    entries = (_certificate_to_json(view, host) for host in sorted(view.certificates))
+    entries = (_report(view, host) for host in sorted(view.certificates))
     return await streaming.respond_json(call, json_stream.json_array(entries))
 
 
-def _certificate_to_json(view: StoreView, host: str) -> Json:
+def _report(view: StoreView, host: str) -> ListedCertificate:
     status = certificate_status(view, host)
-    return {
-        "Host": host,
-        "State": status.state,
-        "Message": status.message,
-        "Source": status.source,
-        "Issuer": status.issuer,
-        "Fingerprint": status.fingerprint,
-        "ExpiresAt": rfc3339(status.expires_at) if status.expires_at else None,
-        "RenewAt": rfc3339(status.renew_at) if status.renew_at else None,
-    }
+    return ListedCertificate(
+        host=host,
+        state=status.state,
+        message=status.message,
+        source=status.source,
+        issuer=status.issuer,
+        fingerprint=status.fingerprint,
+        expires_at=rfc3339(status.expires_at) if status.expires_at else None,
+        renew_at=rfc3339(status.renew_at) if status.renew_at else None,
+    )
 
 
-async def root_certificate(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/certificates/root``: the certificate of the cluster's own CA for routes."""
+async def root_certificate(call: ApiCall, _: Nothing) -> RootCertificate:
+    """The certificate of the cluster's own CA for routes."""
     issuers = (await fresh_view(call)).certificate_issuers.get(THE_ISSUERS)
     if issuers is None:
         raise NotFound(
             "the cluster has no CA for routes yet",
             advice="it is made with the first route: swarmlet service update --http-hosts NAME",
         )
-    return ApiResponse({"Certificate": issuers.root.cert})
+    return RootCertificate(certificate=issuers.root.cert)
 
 
-async def check_dns(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/certificates/check-dns``: whether each manager's lego can serve a domain.
+async def check_dns(call: ApiCall, query: DnsQuery) -> dict[str, LegoVerdict]:
+    """Whether each manager's lego can serve a domain.
 
     ``dns`` is one DOMAIN=PROVIDER:SECRET, and ``image`` is optional. No setting is changed.
     """
     view = await fresh_view(call)
-    image = call.query.get("image", "")
+    image = query.image
     try:
-        entry, *others = DNS.parse(call.query.get("dns", ""))
+        entry, *others = DNS.parse(query.dns)
         request = check_request(view, entry, image and LEGO_IMAGE.parse(image))
     except ValueError as error:
         raise InvalidInput(f"{DNS.flag}: {error}") from None
     if others:
         raise InvalidInput("dns: one domain is wanted; send a request for each")
-    return ApiResponse(await call.backend.part(LegoChecker).ask_managers(view, request))
+    return await call.backend.part(LegoChecker).ask_managers(view, request)
 
 
-async def retry_order(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/certificates/{host}/retry``: end the back-off of a failed order."""
+async def retry_order(call: ApiCall, _: Nothing) -> OrderedName:
+    """End the back-off of a failed order."""
 
     def edit(view: StoreView, host: str, row: HostCertificate) -> HostCertificate:
         if row.failure is None or row.failure.directory != row.source:
@@ -84,8 +90,8 @@ async def retry_order(call: ApiCall) -> ApiResponse:
     return await _change(call, edit)
 
 
-async def renew_certificate(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/certificates/{host}/renew``: replace a certificate and its key now."""
+async def renew_certificate(call: ApiCall, _: Nothing) -> OrderedName:
+    """Replace a certificate and its key now."""
 
     def edit(_view: StoreView, host: str, row: HostCertificate) -> HostCertificate:
         if row.source.startswith(TLS_SECRET):
@@ -100,7 +106,7 @@ async def renew_certificate(call: ApiCall) -> ApiResponse:
 
 async def _change(
     call: ApiCall, edit: Callable[[StoreView, str, HostCertificate], HostCertificate]
-) -> ApiResponse:
+) -> OrderedName:
     """Store an edit that makes a host's next order due. Refused during a CA's rate limit."""
     try:
         name = parse_host(call.params["host"])
@@ -124,7 +130,7 @@ async def _change(
         await call.backend.propose(put_command(view, host, new))
 
     await retry_on_conflict(attempt)
-    return ApiResponse({"Host": host})
+    return OrderedName(host=host)
 
 
 def _ordered_name(view: StoreView, host: str) -> str:

@@ -4,11 +4,15 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.control.https import route_notes
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.core.visitors import node_visitors
 from swarmlet.features.https.status.node import RouteChecker
+from swarmlet.model.api.https import (
+    RoutesQuery,
+)
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.https.reports import InactiveLabels, RoutesReport
 from swarmlet.model.https.routes import has_routes
 from swarmlet.model.node_reports import NodeVisitors
@@ -17,11 +21,11 @@ from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import lookup
 
 
-async def list_routes(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/routes``: the HTTP routes: all, or those of a ``service`` or ``stack``."""
+async def list_routes(call: ApiCall, query: RoutesQuery) -> RoutesReport:
+    """The HTTP routes: all, or those of a ``service`` or ``stack``."""
     view = await fresh_view(call)
-    name = call.query.get("service")
-    stack = call.query.get("stack")
+    name = query.service
+    stack = query.stack
     candidates = [lookup.find_service(view, name)] if name else view.services()
     services = [s for s in candidates if has_routes(s.spec) and stack in {None, stack_of(s.spec)}]
     inactive = tuple(
@@ -34,7 +38,7 @@ async def list_routes(call: ApiCall) -> ApiResponse:
     )
     hosts = [host for s in services for route in view.routes.of(s.id) for host in route.names]
     if not hosts:
-        return ApiResponse(report)
+        return report
     survey = await call.backend.part(RouteChecker).survey(view, hosts)
     loads = await call.backend.part(RouteStatistics).fetch()
     # The services are the caller's own; only the unfiltered state has their certificates.
@@ -42,20 +46,20 @@ async def list_routes(call: ApiCall) -> ApiResponse:
         list(survey.routes_of(call.unfiltered.view(), service, loads)) for service in services
     )
     reports = sorted(chain.from_iterable(by_service), key=lambda route: (route.host, route.path))
-    return ApiResponse(replace(report, routes=tuple(reports), nodes=tuple(survey.nodes)))
+    return replace(report, routes=tuple(reports), nodes=tuple(survey.nodes))
 
 
-async def show_proxy(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/proxy``: as ``/swarmlet/routes``, with only this node, and on any node."""
+async def show_proxy(call: ApiCall, _: Nothing) -> RoutesReport:
+    """As ``/swarmlet/routes``, with only this node, and on any node."""
     report = await call.backend.part(RouteChecker).own_report()
-    return ApiResponse(RoutesReport(nodes=(report,) if report else ()))
+    return RoutesReport(nodes=(report,) if report else ())
 
 
-async def show_visitors(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/visitors``: the sites that lose visitors without this node."""
+async def show_visitors(call: ApiCall, _: Nothing) -> NodeVisitors:
+    """The sites that lose visitors without this node."""
     view = await fresh_view(call)
     node = lookup.find_node(view, call.params["id"])
     if not view.routes:
-        return ApiResponse(NodeVisitors())
+        return NodeVisitors()
     survey = await call.backend.part(RouteChecker).survey(view, list(view.routes.hosts()))
-    return ApiResponse(node_visitors(call.backend.view(), survey, node))
+    return node_visitors(call.backend.view(), survey, node)

@@ -4,7 +4,6 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.access import ownership
@@ -25,13 +24,15 @@ from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.features.volumes.removal import LIST_WITHIN, remove_from, remove_managed
 from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.api.nodes import MovingQuery
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.compose_projects import IMPORTED_SUFFIX
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
-from swarmlet.model.volumes.reports import VolumeLoss
+from swarmlet.model.volumes.reports import DrainWait, VolumeLoss
 from swarmlet.model.volumes.requests import (
     ASIDE_LABEL,
     UNKNOWN_STAMP,
@@ -372,29 +373,28 @@ async def list_services_at_risk(call: ApiCall) -> ApiResponse:
     return ApiResponse(default_policy.services_at_risk(await fresh_view(call)))
 
 
-async def list_losses(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/volume-losses``: the data that no other node has.
+async def list_losses(call: ApiCall, _: Nothing) -> list[VolumeLoss]:
+    """The data that no other node has.
 
     For a drained node, ``LastCopyFailed`` is the reason why that data has no copy.
     """
     view = await fresh_view(call)
-    losses = [
+    return [
         VolumeLoss(text, protection.last_copy_failure(view, group))
         for group, text in protection.losses(view, find_node(view, call.params["id"]).id)
     ]
-    return ApiResponse(msgspec.to_builtins(losses))
 
 
-async def list_moving(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/moving-volumes``: the volumes that a drain has yet to move.
+async def list_moving(call: ApiCall, query: MovingQuery) -> list[DrainWait | str]:
+    """The volumes that a drain has yet to move.
 
     Each is a line of text; with ``details``, an object that also says whether no node can take it.
     """
     view = await fresh_view(call)
     waits = notes.drain_waits(view, find_node(view, call.params["id"]).id)
-    if call.flag("details"):
-        return ApiResponse(msgspec.to_builtins(list(waits)))
-    return ApiResponse([wait.message for wait in waits])
+    if query.details:
+        return list(waits)
+    return [wait.message for wait in waits]
 
 
 # --- removal ------------------------------------------------------------------------------------

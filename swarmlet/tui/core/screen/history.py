@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from typing import Final
-from urllib.parse import urlencode
 
 from swarmlet.display import disks
 from swarmlet.display.amounts import format_count, format_usage
@@ -12,6 +11,8 @@ from swarmlet.display.reads import ONCE, ApiRead, ReadResult
 from swarmlet.display.table import ListScope
 from swarmlet.display.times import local_time
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.api import usage
+from swarmlet.model.api.usage import DiskOwnersQuery, NodeQuery, PeaksQuery
 from swarmlet.model.disks import DiskReport
 from swarmlet.model.peaks import PeakHistory, PeakSeries
 
@@ -37,21 +38,21 @@ def reads(scope: ListScope, cluster: ClusterModel) -> Iterator[ApiRead]:
 
 def _peaks_read(scope: ListScope, cluster: ClusterModel) -> ApiRead | None:
     if scope.kind == "node":
-        query = {"node": scope.id}
+        query = PeaksQuery(node=scope.id)
     elif scope.kind == "service" and scope.id in cluster.services:
-        query = {"services": cluster.services[scope.id].name}
+        query = PeaksQuery(services=cluster.services[scope.id].name)
     else:
         return None
-    return ApiRead(f"/swarmlet/peaks?{urlencode(query)}", PeakHistory, _EVERY)
+    return ApiRead.of(usage.PEAKS, query).after(_EVERY)
 
 
 def _space_read(node_id: str) -> ApiRead:
-    return ApiRead(f"/swarmlet/disks?node={node_id}", DiskReport, _EVERY)
+    return ApiRead.of(usage.DISKS, NodeQuery(node_id)).after(_EVERY)
 
 
 def _owners_read(node_id: str) -> ApiRead:
     # The node walks through its disk for each answer.
-    return ApiRead(f"/swarmlet/disks/owners?node={node_id}", DiskReport, ONCE)
+    return ApiRead.of(usage.DISK_OWNERS, DiskOwnersQuery(node_id)).after(ONCE)
 
 
 def _absence(result: ReadResult | None, waiting: str) -> Span:

@@ -2,9 +2,10 @@
 
 import pytest
 from swarmlet.api.routes import port_conflicts
-from swarmlet.cli.common.api_objects import ApiService, EditableService, decode
+from swarmlet.cli.common.api_objects import ApiService, EditableService
 from swarmlet.cli.common.services import format_replicas
 from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.client.typed import decode
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.objects import ScalingStatus
 from swarmlet.state.commands import ScaleService

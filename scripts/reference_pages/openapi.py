@@ -1,0 +1,101 @@
+"""The OpenAPI document of the routes below ``/swarmlet/`` that are declared with their types."""
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+from scripts.reference_pages.routes import meaning_of, own_routes, roles_of
+from swarmlet import __version__
+from swarmlet.api.routing import Route
+from swarmlet.model.api_routes import ApiQuery, Nothing, TypedRoute
+from swarmlet.model.json_types import JsonObject
+
+_REFERENCE: Final = "#/components/schemas/{name}"
+
+#: A reference or a literal in a docstring.
+_MARKUP: Final = re.compile(r"(?::\w+:`|``)([^`]+)``?")
+
+
+class Error(msgspec.Struct):
+    """Why a request has failed. Programs decide by the code, and show the texts."""
+
+    message: str
+    code: str = ""
+    advice: str = ""
+
+
+def document() -> str:
+    routes = [(route, route.declared) for route in own_routes() if route.declared]
+    kinds = [Error, *(kind for _, each in routes for kind in (each.request, each.reply))]
+    references, components = msgspec.json.schema_components(
+        kinds, ref_template=_REFERENCE, schema_hook=_any_value
+    )
+    schemas = dict(zip(kinds, references, strict=True))
+    paths: dict[str, JsonObject] = {}
+    for route, declared in routes:
+        operation = _operation(route, declared, schemas, components)
+        paths.setdefault(declared.path, {})[declared.method.lower()] = operation
+    queries = {kind.__name__ for kind in kinds if _is_query(kind)}  # they are parameters
+    whole = {
+        "openapi": "3.1.0",
+        "info": {"title": "swarmlet", "version": __version__},
+        "paths": paths,
+        "components": {"schemas": {n: s for n, s in components.items() if n not in queries}},
+    }
+    return _MARKUP.sub(r"`\1`", _in_lines(whole, depth=3)) + "\n"
+
+
+def _in_lines(value: object, *, depth: int, indent: str = "") -> str:
+    """JSON with one line for each route and each schema, so that a change shows as one line."""
+    if not (depth and isinstance(value, dict)):
+        return json.dumps(value, ensure_ascii=False)
+    inner = indent + "  "
+    entries = (
+        f"{inner}{json.dumps(key)}: {_in_lines(each, depth=depth - 1, indent=inner)}"
+        for key, each in value.items()
+    )
+    return "{\n" + ",\n".join(entries) + f"\n{indent}}}"
+
+
+def _any_value(_: type) -> JsonObject:
+    """The schema of a field of a spec that is stored as it comes."""
+    return {"description": "Any JSON."}
+
+
+def _is_query(kind: object) -> bool:
+    return isinstance(kind, type) and issubclass(kind, ApiQuery)
+
+
+def _operation(
+    route: Route,
+    declared: TypedRoute[Any, Any],
+    schemas: dict[Any, JsonObject],
+    components: JsonObject,
+) -> JsonObject:
+    operation: JsonObject = {
+        "summary": meaning_of(route),
+        "description": f"Since {declared.since}. Roles: {roles_of(route)}.",
+        "parameters": list(_parameters(declared, components)),
+    }
+    if not _is_query(declared.request):
+        operation["requestBody"] = {"required": True, **_content(schemas[declared.request])}
+    reply = {} if declared.reply is Nothing else _content(schemas[declared.reply])
+    operation["responses"] = {
+        str(declared.status): {"description": "Success.", **reply},
+        "default": {"description": "Failure.", **_content(schemas[Error])},
+    }
+    return operation
+
+
+def _parameters(declared: TypedRoute[Any, Any], components: JsonObject) -> Iterator[JsonObject]:
+    for name in re.findall(r"\{(\w+)\}", declared.path):
+        yield {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
+    if _is_query(declared.request):
+        for name, schema in components[declared.request.__name__]["properties"].items():
+            yield {"name": name, "in": "query", "schema": schema}
+
+
+def _content(schema: JsonObject) -> JsonObject:
+    return {"content": {"application/json": {"schema": schema}}}

@@ -1,0 +1,82 @@
+"""The routes for the grants of stacks, and the checks before a command of several requests."""
+
+from typing import Annotated, Final
+
+import msgspec
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
+from swarmlet.model.networks import NetworkSpec
+from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
+from swarmlet.model.stack_reports import StackCheck
+
+#: The most objects of one kind in a stack that a deployer deploys.
+_LIMITED: Final = msgspec.Meta(max_length=1000)
+
+
+class GrantChange(ApiBody, frozen=True, kw_only=True):
+    """A change of a stack's grants: values by the name of their kind."""
+
+    add: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    remove: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    remove_all: bool = False
+
+
+class PlannedStack(ApiBody, frozen=True, kw_only=True):
+    """What a deployment would write, push or remove. Its services refer to objects by name."""
+
+    services: Annotated[tuple[ServiceSpec, ...], _LIMITED] = ()
+    networks: Annotated[tuple[NetworkSpec, ...], _LIMITED] = ()
+    secrets: Annotated[tuple[SecretSpec, ...], _LIMITED] = ()
+    configs: Annotated[tuple[ConfigSpec, ...], _LIMITED] = ()
+    images: Annotated[tuple[str, ...], _LIMITED] = ()
+    obsolete: Annotated[tuple[str, ...], _LIMITED] = ()
+
+
+class Changes(ApiBody, frozen=True, kw_only=True):
+    """What one command would change, in several requests. ``replicas`` are by service.
+
+    ``services`` are changed or removed; the other objects are removed.
+    """
+
+    services: Annotated[tuple[str, ...], _LIMITED] = ()
+    replicas: Annotated[dict[str, int], _LIMITED] = msgspec.field(default_factory=dict)
+    networks: Annotated[tuple[str, ...], _LIMITED] = ()
+    secrets: Annotated[tuple[str, ...], _LIMITED] = ()
+    configs: Annotated[tuple[str, ...], _LIMITED] = ()
+    volumes: Annotated[tuple[str, ...], _LIMITED] = ()
+    stacks: Annotated[tuple[str, ...], _LIMITED] = ()
+    #: The stacks whose volumes are removed too.
+    stack_volumes: Annotated[tuple[str, ...], _LIMITED] = ()
+
+
+class GrantsQuery(ApiQuery, frozen=True):
+    #: As in Docker's API. They select nothing; the audit log reads the stack from them.
+    filters: str = ""
+
+
+class GrantReport(ApiBody, frozen=True, kw_only=True):
+    stack: str
+    kind: str
+    value: str
+    #: How much of a quota is used; "" for any other kind.
+    used: str = ""
+
+
+class ChangedGrants(ApiBody, frozen=True, kw_only=True):
+    warnings: tuple[str, ...]
+
+
+_DEPLOY: Final = Permission.DEPLOY
+_STACK: Final = "/swarmlet/stacks/{name}"
+
+LIST: Final = TypedRoute(
+    "GET", "/swarmlet/grants", Permission.VIEW, GrantsQuery, list[GrantReport], "0.3"
+)
+CHANGE: Final = TypedRoute(
+    "POST", f"{_STACK}/grants", Permission.ADMIN, GrantChange, ChangedGrants, "0.3"
+)
+CHECK_STACK: Final = TypedRoute("POST", f"{_STACK}/check", _DEPLOY, PlannedStack, StackCheck, "0.3")
+CHECK_CHANGES: Final = TypedRoute(
+    "POST", "/swarmlet/changes/check", _DEPLOY, Changes, Nothing, "0.4", 204
+)

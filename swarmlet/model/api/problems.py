@@ -1,0 +1,45 @@
+"""The routes that list what is broken, and what is unprotected."""
+
+from typing import Final
+
+from msgspec import UNSET, UnsetType
+
+from swarmlet.model import older_texts
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.objects import NodeCause
+from swarmlet.model.risks import Risk
+
+
+class ApiProblem(ApiBody, frozen=True, kw_only=True):
+    """Something that is broken now. Managers of 0.3 send no severity and no advice."""
+
+    id: str
+    kind: str
+    object: str
+    stack: str = ""
+    service: str = ""
+    since: str | None = None
+    title: str
+    reason: str
+    severity: str = ""
+    advice: str = ""
+    caused_by: tuple[str, ...] = ()
+    #: The cause in the status of the node that has the problem, or "". Unset from 0.3 and 0.4.
+    node_cause: str | UnsetType = UNSET
+
+    @property
+    def is_state_differing(self) -> bool:
+        """Whether the problem is a manager whose state differs from that of the others."""
+        cause: str | UnsetType | None = self.node_cause
+        if cause is UNSET:
+            cause = older_texts.node_cause(self.reason, is_ready=True)
+        return cause == NodeCause.STATE_DIFFERS
+
+
+LIST_PROBLEMS: Final = TypedRoute(
+    "GET", "/swarmlet/problems", Permission.VIEW, Nothing, list[ApiProblem], "0.3"
+)
+LIST_RISKS: Final = TypedRoute(
+    "GET", "/swarmlet/risks", Permission.VIEW, Nothing, list[Risk], "0.5"
+)

@@ -1,0 +1,55 @@
+"""The routes of the web page's links and sessions."""
+
+from typing import Annotated, Final
+
+import msgspec
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+
+_Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
+
+
+class LinkRequest(ApiBody, frozen=True, kw_only=True):
+    """The rights of a new link. By default they are the caller's."""
+
+    role: str = ""
+    stacks: tuple[str, ...] = ()
+
+
+class LoginRequest(ApiBody, frozen=True, kw_only=True):
+    """A link's code, and the digests of the secrets that take its place."""
+
+    code: str
+    cookie_digest: _Digest
+    key_digest: _Digest
+
+
+class SessionReport(ApiBody, frozen=True, kw_only=True):
+    id: str
+    name: str
+    role: str
+    stacks: tuple[str, ...]
+    state: str
+    address: str
+    created_at: str
+    expires_at: str
+
+
+class WebLink(SessionReport, frozen=True, kw_only=True):
+    """A code for one login, and where to use it. ``Port`` is 0 while the page is off."""
+
+    bind: str
+    port: int
+    names: tuple[str, ...]
+    code: str
+
+
+_VIEW: Final = Permission.VIEW
+_ALL: Final = "/swarmlet/web-sessions"
+
+LIST: Final = TypedRoute("GET", _ALL, _VIEW, Nothing, list[SessionReport], "0.3")
+END_ALL: Final = TypedRoute("DELETE", _ALL, _VIEW, Nothing, list[str], "0.3")
+CREATE_LINK: Final = TypedRoute("POST", f"{_ALL}/create", _VIEW, LinkRequest, WebLink, "0.3", 201)
+LOG_IN: Final = TypedRoute("POST", _ALL + "/{id}/login", _VIEW, LoginRequest, SessionReport, "0.3")
+END: Final = TypedRoute("DELETE", _ALL + "/{id}", _VIEW, Nothing, Nothing, "0.3")
