@@ -290,6 +290,7 @@ class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):
     ``control_port`` is the daemon's port, which no service may take over. ``halted`` are the node's
     own tasks that have no process; it detects this before any manager does. ``avoided`` are tasks
     whose node has just stopped answering: they do not serve for now, but keep their UDP flows.
+    ``session`` counts the daemon's sessions with a leader.
     """
 
     me: int = 0
@@ -301,6 +302,7 @@ class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):
     tasks: dict[str, TaskRecord] = msgspec.field(default_factory=dict[str, TaskRecord])
     halted: frozenset[str] = frozenset()
     avoided: frozenset[str] = frozenset()
+    session: int = 0
 
     @property
     def own_peer(self) -> PeerRecord | None:

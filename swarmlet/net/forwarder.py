@@ -34,7 +34,7 @@ from swarmlet.net.kernel import (
     stale_flows,
     traffic,
 )
-from swarmlet.net.kernel.abandoned_servers import AbandonedServers, reset_servers
+from swarmlet.net.kernel.abandoned_servers import AbandonedServers
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
 from swarmlet.net.kernel.host import Kernel, KernelState
@@ -136,7 +136,9 @@ class Forwarder:
         self.logger = ForwardingLogger()
         self._engine_rules = EngineRules(directory)
         self._repairs = Repairs()
-        self._abandoned = AbandonedServers()
+        self._abandoned = AbandonedServers(
+            directory, self._commands, lambda: self._plan, self._progress
+        )
         self._refused = Setbacks()
         self._omissions = Setbacks()
         self.seal_problem = ""
@@ -320,6 +322,8 @@ class Forwarder:
                 functools.partial(watch_rules, self._on_foreign_change, is_own_pid=is_own_pid),
             )
             nursery.start_soon(self._watch_sysctls)
+            for servers in self._abandoned.load():
+                nursery.start_soon(self._abandoned.reset, servers)
             await self._read_initial_facts()
             task_status.started()
             await self._await_owners()
@@ -455,6 +459,7 @@ class Forwarder:
                     lambda flow: flow.redirected and in_subnets(flow.reply_address, subnets),
                 ),
                 self._kernel.restore_sysctls,
+                self._abandoned.forget,
             ):
                 try:
                     await step()
@@ -663,12 +668,11 @@ class Forwarder:
     async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:
         """Delete conntrack flows to removed backends. After a ``full_reload``, check all flows."""
         await stale_flows.redirect_attempts(self._commands, self._plan, new)
-        waiting, servers = await stale_flows.stalled_connections(self._commands, self._plan, new)
-        self._abandoned.remember(self._plan, servers)
-        if ends := self._abandoned.take_returned(new):
-            self._nursery.start_soon(reset_servers, self._commands, ends, lambda: self._plan.live)
-        if spared := await stale_flows.spared_connections(self._commands, self._plan, new):
-            self._nursery.start_soon(stale_flows.probe_while_tasks_start, self._commands, spared)
+        waiting, abandoned = await stale_flows.end_lost_connections(self._commands, self._plan, new)
+        for servers in abandoned:
+            self._nursery.start_soon(self._abandoned.reset, servers)
+        if idle := await stale_flows.ends_in_doubt(self._commands, self._plan, new):
+            self._nursery.start_soon(stale_flows.probe_while_tasks_start, self._commands, idle)
         if full_reload or new.limits != self._plan.limits:
             await stale_flows.flush_stale_flows(self._commands, self._nft, new)
         else:

@@ -134,44 +134,6 @@ def test_an_idle_client_of_a_lost_node_is_reset(fresh):
             sock.recv(1)
 
 
-@pytest.mark.parametrize("client_is", ["idle", "busy"])
-def test_a_server_learns_after_its_nodes_return_that_its_clients_were_reset(fresh, client_is):
-    """As after a stall, the server's node never hears that it was lost."""
-    fresh.settle()
-    fresh.change("web1", serving=False)
-    server, entry = fresh.containers["web2"].server, fresh.hosts[1]
-
-    def open_connections():
-        for space, address in (
-            (fresh.containers["web1"].space, ("10.10.9.200", 80)),
-            (fresh.containers["web1"].space, ("10.10.9.12", 80)),
-            (fresh.client, ("10.88.0.1", 8080)),
-            (entry.space, ("127.0.0.1", 8080)),
-        ):
-            client = connect(space, address, patience=PATIENCE)
-            assert exchange(client).startswith("web2")
-            yield client, server.newest
-
-    def is_established(sock):
-        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == b"\x01"
-
-    ended = list(open_connections())
-    lost = fresh.tables.peers | {"n2": fresh.peer(2, Reachability.LOST)}
-    entry.give(replace(fresh.tables, peers=lost))
-    for client, _ in ended:
-        with client, pytest.raises(ConnectionError):
-            client.recv(1) if client_is == "idle" else exchange(client)
-    entry.space.run("conntrack", "-F")  # the entries of reset connections last only ten seconds
-    assert all(is_established(sock) for _, sock in ended)
-
-    entry.give(fresh.tables)
-    later = list(open_connections())
-    eventually(lambda: not any(is_established(sock) for _, sock in ended))
-    for client, _ in later:
-        with client:
-            assert exchange(client).startswith("web2")
-
-
 def test_a_node_refuses_connections_to_its_stopped_container_until_it_runs_again(fresh):
     fresh.change("web1", serving=False)
     client_space = fresh.containers["web1"].space

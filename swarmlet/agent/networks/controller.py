@@ -189,6 +189,7 @@ class NetworkManager:
         self._records = ForwardingReceiver(self._file.load())
         self._has_fresh_records = trio.Event()
         forwarder.wait_for_records = self._wait_for_records
+        self._session = 0
         self._halted: frozenset[str] = frozenset()
         self._out_of_service: frozenset[str] = frozenset()
         self._before_shutdown: dict[str, TaskRecord] = {}
@@ -214,6 +215,8 @@ class NetworkManager:
 
     def apply_forwarding(self, message: ForwardingUpdate) -> None:
         if self._records.apply(message):
+            if message.seq == 1:  # each session counts its updates anew
+                self._session += 1
             self._forward()
             self._notify_changed()
             self._has_fresh_records.set()
@@ -235,7 +238,9 @@ class NetworkManager:
         return peer_health.avoid_stalled(tables, self._stalled)
 
     def _own_tables(self) -> ForwardingTables:
-        tables = replace(self.tables, control_port=self._control_port, halted=self._halted)
+        tables = replace(
+            self.tables, control_port=self._control_port, halted=self._halted, session=self._session
+        )
         records = filter(None, map(tables.tasks.get, self._out_of_service))
         if withdrawn := {task.id: replace(task, serving=False) for task in records if task.serving}:
             return replace(tables, tasks={**tables.tasks, **withdrawn})

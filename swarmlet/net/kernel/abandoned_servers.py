@@ -1,4 +1,4 @@
-"""Resets the servers whose clients were reset while their node was lost, once that node is back.
+"""Resets the servers whose clients are gone, as soon as the server's node can be reached.
 
 Otherwise a database would keep those sessions for hours, with their transactions and locks.
 
@@ -7,50 +7,95 @@ A reset needs the connection's sequence number, which the server tells in its an
 """
 
 import socket
-from collections import defaultdict
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
 
+import msgspec
 import trio
 
+from swarmlet.errors import DiskFailed
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionTuple
-from swarmlet.net.kernel.stale_flows import PROBE_PAUSES, SYN, lost_nodes, send_probes
+from swarmlet.net.kernel.stale_flows import PROBE_PAUSES, SYN, ServerEnds, send_probes
+from swarmlet.net.plan.lost_nodes import lost_nodes
 from swarmlet.net.plan.planner import ForwardingPlan
-from swarmlet.runtime.checkpoints import paced
+from swarmlet.runtime import fallback
+from swarmlet.runtime.wakeup import Wakeup
+
+FILE: Final = "abandoned-servers"
 
 
 class AbandonedServers:
-    """The servers' ends of the connections that this node has reset, by their nodes' numbers."""
+    """The servers that this node has yet to reset. A file keeps them over a restart or a boot.
 
-    def __init__(self) -> None:
-        self._ends = defaultdict[int, list[ConnectionTuple]](list)
+    ``plan`` returns the plan in the kernel, and ``applied`` is notified after each change of it.
+    """
 
-    def remember(self, plan: ForwardingPlan, ends: Sequence[ConnectionTuple]) -> None:
-        """``plan`` is the last one in which the servers were live."""
-        if not ends:
-            return
-        tasks = paced(plan.tables.tasks.values())
-        nodes = {each.address: task.node for task in tasks for each in task.attachments}
-        for end in ends:
-            if node := nodes.get(_address_of(end)):
-                self._ends[node].append(end)
+    def __init__(
+        self,
+        directory: Path,
+        commands: CommandRunner,
+        plan: Callable[[], ForwardingPlan],
+        applied: Wakeup,
+    ) -> None:
+        self._path = directory / FILE
+        self._commands = commands
+        self._plan = plan
+        self._applied = applied
+        self._owed = set[ServerEnds]()
+        self._write_lock = trio.Lock()
 
-    def take_returned(self, plan: ForwardingPlan) -> list[ConnectionTuple]:
-        """Forget and return the ends on nodes that are no longer lost."""
-        if not self._ends:
-            return []
-        returned = self._ends.keys() - lost_nodes(plan)
-        return [end for node in returned for end in self._ends.pop(node)]
+    def load(self) -> set[ServerEnds]:
+        """What an earlier daemon has left undone; nothing if its file is missing or damaged."""
+        with suppress(OSError, msgspec.MsgspecError):
+            saved = fallback.locate(self._path).read_bytes()
+            self._owed = msgspec.msgpack.decode(saved, type=set[ServerEnds])
+        return set(self._owed)
 
+    async def reset(self, servers: ServerEnds) -> None:
+        """Wait for the servers' node, and reset them."""
+        if servers not in self._owed:
+            self._owed.add(servers)
+            await self._save()
+        while not await self._probe(servers):
+            while self._is_away(servers.node):
+                await self._applied.wait()
+        self._owed.discard(servers)
+        await self._save()
 
-async def reset_servers(
-    commands: CommandRunner, ends: Sequence[ConnectionTuple], live: Callable[[], Container[str]]
-) -> None:
-    """Probe several times, since the returned node may need a while to get its records."""
-    for pause in PROBE_PAUSES:
-        await trio.sleep(pause)
-        # There is no route to a dead task, so its probe would leave by the host's own network.
-        await send_probes(commands, [end for end in ends if _address_of(end) in live()], SYN)
+    async def forget(self) -> None:
+        self._owed.clear()
+        await self._save()
+
+    async def _probe(self, servers: ServerEnds) -> bool:
+        """Probe several times, since a returned node may need a while to get its records.
+
+        Returns False as soon as the node is away.
+        """
+        for pause in PROBE_PAUSES:
+            await trio.sleep(pause)
+            if self._is_away(servers.node):
+                return False
+            # There is no route to a dead task, so its probe would leave by the host's own network.
+            live = self._plan().live
+            ends = [end for end in servers.ends if _address_of(end) in live]
+            await send_probes(self._commands, ends, SYN)
+        return True
+
+    def _is_away(self, node: int) -> bool:
+        tables = self._plan().tables
+        return not tables.me or node in lost_nodes(tables)
+
+    async def _save(self) -> None:
+        async with self._write_lock:
+            if not self._owed:
+                await trio.to_thread.run_sync(fallback.remove, self._path)
+                return
+            with suppress(DiskFailed):  # the copy in memory still outlasts a restart
+                data = msgspec.msgpack.encode(self._owed)
+                await trio.to_thread.run_sync(fallback.save, self._path, data)
 
 
 def _address_of(end: ConnectionTuple) -> str:

@@ -9,7 +9,7 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Callable, Collection, Container, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -48,6 +48,7 @@ _ID: Final = 12
 _ZONE: Final = 18
 _TUPLE_IP: Final = 1
 _TUPLE_PROTOCOL: Final = 2
+_TUPLE_ZONE: Final = 3
 _IP_SOURCE: Final = 1
 _IP_DESTINATION: Final = 2
 _PROTOCOL_NUMBER: Final = 1
@@ -230,10 +231,6 @@ def _flow(entry: dict[int, bytes]) -> Flow | None:
         return None
     reply = dict(parse_attributes(entry[_REPLY]))
     reply_ports = dict(parse_attributes(reply.get(_TUPLE_PROTOCOL, b"")))
-    key = encode_attribute(_ORIGINAL, entry[_ORIGINAL], nested=True)
-    for kind in (_ID, _ZONE):
-        if kind in entry:
-            key += encode_attribute(kind, entry[kind])
     return Flow(
         protocol=protocol,
         client=socket.inet_ntoa(addresses[_IP_SOURCE]),
@@ -243,8 +240,16 @@ def _flow(entry: dict[int, bytes]) -> Flow | None:
         reply_port=int.from_bytes(reply_ports.get(_SOURCE_PORT, b""), "big"),
         seen_client=socket.inet_ntoa(replies[_IP_DESTINATION]),
         mark=int.from_bytes(entry.get(_MARK, b""), "big"),
-        key=key,
+        key=_key(entry),
     )
+
+
+def _key(entry: dict[int, bytes]) -> bytes:
+    key = encode_attribute(_ORIGINAL, entry[_ORIGINAL], nested=True)
+    for kind in (_ID, _ZONE):
+        if kind in entry:
+            key += encode_attribute(kind, entry[kind])
+    return key
 
 
 # --- connections of tasks -----------------------------------------------------------------------
@@ -329,28 +334,60 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
     }
 
 
-async def open_ends(
-    commands: CommandRunner,
-    addresses: Container[str],
-    ports: Container[int],
-    servers: Container[str],
-) -> list[ConnectionTuple]:
-    """The clients, and these ``servers``, of the TCP connections of these addresses and ports.
+class Connection(NamedTuple):
+    """A tracked TCP connection, as its client sends (``request``) and as its server replies.
 
-    Those that were just reset count too: a reset tells only one end. Raises ForwardingFailed.
+    ``via`` is the number of the node from which it came, or 0 if it began or entered here.
+    ``key`` identifies it to the kernel.
     """
 
-    def read() -> Iterator[ConnectionTuple]:
-        with conntrack_socket() as sock:
-            for entry in dump_flows(sock):
-                if _tcp_state(entry) not in {*_OPEN_STATES, _CLOSE}:
-                    continue
-                request, reply = _tuple(entry[_ORIGINAL]), _tuple(entry[_REPLY])
-                client, server = socket.inet_ntoa(request.client), socket.inet_ntoa(reply.client)
-                if client in addresses or server in addresses or request.server_port in ports:
-                    yield from (request, reply) if server in servers else (request,)
+    request: ConnectionTuple
+    reply: ConnectionTuple
+    via: int
+    key: bytes
 
-    return await trio.to_thread.run_sync(lambda: list(read()), limiter=commands.reading)
+    @property
+    def client(self) -> str:
+        return socket.inet_ntoa(self.request.client)
+
+    @property
+    def server(self) -> str:
+        """The server's own address, also if the client has called another."""
+        return socket.inet_ntoa(self.reply.client)
+
+
+async def open_connections(
+    commands: CommandRunner, is_wanted: Callable[[Connection], bool]
+) -> list[Connection]:
+    """The open TCP connections for which ``is_wanted`` is true. Raises ForwardingFailed.
+
+    Those that were just reset count too: a reset tells only one end.
+    """
+
+    def read() -> list[Connection]:
+        with conntrack_socket() as sock:
+            entries = (e for e in dump_flows(sock) if _tcp_state(e) in {*_OPEN_STATES, _CLOSE})
+            return list(filter(is_wanted, map(_connection, entries)))
+
+    return await trio.to_thread.run_sync(read, limiter=commands.reading)
+
+
+def _connection(entry: dict[int, bytes]) -> Connection:
+    zone = dict(parse_attributes(entry[_ORIGINAL])).get(_TUPLE_ZONE, b"")
+    via = int.from_bytes(zone, "big")
+    return Connection(_tuple(entry[_ORIGINAL]), _tuple(entry[_REPLY]), via, _key(entry))
+
+
+async def delete_connections(commands: CommandRunner, connections: Collection[Connection]) -> None:
+    """Delete the entries of these connections. Raises ForwardingFailed."""
+
+    def delete() -> None:
+        with conntrack_socket() as sock:
+            for connection in connections:
+                request(sock, _DELETE, connection.key)
+
+    if connections:
+        await trio.to_thread.run_sync(delete, limiter=commands.limiter)
 
 
 async def delete_attempts(commands: CommandRunner, addresses: Collection[str]) -> None:

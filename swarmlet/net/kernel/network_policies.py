@@ -15,7 +15,12 @@ from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import RefusalCount
 from swarmlet.model.network_policies.decision import PolicySide
 from swarmlet.net.kernel.commands import CommandRunner
-from swarmlet.net.kernel.conntrack import ConnectionTuple, delete_flows, open_ends
+from swarmlet.net.kernel.conntrack import (
+    Connection,
+    ConnectionTuple,
+    delete_flows,
+    open_connections,
+)
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.stale_flows import probe_clients
 from swarmlet.net.plan.constants import JUDGED, REFUSED, VNI
@@ -48,7 +53,14 @@ async def concerned_ends(
     local = {address for member in members.values() for address in member.local}
     concerned = {address for service in changed for address in members[service.id].addresses}
     ports = {port.published for s in changed for port in (*s.all_ports, *s.host_ports)}
-    return await open_ends(commands, concerned, ports, local)
+
+    def is_concerned(each: Connection) -> bool:
+        has_member = each.client in concerned or each.server in concerned
+        return has_member or each.request.server_port in ports
+
+    connections = await open_connections(commands, is_concerned)
+    servers = [each.reply for each in connections if each.server in local]
+    return [each.request for each in connections] + servers
 
 
 async def end_forbidden(commands: CommandRunner, ends: list[ConnectionTuple]) -> None:

@@ -1,4 +1,4 @@
-"""Deletes tracked flows to removed backends, and resets clients that wait for a lost node.
+"""Deletes tracked flows to removed backends, and ends the connections with lost nodes.
 
 NAT rules apply only to a flow's first packet, and a busy UDP client's flow never expires.
 """
@@ -8,25 +8,27 @@ import ipaddress
 import socket
 import struct
 from bisect import bisect
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from socket import IPPROTO_UDP
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import trio
 from msgspec.structs import replace
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.model.forwarding import Reachability
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import (
+    Connection,
     ConnectionTuple,
     Flow,
     delete_attempts,
     delete_closed,
+    delete_connections,
     delete_flows,
-    open_ends,
+    open_connections,
     set_members,
 )
 from swarmlet.net.kernel.nft import Nft
@@ -41,6 +43,7 @@ from swarmlet.net.plan.constants import (
     UDP_TARGETS,
 )
 from swarmlet.net.plan.icmp import checksum
+from swarmlet.net.plan.lost_nodes import local_addresses, new_losses, returned_nodes, task_nodes
 from swarmlet.net.plan.netlink import RouteType
 from swarmlet.net.plan.planner import (
     ForwardingPlan,
@@ -277,53 +280,70 @@ SYN: Final = 0x02
 PROBE_PAUSES: Final = (1, 1, 2, 4, 8, 16, 32, 64)
 
 
-async def stalled_connections(
+class ServerEnds(NamedTuple):
+    """Connections to the tasks of the node with this number, as their servers reply."""
+
+    node: int
+    ends: tuple[ConnectionTuple, ...]
+
+
+async def end_lost_connections(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
-) -> tuple[list[ConnectionTuple], list[ConnectionTuple]]:
-    """The open TCP connections to tasks on newly lost nodes, as clients and as servers see them.
+) -> tuple[list[ConnectionTuple], list[ServerEnds]]:
+    """Give up the TCP connections with newly lost nodes; return the clients and servers to tell.
 
-    Tasks that merely stop close their own connections. Raises ForwardingFailed.
+    Raises ForwardingFailed.
     """
-    # A task of an awaited node may be given up at any time, not only when the node becomes lost.
-    if old.live is new.live or lost_nodes(new) <= lost_nodes(old) - _awaited_nodes(old):
+    lost = await compute(lambda: new_losses(old, new), is_long=is_large(old.tables, new.tables))
+    if not lost.tasks and not lost.nodes:
         return [], []
-    dead_addresses = await compute(
-        lambda: newly_dead_addresses(old, new), is_long=is_large(old.tables, new.tables)
-    )
-    ends = await open_ends(commands, dead_addresses, (), dead_addresses) if dead_addresses else []
-    clients = [end for end in ends if socket.inet_ntoa(end.client) not in dead_addresses]
-    servers = [end for end in ends if socket.inet_ntoa(end.client) in dead_addresses]
-    return clients, servers
+    local = local_addresses(new)
+
+    def has_lost_client(each: Connection) -> bool:
+        return each.server in local and (each.client in lost.tasks or each.via in lost.nodes)
+
+    ended = await open_connections(commands, lambda c: c.server in lost.tasks or has_lost_client(c))
+    # With its entry, the server's answer to a probe would pass the rules as part of the connection.
+    await delete_connections(commands, [each for each in ended if each.server in local])
+    servers = defaultdict[int, list[ConnectionTuple]](list)
+    for each in ended:
+        servers[lost.tasks.get(each.server, new.tables.me)].append(each.reply)
+    # A client that came by another node has its entry there, so only that node can probe it.
+    clients = [each.request for each in ended if not each.via]
+    return clients, [ServerEnds(node, tuple(ends)) for node, ends in servers.items()]
 
 
-async def spared_connections(
+async def ends_in_doubt(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
 ) -> list[ConnectionTuple]:
-    """The open TCP connections to tasks on nodes that were silent, and are back.
+    """This node's ends of the TCP connections with nodes that are back. Raises ForwardingFailed.
 
-    They were spared because it might be a stall. Raises ForwardingFailed.
+    Such a node may only have stalled, or it may have lost power or have reset its own ends.
     """
-    if old.tables.peers is new.tables.peers:
+    back = returned_nodes(old.tables, new.tables)
+    if not back or not (old.tables.tasks or new.tables.tasks):
         return []
-    silent = {peer.number for peer in old.tables.peers.values() if peer.may_be_stalled}
-    back = silent - lost_nodes(new)
-    back -= {peer.number for peer in new.tables.peers.values() if peer.may_be_stalled}
-    if not back:
-        return []
+    remote = await compute(
+        lambda: task_nodes(old.tables, back) | task_nodes(new.tables, back),
+        is_long=is_large(old.tables, new.tables),
+    )
+    local = local_addresses(new)
 
-    def addresses() -> set[str]:
-        tasks = (task for task in paced(old.tables.tasks.values()) if task.node in back)
-        return {attachment.address for task in tasks for attachment in task.attachments}
+    def has_remote_end(each: Connection) -> bool:
+        if each.via:
+            return each.via in back and each.server in local
+        return each.server in remote
 
-    return await open_ends(commands, await compute(addresses, is_long=is_large(old.tables)), (), ())
+    connections = await open_connections(commands, has_remote_end)
+    return [each.reply if each.via else each.request for each in connections]
 
 
 async def probe_while_tasks_start(
     commands: CommandRunner, connections: Collection[ConnectionTuple]
 ) -> None:
-    """Make idle TCP clients send an ACK, so that they learn if their server has lost power.
+    """Make idle TCP ends send an ACK, so that they learn if the other end is gone.
 
-    A task that has started again resets the client's reply. One that only stalled ignores it.
+    A task without the connection answers it with a reset. One that only stalled ignores it.
     """
     for pause in PROBE_PAUSES:
         await trio.sleep(pause)
@@ -341,14 +361,6 @@ async def send_probes(
     """Send an empty segment with these TCP flags to each ``client``, in its server's name."""
     if connections:
         await trio.to_thread.run_sync(_send_probes, connections, flags, limiter=commands.reading)
-
-
-def lost_nodes(plan: ForwardingPlan) -> set[int]:
-    return {peer.number for peer in plan.tables.peers.values() if peer.reach is Reachability.LOST}
-
-
-def _awaited_nodes(plan: ForwardingPlan) -> set[int]:
-    return {peer.number for peer in plan.tables.peers.values() if peer.awaited}
 
 
 def _send_probes(connections: Iterable[ConnectionTuple], flags: int) -> None:

@@ -74,7 +74,7 @@ _OUT_OF_WINDOW: Final = "ct state invalid meta l4proto tcp"
 #: that the client's next segment makes again.
 _ORPHAN: Final = "tcp flags and syn == 0 tcp sport < 32768"
 
-#: A server's answer to the probe for a connection whose client has been reset.
+#: A server's answer to the probe for a connection whose client has been reset or given up.
 _RESET_ABANDONED: Final = f"ip saddr . tcp sport . ip daddr . tcp dport @{ABANDONED} goto refuse"
 
 #: To this host, also by broadcast or multicast: the kernel's VXLAN socket takes those too.
@@ -401,6 +401,7 @@ def _forward(data_port: int, *, encrypted: bool) -> NftChain:
             # Through this node's own masquerading a container would look like this node to a peer.
             f"udp dport {data_port} {_VNI_MATCH} ip daddr @peers drop",
             "ct state established,related goto known",
+            _RESET_ABANDONED,
             f"iifname {_devices(encrypted=encrypted)} goto of_node",
             "iifname != @bridges goto of_outside",
             f"{_OUT_OF_WINDOW} drop",
@@ -432,7 +433,6 @@ def _forward_of_node(*, encrypted: bool) -> NftChain:
     """The chain for new connections from a peer, which has already checked their isolation."""
     return NftChain(
         (
-            _RESET_ABANDONED,
             f"{_OUT_OF_WINDOW} drop",
             f"{_DEAD} goto refuse",
             f"{_foreign_output(encrypted=encrypted)} ct status and dnat == 0 drop",

@@ -1,5 +1,6 @@
 """The forwarder's reconciliation loop, with a fake kernel that can be made to fail."""
 
+import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from unittest import mock
 
@@ -22,7 +23,8 @@ from swarmlet.net import forwarder as module
 from swarmlet.net.encryption import TUNNEL_RETRY
 from swarmlet.net.engine_rules import EngineRules
 from swarmlet.net.forwarder import LAST_RETRY, OWNERS_TIMEOUT, SYSCTL_INTERVAL, Forwarder
-from swarmlet.net.kernel import iptables, rtnetlink, stale_flows
+from swarmlet.net.kernel import abandoned_servers, iptables, rtnetlink, stale_flows
+from swarmlet.net.kernel.conntrack import Connection, ConnectionTuple
 from swarmlet.net.kernel.host import BridgeState, KernelState
 from swarmlet.net.kernel.monitor import FULL_RESYNC_INTERVAL, InterfaceIndexes, KernelChange
 from swarmlet.net.kernel.port_owners import Sandbox
@@ -387,55 +389,97 @@ async def test_a_changed_sysctl_is_found_by_polling_and_repaired(
     assert rig.kernel.links.sysctls["net/ipv4/conf/swl0/send_redirects"] == "0"
 
 
+def connection(client, server, via=0):
+    request = ConnectionTuple(socket.inet_aton(client), 40_000, socket.inet_aton(server), 80)
+    reply = ConnectionTuple(request.server, 80, request.client, 40_000)
+    return Connection(request, reply, via, b"")
+
+
+@pytest.fixture
+def probes(monkeypatch):
+    """The addresses that each round of probes reaches. Outside clients use the tasks of node 2."""
+    tracked = [
+        connection("192.0.2.8", "10.1.0.8"),
+        connection("192.0.2.9", "10.1.0.9"),
+        connection("10.1.0.9", "192.0.2.77", via=2),
+    ]
+    rounds = []
+
+    async def open_connections(_, is_wanted):
+        return list(filter(is_wanted, tracked))
+
+    async def send_probes(_, ends, flags):
+        if ends:
+            rounds.append([socket.inet_ntoa(end.client) for end in ends])
+
+    monkeypatch.setattr(stale_flows, "open_connections", open_connections)
+    monkeypatch.setattr(stale_flows, "send_probes", send_probes)
+    monkeypatch.setattr(abandoned_servers, "send_probes", send_probes)
+    return rounds
+
+
+CLIENTS = ["192.0.2.8", "192.0.2.9"]
+SERVERS = ["10.1.0.8", "10.1.0.9"]
+
+
+def with_node_2(**fields):
+    peers = tables().peers
+    return replace(tables(), peers=peers | {"p2": replace(peers["p2"], **fields)})
+
+
 @pytest.mark.parametrize("full_check", [False, True])
 async def test_idle_clients_are_probed_only_when_their_tasks_node_is_lost(
-    rig, nursery, autojump_clock, monkeypatch, full_check
+    rig, nursery, autojump_clock, probes, full_check
 ):
-    """Also when a full comparison runs in the same step."""
-    probed: list[set[str]] = []
-
-    async def clients(_: object, addresses: set[str], *__: object) -> list[object]:
-        probed.append(set(addresses))
-        return []
-
-    monkeypatch.setattr(stale_flows, "open_ends", clients)
+    """Also when a full comparison runs in the same step. The lost node's clients are not."""
     await nursery.start(rig.forwarder.run)
-    rig.forwarder.set_tables(tables())
-    await rig.forwarder.wait_applied()
-    lost = replace(tables().peers["p2"], reach=Reachability.LOST)
-    rig.forwarder.set_tables(replace(tables(), peers=tables().peers | {"p2": lost}))
+    for records in (tables(), replace(tables(), tasks={}), tables()):
+        rig.forwarder.set_tables(records)
+        await rig.forwarder.wait_applied()
+    assert probes == []
+    rig.forwarder.set_tables(with_node_2(reach=Reachability.LOST))
     await (rig.forwarder.repair() if full_check else rig.forwarder.wait_applied())
-    assert probed == [{"10.1.0.8", "10.1.0.9"}]
-    rig.forwarder.set_tables(replace(tables(), tasks={}))
-    await rig.forwarder.wait_applied()
-    assert len(probed) == 1
+    assert probes == [CLIENTS]
 
 
 @pytest.mark.parametrize(
     "silence", [{"reach": Reachability.SUSPECT}, {"reach": Reachability.LOST, "awaited": True}]
 )
 async def test_idle_clients_are_probed_for_a_while_after_their_tasks_node_is_back(
-    rig, nursery, autojump_clock, monkeypatch, silence
+    rig, nursery, autojump_clock, probes, silence
 ):
     """It may have lost power, and then nobody else would tell them."""
-    probes = []
-
-    async def clients(_, addresses, *__):
-        return sorted(addresses)
-
-    async def probe(_, connections):
-        probes.extend([connections] if connections else [])
-
     await nursery.start(rig.forwarder.run)
-    silent = replace(tables().peers["p2"], **silence)
-    rig.forwarder.set_tables(replace(tables(), peers=tables().peers | {"p2": silent}))
+    rig.forwarder.set_tables(with_node_2(**silence))
     await rig.forwarder.wait_applied()
-    monkeypatch.setattr(stale_flows, "open_ends", clients)
-    monkeypatch.setattr(stale_flows, "probe_clients", probe)
     for _ in range(2):
         rig.forwarder.set_tables(tables())
         await trio.sleep(300)
-    assert probes == [["10.1.0.8", "10.1.0.9"]] * len(stale_flows.PROBE_PAUSES)
+    assert probes == [CLIENTS] * len(stale_flows.PROBE_PAUSES)
+
+
+async def test_servers_stay_owed_until_their_node_has_been_back_for_all_probes(
+    rig, nursery, autojump_clock, probes, tmp_path, monkeypatch
+):
+    async def without_thread(function, *args):  # or the clock would jump during a write
+        return function(*args)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_thread)
+    await nursery.start(rig.forwarder.run)
+    lost = with_node_2(reach=Reachability.LOST)
+    for records, seconds in ((tables(), 1), (lost, 300), (tables(), 1.5)):
+        rig.forwarder.set_tables(records)
+        await trio.sleep(seconds)
+    assert probes == [CLIENTS, SERVERS]
+
+    monkeypatch.setattr(stale_flows, "open_connections", mock.AsyncMock(return_value=[]))
+    rig.forwarder.set_tables(lost)
+    await trio.sleep(300)
+    assert (tmp_path / abandoned_servers.FILE).exists()
+    rig.forwarder.set_tables(tables())
+    await trio.sleep(300)
+    assert probes[2:] == [SERVERS] * len(stale_flows.PROBE_PAUSES)
+    assert not (tmp_path / abandoned_servers.FILE).exists()
 
 
 async def test_enabling_bridge_nf_is_found_by_polling_and_adds_its_chain(

@@ -497,6 +497,14 @@ async def test_the_forwarder_is_told_which_tasks_have_no_process(node):
     assert node.forwarder.tables.halted == frozenset()
 
 
+async def test_the_forwarder_learns_of_each_new_session_with_a_leader(node):
+    sessions = []
+    for seq in (1, 2, 1):
+        node.networking.apply_forwarding(ForwardingUpdate(seq=seq, me=1))
+        sessions.append(node.forwarder.tables.session)
+    assert sessions == [1, 1, 2]
+
+
 async def test_a_node_that_does_not_answer_is_avoided_until_it_does(node):
     """Both the forwarder and DNS avoid it, although the managers' records say that it serves."""
     peers = tuple(PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2))
