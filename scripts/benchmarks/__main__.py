@@ -46,6 +46,7 @@ EXAMPLE = """examples:
   sudo scripts/bench soak                        (an hour of deployments; it has its own --help)
   sudo scripts/bench hollow                      (large clusters; it has its own --help)
   sudo scripts/bench planned                     (databases under planned work; see its --help)
+  sudo scripts/bench postgres                    (a database under faults; see its --help)
 """
 
 

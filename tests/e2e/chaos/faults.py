@@ -202,7 +202,7 @@ def deafen(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     other = rng.choice([name for name in cluster.hosts if name != host])
     what = rng.choice(("", "udp dport 4789", "tcp dport 2377", "tcp sport 2377"))
     rule = f"ip saddr {cluster.address(other)} {what} drop"
-    undo = _refuse(cluster, host, "deafen", "input", rule)
+    undo = refuse(cluster, host, "deafen", "input", rule)
     return Broken(f"to {what or 'all'} of {other}", undo, silenced={host, other})
 
 
@@ -223,10 +223,10 @@ def _one_way(
     what = rng.choice(("", "ct state new"))
     how = rng.choice(("drop", "reject with tcp reset"))
     rule = f"{device} eth0 tcp dport 2377 {what} {how}"
-    return Broken(f"{what} {how}".strip(), _refuse(cluster, host, name, hook, rule))
+    return Broken(f"{what} {how}".strip(), refuse(cluster, host, name, hook, rule))
 
 
-def _refuse(cluster: Cluster, host: str, name: str, hook: str, rule: str) -> Undo:
+def refuse(cluster: Cluster, host: str, name: str, hook: str, rule: str) -> Undo:
     """Add a firewall rule to a host; returns a function that removes it."""
     table = f"ip chaos-{name}"
     script = (
