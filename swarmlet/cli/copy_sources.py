@@ -59,7 +59,7 @@ def _sources_of_tar(words: Sequence[str], read_list: _ReadList) -> list[str]:
     if _TAR_READS_FILES.isdisjoint(option for option, _ in parsed):
         return []
     folder = ""
-    paths = []
+    paths: list[str] = []
     for option, value in parsed:
         if option in {"C", "directory"}:
             folder = posixpath.join(folder, value)
