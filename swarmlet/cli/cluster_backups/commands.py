@@ -1,28 +1,39 @@
 """``backup enable``, ``now``, ``check``, ``ls`` and ``disable``."""
 
-import base64
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Final
 
 import click
+from msgspec import UNSET
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster_backups import older_managers
 from swarmlet.cli.cluster_backups.secret import BACKUP_ENV_FILE, GivenSecret, read_env_file
-from swarmlet.cli.cluster_backups.watch import PATH, STATE, BackupWatch
+from swarmlet.cli.cluster_backups.watch import STATE, BackupWatch
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.options import DETACH, TIMEOUT, YES, list_options
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError
-from swarmlet.client.typed import ask
+from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import rehearsal
+from swarmlet.model.api import cluster_backups
+from swarmlet.model.api.cluster_backups import (
+    BackupOverview,
+    BackupQuery,
+    CheckRequest,
+    EnabledBackups,
+    EnableRequest,
+    PasswordReceipt,
+    StateBackups,
+    VolumeBackups,
+)
+from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
 from swarmlet.model.cluster_backups.layout import parse_place
-from swarmlet.model.cluster_backups.routes import CONFIRM, PasswordReceipt
 from swarmlet.model.cluster_backups.settings import (
     DEFAULT_KEEP,
     DEFAULT_SCHEDULE,
@@ -30,7 +41,6 @@ from swarmlet.model.cluster_backups.settings import (
     UNSET_KEEP,
 )
 from swarmlet.model.cron import parse_cron, step_warning
-from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
 from swarmlet.model.volumes import backup_secrets
 from swarmlet.model.volumes.retention import parse_retention
@@ -61,8 +71,8 @@ STATE_COLUMNS: Final = (
 )
 
 
-def _overview(app: App) -> Json:
-    overview = app.client.find(PATH)
+def _overview(app: App) -> BackupOverview:
+    overview = find(app.client, cluster_backups.SHOW)
     if overview is None:
         raise FailedPrecondition(
             "the manager runs an older release of swarmlet, which cannot back up the cluster",
@@ -71,9 +81,9 @@ def _overview(app: App) -> Json:
     return overview
 
 
-def _call(app: App, method: str, path: str, body: Json = None) -> Json:
+def _ask_slow(app: App, route: TypedRoute[Request, Reply], request: Request) -> Reply:
     with closing(app.client_with_timeout(timeout=_CALL_TIMEOUT)) as client:
-        return client.call(method, path, body=body)
+        return ask(client, route, request)
 
 
 def _check(name: str, parse: Callable[[str], object], text: str) -> None:
@@ -110,60 +120,62 @@ def _check(name: str, parse: Callable[[str], object], text: str) -> None:
 @DETACH
 @TIMEOUT
 @pass_app
-def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: str) -> None:
+def enable(  # noqa: PLR0913 - its options
+    app: App, place: str, env_file: str, *, schedule: str, keep: str, timeout: str, detach: bool
+) -> None:
     """Back up the cluster's state, images and volumes to PLACE, now and on a schedule.
 
     PLACE is an s3: address, or a folder that all nodes mount. Without a RESTIC_PASSWORD, one is
     generated and printed. Run it again to change the schedule or the keys, or to see the password.
     """
-    schedule = options["schedule"]
-    keep = options["keep"]
     _check("place for backups", parse_place, place)
     if schedule:
         _check("--schedule", parse_cron, schedule)
     if keep not in {"", UNSET_KEEP}:
         _check("--keep", parse_retention, keep)
-    limit = parse_timeout(options["timeout"])
+    limit = parse_timeout(timeout)
     # Not from the environment: all nodes would get keys that a user has there for something else.
     given = read_env_file(env_file) if env_file else GivenSecret({})
     secret = given.data
     _overview(app)  # an older manager is refused with the way out
-    body = {
-        "Place": place,
-        "Secret": base64.b64encode(secret).decode(),
-        "EarlierSecret": base64.b64encode(given.earlier_data).decode(),
-        "Doubt": given.doubt,
-        "Schedule": schedule,
-        "Keep": keep,
-        "Confirms": True,
-    }
+    body = EnableRequest(
+        place=place,
+        secret=secret,
+        earlier_secret=given.earlier_data,
+        doubt=given.doubt,
+        schedule=schedule,
+        keep=keep,
+        confirms=True,
+    )
     try:
         with app.note_if_slow("opening the place, and checking that each node can use it …"):
-            enabled = _call(app, "POST", f"{PATH}/enable", body)
+            enabled = _ask_slow(app, cluster_backups.ENABLE, body)
     except KeyboardInterrupt:
         app.warn("the cluster may still turn backups on; repeat the command to see their password")
         raise
     # Before the first backup, which may fail or be interrupted while the schedule goes on.
     _print_what_to_keep(app, enabled, env_file)
-    if enabled.get("AwaitsReceipt"):
-        next(poll(app, lambda: ask(app.client, CONFIRM, PasswordReceipt(place=enabled["Place"]))))
-    for warning in (*enabled["Warnings"], step_warning(schedule), _password_warning(secret)):
+    if enabled.awaits_receipt:
+        receipt = PasswordReceipt(place=enabled.place)
+        next(poll(app, lambda: ask(app.client, cluster_backups.CONFIRM, receipt)))
+    for warning in (*enabled.warnings, step_warning(schedule), _password_warning(secret)):
         if warning:
             app.warn(warning)
-    if enabled.get("Backup"):  # the leader has begun
+    if enabled.backup:  # the leader has begun
         watch = BackupWatch(app, limit)
         if not detach:
-            watch.await_all(enabled["Backup"])
+            watch.await_all(enabled.backup)
         _conclude(app, watch)
-    elif enabled["IsNew"] or _lacks_backups(_overview(app)):
+    elif enabled.is_new or _lacks_backups(_overview(app)):
         _back_up_all(app, limit, detach=detach)
     else:  # a change of the schedule, or a look at the password, must not pause tasks
         _note_next(app, _overview(app))
 
 
-def _lacks_backups(overview: Json) -> bool:
-    volumes = (volume for volume in overview["Volumes"] if volume["HasPlace"])
-    return not all(part.get("BackedUpAt") for part in (overview.get("State", {}), *volumes))
+def _lacks_backups(overview: BackupOverview) -> bool:
+    volumes = (volume for volume in overview.volumes if volume.has_place)
+    has_state = overview.state and overview.state.backed_up_at
+    return not (has_state and all(volume.backed_up_at for volume in volumes))
 
 
 def _password_warning(secret: bytes) -> str:
@@ -173,8 +185,8 @@ def _password_warning(secret: bytes) -> str:
     return ""
 
 
-def _print_what_to_keep(app: App, enabled: Json, env_file: str) -> None:
-    place = enabled["Place"]
+def _print_what_to_keep(app: App, enabled: EnabledBackups, env_file: str) -> None:
+    place = enabled.place
     needs_keys = place.startswith("s3:")
     source = "the lines from stdin" if env_file == "-" else f"the file {env_file}"
     app.note("Keep this outside the cluster and this machine. Nothing else opens the backups:\n")
@@ -183,14 +195,14 @@ def _print_what_to_keep(app: App, enabled: Json, env_file: str) -> None:
         app.note(f"  - {source}")
     elif needs_keys:
         app.note("  - the file with the keys of the S3 server")
-    if enabled["PrivateCA"]:
+    if enabled.private_ca:
         app.note(
             f"  - the certificate of the S3 server's CA, for the line {backup_secrets.CA_KEY}=FILE"
         )
-    if enabled["Password"]:
+    if enabled.password:
         is_addition = bool(env_file) or needs_keys
         app.note(f"  - this line{', added to that' if is_addition else ', as a file'}:\n")
-        app.out(f"{PASSWORD}={shlex.quote(enabled['Password'])}")
+        app.out(f"{PASSWORD}={shlex.quote(enabled.password)}")
     file = env_file if env_file not in {"", "-"} else "FILE"
     app.note("\nWith that, new machines become this cluster again:\n")
     app.note(f"    swarmlet setup --restore {shlex.quote(place)} --env-file {file} USER@HOST...\n")
@@ -210,15 +222,15 @@ def now(app: App, timeout: str, *, detach: bool) -> None:
 
 def _back_up_all(app: App, limit: float | None, *, detach: bool) -> None:
     overview = _overview(app)
-    if not overview["Place"]:
+    if not overview.place:
         raise FailedPrecondition(
             "the cluster's backups are off", advice="swarmlet backup enable PLACE turns them on"
         )
     if app.is_rehearsal():  # else each volume would be refused on its own
         raise rehearsal.refusal("saves no backups")
     watch = BackupWatch(app, limit)
-    if overview.get("TakesFullBackups"):
-        request = app.client.post(f"{PATH}/now", query={"volumes": "1"})
+    if overview.takes_full_backups:
+        request = ask(app.client, cluster_backups.NOW, BackupQuery(volumes=True))
         if not detach:
             watch.await_all(request)
     else:
@@ -229,7 +241,7 @@ def _back_up_all(app: App, limit: float | None, *, detach: bool) -> None:
 def _conclude(app: App, watch: BackupWatch) -> None:
     overview = _overview(app)
     # The problems of a state that has just failed would repeat its error.
-    for line in overview["LeftOut"] if STATE in watch.failed else _gaps(overview):
+    for line in overview.left_out if STATE in watch.failed else _gaps(overview):
         app.warn(line)
     if watch.failed:
         advice = "mend the cause; the cluster tries again by itself, or run swarmlet backup now"
@@ -242,18 +254,18 @@ def _conclude(app: App, watch: BackupWatch) -> None:
     _note_next(app, overview)
 
 
-def _note_next(app: App, overview: Json) -> None:
-    if next_at := overview.get("State", {}).get("NextAt"):
+def _note_next(app: App, overview: BackupOverview) -> None:
+    if overview.state and (next_at := overview.state.next_at):
         app.note(f"The next scheduled backup is at {next_at[:19].replace('T', ' ')} UTC.")
 
 
-def _gaps(overview: Json) -> Iterator[str]:
+def _gaps(overview: BackupOverview) -> Iterator[str]:
     """What the backups lack, although nobody has opted out, and what is wrong with them."""
-    yield from overview.get("State", {}).get("Problems", ())
-    for repository in overview.get("Repositories", ()):
-        if repository["Problem"]:
-            yield f"{repository['Problem']}; {repository['Advice']}"
-    yield from overview["LeftOut"]
+    yield from overview.state.problems if overview.state else ()
+    for repository in overview.repositories or ():
+        if repository.problem:
+            yield f"{repository.problem}; {repository.advice}"
+    yield from overview.left_out
 
 
 # --- check ----------------------------------------------------------------------------------------
@@ -274,8 +286,8 @@ def check(app: App, timeout: str, *, forget_damaged: bool, yes: bool) -> None:
     A check finds every missing file, and reads the next thirtieth of the data.
     """
     watch = BackupWatch(app, parse_timeout(timeout))
-    repositories = _overview(app).get("Repositories")
-    if repositories is None:
+    repositories = _overview(app).repositories
+    if repositories is UNSET:
         raise FailedPrecondition(
             "the manager runs an older release of swarmlet, which cannot check backups",
             advice="swarmlet upgrade",
@@ -284,12 +296,16 @@ def check(app: App, timeout: str, *, forget_damaged: bool, yes: bool) -> None:
         raise FailedPrecondition(
             "the cluster has no backups to check", advice="swarmlet backup enable PLACE makes some"
         )
-    problems = [repository["Problem"] for repository in repositories if repository["Problem"]]
+    problems = [repository.problem for repository in repositories if repository.problem]
     if forget_damaged and problems:
         for problem in problems:
             app.note(one_line(problem))
         app.confirm("Remove the damaged backups, with their files that are whole?", assume_yes=yes)
-    app.client.post(f"{PATH}/check", {"ForgetDamaged": forget_damaged and bool(problems)})
+    ask(
+        app.client,
+        cluster_backups.CHECK,
+        CheckRequest(forget_damaged=forget_damaged and bool(problems)),
+    )
     watch.await_checks()
     if watch.failed:
         raise CliError(f"{name_first(watch.failed)} did not pass the check, or did not get one")
@@ -308,49 +324,50 @@ def ls(app: App, *, states: bool) -> None:
     if states:
         _list_states(app)
         return
-    rows = [_state_row(overview["State"])] if overview["Place"] else []
-    for volume in overview["Volumes"]:
-        rows += (_row("volume", name, volume, volume["Status"]) for name in volume["Names"])
+    rows = [_state_row(overview.state)] if overview.state else []
+    for volume in overview.volumes:
+        rows += (_row("volume", name, volume, volume.status) for name in volume.names)
     print_table(app, COLUMNS, rows, key="Name")
     if app.quiet:
         return
     for line in _gaps(overview):
         app.warn(line)
-    if overview["Place"]:
-        recent = "all of 48 hours, a week by hand, and " if overview.get("KeepsRecent") else ""
-        app.note_below_list(f"Schedule: {overview['Schedule']}. Keep: {recent}{overview['Keep']}.")
+    if overview.place:
+        recent = "all of 48 hours, a week by hand, and " if overview.keeps_recent else ""
+        app.note_below_list(f"Schedule: {overview.schedule}. Keep: {recent}{overview.keep}.")
     else:
         app.note_below_list("The cluster's backups are off: swarmlet backup enable PLACE")
 
 
-def _state_row(state: Json) -> dict[str, str]:
-    if state.get("IsDamaged"):
+def _state_row(state: StateBackups) -> dict[str, str]:
+    if state.is_damaged:
         return _row("cluster", "state", state, "damaged")
-    return _row("cluster", "state", state, "at risk" if state["Problems"] else "")
+    return _row("cluster", "state", state, "at risk" if state.problems else "")
 
 
-def _row(kind: str, name: str, part: Json, status: str) -> dict[str, str]:
+def _row(kind: str, name: str, part: StateBackups | VolumeBackups, status: str) -> dict[str, str]:
+    pause = part.pause if isinstance(part, VolumeBackups) else 0
     return {
         "Kind": kind,
         "Name": name,
-        "BackedUpAt": ago.describe_age(part["BackedUpAt"]) or "never",
+        "BackedUpAt": ago.describe_age(part.backed_up_at) or "never",
         "Status": status,
-        "Pause": f"{part['Pause'] / SECOND:.1f} s" if part.get("Pause") else "",
-        "Repository": part["Repository"],
+        "Pause": f"{pause / SECOND:.1f} s" if pause else "",
+        "Repository": part.repository,
     }
 
 
 def _list_states(app: App) -> None:
     rows = [
         {
-            "ID": state["ID"] if app.no_trunc else state["ID"][:8],
-            "Time": f"{state['CreatedAt'][:19].replace('T', ' ')} UTC",
-            "CreatedAt": ago.describe_age(state["CreatedAt"]),
-            "Images": str(state["Images"]),
-            "Cluster": "this" if state["IsOwn"] else "another",
-            "Note": "damaged" if state.get("IsDamaged") else "",
+            "ID": state.id if app.no_trunc else state.id[:8],
+            "Time": f"{state.created_at[:19].replace('T', ' ')} UTC",
+            "CreatedAt": ago.describe_age(state.created_at),
+            "Images": str(state.images),
+            "Cluster": "this" if state.is_own else "another",
+            "Note": "damaged" if state.is_damaged else "",
         }
-        for state in _call(app, "GET", f"{PATH}/states")["States"]
+        for state in _ask_slow(app, cluster_backups.STATES, Nothing()).states
     ]
     print_table(app, STATE_COLUMNS, rows, key="ID")
 
@@ -360,12 +377,12 @@ def _list_states(app: App) -> None:
 @pass_app
 def disable(app: App, *, yes: bool) -> None:
     """Stop the cluster's backups. Those in the place stay, and so do services' own backups."""
-    place = _overview(app)["Place"]
+    place = _overview(app).place
     if not place:
         app.note("The cluster's backups are off already.")
         return
     app.confirm(
         f"Stop backing up the cluster to {place}, and forget its password and keys?", assume_yes=yes
     )
-    app.client.post(f"{PATH}/disable")
+    ask(app.client, cluster_backups.DISABLE)
     app.note(f"The cluster's backups are off. The earlier ones stay in {place}.")

@@ -4,16 +4,22 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from swarmlet.cli.app import App
-from swarmlet.cli.cluster_backups.watch import PATH, BackupWatch
+from swarmlet.cli.cluster_backups.watch import BackupWatch
 from swarmlet.cli.common.output import count_of
 from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.typed import ask
+from swarmlet.model.api import cluster_backups
+from swarmlet.model.api.cluster_backups import (
+    BackupOverview,
+    BackupQuery,
+)
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
 from swarmlet.runtime.plain_text import one_line
 
 
-def back_up_all(app: App, watch: BackupWatch, overview: Json, *, detach: bool) -> None:
-    names = [volume["Names"][0] for volume in overview["Volumes"] if volume["HasPlace"]]
+def back_up_all(app: App, watch: BackupWatch, overview: BackupOverview, *, detach: bool) -> None:
+    names = [volume.names[0] for volume in overview.volumes if volume.has_place]
     busy = [] if detach else _busy_volumes(overview)
     requests = _request_volumes(app, watch, (name for name in names if name not in busy))
     if not detach:
@@ -22,13 +28,13 @@ def back_up_all(app: App, watch: BackupWatch, overview: Json, *, detach: bool) -
         _await_idle(app, watch, busy)
         _await_volumes(app, watch, _request_volumes(app, watch, busy))
     # Last, so that the saved state knows the backups of the volumes.
-    number = app.client.post(f"{PATH}/now")["Number"]
+    number = ask(app.client, cluster_backups.NOW, BackupQuery()).number
     if not detach:
         watch.await_state(number)
 
 
-def _busy_volumes(overview: Json) -> list[str]:
-    return [v["Names"][0] for v in overview["Volumes"] if v["HasPlace"] and v["IsBusy"]]
+def _busy_volumes(overview: BackupOverview) -> list[str]:
+    return [v.names[0] for v in overview.volumes if v.has_place and v.is_busy]
 
 
 def _request_volumes(app: App, watch: BackupWatch, names: Iterable[str]) -> dict[str, str]:

@@ -1,16 +1,24 @@
 """Follows the backups and the checks that the leader carries out, and reports each."""
 
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, TypeVar
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.errors import CliError, DidNotConverge
-from swarmlet.model.cluster_backups.settings import LEAST_KEPT
-from swarmlet.model.json_types import Json
+from swarmlet.client.typed import ask
+from swarmlet.model.api import cluster_backups
+from swarmlet.model.api.cluster_backups import (
+    BackupOverview,
+    RepositoryHealth,
+    RequestedBackup,
+    VolumeBackups,
+)
+from swarmlet.model.cluster_backups.settings import LEAST_KEPT, FullBackup
 from swarmlet.runtime.plain_text import one_line
 
-PATH: Final = "/swarmlet/cluster-backups"
+T = TypeVar("T")
+
 STATE: Final = "the state"
 
 
@@ -28,7 +36,7 @@ class BackupWatch:
         self._app.warn(f"{part}: {reason}")
         self.failed.append(part)
 
-    def poll(self, read: Callable[[], Json], work: str = "backup") -> Iterator[Json]:
+    def poll(self, read: Callable[[], T], work: str = "backup") -> Iterator[T]:
         app = self._app
         limit = None if self._deadline is None else self._deadline - app.monotonic()
         yield from poll(app, read, limit)
@@ -36,26 +44,26 @@ class BackupWatch:
             f"the {work} has not finished, and continues", advice="swarmlet backup ls shows it"
         )
 
-    def overviews(self, work: str = "backup") -> Iterator[Json]:
-        return self.poll(lambda: self._app.client.get(PATH), work)
+    def overviews(self, work: str = "backup") -> Iterator[BackupOverview]:
+        return self.poll(lambda: ask(self._app.client, cluster_backups.SHOW), work)
 
-    def await_all(self, request: Json) -> None:
+    def await_all(self, request: RequestedBackup | FullBackup) -> None:
         """Report each volume's backup when it ends, then the state's."""
         reported: set[str] = set()
         known: set[str] = set()
         with self._app.note_if_slow("backing up the volumes; Ctrl-C does not stop that …"):
             for overview in self.overviews():
-                volumes = [volume for volume in overview["Volumes"] if volume["HasPlace"]]
+                volumes = [volume for volume in overview.volumes if volume.has_place]
                 # A volume that is deployed meanwhile is no part of the request.
-                known = known or {name for volume in volumes for name in volume["Names"]}
-                volumes = [volume for volume in volumes if not known.isdisjoint(volume["Names"])]
+                known = known or {name for volume in volumes for name in volume.names}
+                volumes = [volume for volume in volumes if not known.isdisjoint(volume.names)]
                 for volume in volumes:
-                    if not volume["IsAwaited"] and reported.isdisjoint(volume["Names"]):
-                        reported.update(volume["Names"])
-                        self._report_volume(volume, request["Index"])
-                if not any(volume["IsAwaited"] for volume in volumes):
+                    if not volume.is_awaited and reported.isdisjoint(volume.names):
+                        reported.update(volume.names)
+                        self._report_volume(volume, request.index)
+                if not any(volume.is_awaited for volume in volumes):
                     break
-        self.await_state(request["Number"])
+        self.await_state(request.number)
         if not self.failed:  # else the check would meet the same trouble, and only delay the error
             self._await_check_of_skipped()
 
@@ -69,35 +77,35 @@ class BackupWatch:
             )
         for volume, repository in skipped:
             title = _title(volume)
-            if volume["IsDamaged"]:
+            if volume.is_damaged:
                 self._app.warn(f"{title}: its latest backup is damaged, and it gets no new one")
-                if not volume["IsGivenUp"]:  # else the command would fail for ever
-                    self.unprotected += volume["Names"]
-            elif repository["IsAwaited"]:
-                self._app.warn(f"{title}: not checked, because {repository['Obstacle']}")
+                if not volume.is_given_up:  # else the command would fail for ever
+                    self.unprotected += volume.names
+            elif repository.is_awaited:
+                self._app.warn(f"{title}: not checked, because {repository.obstacle}")
 
-    def _report_volume(self, volume: Json, index: int) -> None:
+    def _report_volume(self, volume: VolumeBackups, index: int) -> None:
         title = _title(volume)
-        last = volume["Last"]
-        if last is None or last["Index"] < index:
-            self.fail(title, volume["Status"] or "its backup was cancelled")
-        elif last["Failed"]:
-            self.fail(title, last["Message"])
+        last = volume.last
+        if last is None or last.index < index:
+            self.fail(title, volume.status or "its backup was cancelled")
+        elif last.failed:
+            self.fail(title, last.message)
         else:
-            self._app.note(one_line(f"{title}: {last['Message']}"))
+            self._app.note(one_line(f"{title}: {last.message}"))
 
     def await_state(self, number: int) -> None:
         with self._app.note_if_slow("saving the state and the images …"):
             overview = next(each for each in self.overviews() if _has_answered(each, number))
-        state = overview.get("State")
+        state = overview.state
         if not state:
             raise CliError("the cluster's backups were turned off meanwhile")
-        if state["Error"]:
-            self.fail(STATE, state["Error"])
+        if state.error:
+            self.fail(STATE, state.error)
         else:
-            images = f"{state['Images']} stored image{'' if state['Images'] == 1 else 's'}"
-            line = f"state and {images}: backed up to {state['Repository']}"
-            if overview.get("KeepsRecent") is False:
+            images = f"{state.images} stored image{'' if state.images == 1 else 's'}"
+            line = f"state and {images}: backed up to {state.repository}"
+            if overview.keeps_recent is False:
                 line += f"; keep removes it after {LEAST_KEPT} later states at the earliest"
             self._app.note(line)
 
@@ -107,52 +115,52 @@ class BackupWatch:
             overview = next(
                 each
                 for each in self.overviews("check")
-                if not any(map(_is_coming, each["Repositories"]))
+                if not any(map(_is_coming, each.repositories or ()))
             )
-        for repository in overview["Repositories"]:
-            place = repository["Repository"]
-            if repository["IsAwaited"]:
-                self.fail(place, f"not checked, because {repository['Obstacle']}")
-            elif repository["Problem"]:
-                self._app.warn(f"{repository['Problem']}; {repository['Advice']}")
+        for repository in overview.repositories or ():
+            place = repository.repository
+            if repository.is_awaited:
+                self.fail(place, f"not checked, because {repository.obstacle}")
+            elif repository.problem:
+                self._app.warn(f"{repository.problem}; {repository.advice}")
                 self.failed.append(place)
             else:
                 self._app.note(f"{place}: no file is missing, and the data that was read is whole")
-        for volume in overview["Volumes"]:
-            if volume["Repository"] not in self.failed:
+        for volume in overview.volumes:
+            if volume.repository not in self.failed:
                 self._report_latest_elsewhere(volume)
 
-    def _report_latest_elsewhere(self, volume: Json) -> None:
+    def _report_latest_elsewhere(self, volume: VolumeBackups) -> None:
         """A repository that is whole says nothing about a latest backup that was never in it."""
         title = _title(volume)
-        if volume["IsDamaged"] and not volume["IsGivenUp"]:
-            remedy = f"make a new one: swarmlet volume backup {volume['Names'][0]}"
+        if volume.is_damaged and not volume.is_given_up:
+            remedy = f"make a new one: swarmlet volume backup {volume.names[0]}"
             self.fail(title, f"its latest backup cannot be restored; {remedy}")
-        elif volume["IsUnchecked"]:
+        elif volume.is_unchecked:
             self._app.warn(
                 f"{title}: not checked, because no setting names the place of its latest backup"
             )
 
 
-def _title(volume: Json) -> str:
-    return f"volume {' + '.join(volume['Names'])}"
+def _title(volume: VolumeBackups) -> str:
+    return f"volume {' + '.join(volume.names)}"
 
 
-def _skipped_volumes(overview: Json) -> list[tuple[Json, Json]]:
+def _skipped_volumes(overview: BackupOverview) -> list[tuple[VolumeBackups, RepositoryHealth]]:
     """The volumes that have backups but get no new one, each with the state of its repository."""
     return [
         (volume, repository)
-        for volume in overview["Volumes"]
-        for repository in overview["Repositories"]
-        if not volume["HasPlace"] and volume["Repository"] == repository["Repository"]
+        for volume in overview.volumes
+        for repository in overview.repositories or ()
+        if not volume.has_place and volume.repository == repository.repository
     ]
 
 
-def _has_answered(overview: Json, number: int) -> bool:
+def _has_answered(overview: BackupOverview, number: int) -> bool:
     """Whether a request for a state has ended, if only because the backups were turned off."""
-    return "State" not in overview or overview["State"]["Answered"] >= number
+    return not overview.state or overview.state.answered >= number
 
 
-def _is_coming(repository: Json) -> bool:
+def _is_coming(repository: RepositoryHealth) -> bool:
     """Whether a requested check of a repository will end without anybody's help."""
-    return bool(repository["IsAwaited"] and not repository["Obstacle"])
+    return bool(repository.is_awaited and not repository.obstacle)

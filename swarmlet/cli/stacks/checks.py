@@ -14,9 +14,10 @@ from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.privileges import require_privileges
 from swarmlet.cli.stacks.treatments import Treatment
-from swarmlet.client.typed import decode
+from swarmlet.client.typed import decode, find
 from swarmlet.errors import SwarmletError
 from swarmlet.model import sidecars
+from swarmlet.model.api import cluster_backups
 from swarmlet.model.network_policies.groups import had_closed_host, host_problem
 from swarmlet.model.network_policies.labels import HOST
 from swarmlet.model.specs import ServiceSpec
@@ -68,10 +69,10 @@ def _require_backup_places(
     for name, spec in desired.items():
         if reason := volume_labels.missing_place(spec, current.get(name)):
             try:
-                backups = app.client.find("/swarmlet/cluster-backups") or {}
+                backups = find(app.client, cluster_backups.SHOW)
             except SwarmletError:
                 return  # a deployer may not ask, and has passed the check of its stack
-            if backups.get("Place"):
+            if backups and backups.place:
                 return
             raise InvalidSpec(f"service {name}: {reason}", advice=volume_labels.GIVE_PLACE)
 

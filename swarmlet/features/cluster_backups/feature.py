@@ -2,23 +2,37 @@
 
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routing import ADMIN, routes, typed_route
+from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routing import routes, typed_route
 from swarmlet.control.cluster_backups import coverage, health, timing
 from swarmlet.control.volumes import checks
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.base import Feature
 from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
 from swarmlet.model import rehearsal
+from swarmlet.model.api import cluster_backups as declared
+from swarmlet.model.api.cluster_backups import (
+    BackupOverview,
+    BackupQuery,
+    CheckRequest,
+    EnabledBackups,
+    EnableRequest,
+    LastBackup,
+    ListedState,
+    PasswordReceipt,
+    RepositoryHealth,
+    RequestedBackup,
+    StateBackups,
+    StateList,
+    VolumeBackups,
+)
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.cluster_backups.layout import parse_place
-from swarmlet.model.cluster_backups.routes import CONFIRM, PasswordReceipt
 from swarmlet.model.cluster_backups.settings import UNSET_KEEP, ClusterBackups
 from swarmlet.model.cron import NEVER, parse_cron
-from swarmlet.model.json_types import Json
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import OperationResult
 from swarmlet.model.volumes.retention import parse_retention
@@ -35,21 +49,6 @@ from swarmlet.state.commands import (
 from swarmlet.state.store import StoreView
 
 _TRIES: Final = 5
-
-
-class _EnableBody(msgspec.Struct, rename="pascal"):
-    place: str = ""
-    #: The values of backup.env in the exact form, in base64. ``EnableBackups`` explains the rest.
-    secret: bytes = b""
-    earlier_secret: bytes = b""
-    doubt: str = ""
-    schedule: str = ""
-    keep: str = ""
-    confirms: bool = False
-
-
-class _CheckBody(msgspec.Struct, rename="pascal"):
-    forget_damaged: bool = False
 
 
 def _time(instant: Instant) -> str:
@@ -71,74 +70,79 @@ def _require_writable(view: StoreView) -> None:
         raise formats.older_manager("cannot back up the cluster")
 
 
-async def show_backups(call: ApiCall) -> ApiResponse:
+async def show_backups(call: ApiCall, _: Nothing) -> BackupOverview:
     """``GET /swarmlet/cluster-backups``: the settings, and the latest backup of each part."""
     view = await fresh_view(call)
     settings = view.cluster_backups
     volumes = [
-        {
-            "Names": volume.names,
-            "Repository": volume.repository,
-            "BackedUpAt": _time(volume.backed_up_at),
-            "HasPlace": volume.has_place,
-            "Status": volume.status,
-            "IsBusy": volume.is_busy,
-            "IsAwaited": volume.is_awaited,
-            "Last": _last_backup(volume.last_backup),
-            "Pause": volume.pause,
-            "IsDamaged": volume.has_lost_latest,
-            "IsGivenUp": volume.is_given_up,
-            "IsUnchecked": volume.is_unchecked,
-        }
+        VolumeBackups(
+            names=volume.names,
+            repository=volume.repository,
+            backed_up_at=_time(volume.backed_up_at),
+            has_place=volume.has_place,
+            status=volume.status,
+            is_busy=volume.is_busy,
+            is_awaited=volume.is_awaited,
+            last=_last_backup(volume.last_backup),
+            pause=volume.pause,
+            is_damaged=volume.has_lost_latest,
+            is_given_up=volume.is_given_up,
+            is_unchecked=volume.is_unchecked,
+        )
         for volume in coverage.volume_coverage(view, call.backend.now())
     ]
-    shown: Json = {
-        "Volumes": volumes,
-        "LeftOut": list(coverage.left_out(view)),
-        "TakesFullBackups": view.format >= formats.V0_6,
-        "Repositories": [_repository(view, check) for check in health.repositories(view)],
-    }
+    overview = BackupOverview(
+        place="",
+        volumes=tuple(volumes),
+        left_out=tuple(coverage.left_out(view)),
+        takes_full_backups=view.format >= formats.V0_6,
+        repositories=tuple(_repository(view, check) for check in health.repositories(view)),
+    )
     if settings is None:
-        return ApiResponse({"Place": "", **shown})
+        return overview
     progress = progress_of(view)
     problems = timing.backup_problems(view, call.backend.now())
     check = health.states_check(view)
-    state = {
-        "ID": progress.backup_id,
-        "Repository": settings.cluster_repository,
-        "BackedUpAt": _time(progress.saved_at),
-        "NextAt": ""
-        if timing.is_paused(view)
-        else _time(timing.next_scheduled(settings, progress)),
-        "Images": progress.images,
-        "Answered": progress.answered,
-        "Error": progress.error,
-        "Problems": [problem.reason for problem in problems],
-        "IsDamaged": bool(check and check.is_lost(progress.backup_id)),
-    }
-    terms = {"Place": settings.place, "Schedule": settings.schedule, "Keep": settings.keep}
-    return ApiResponse({**terms, "KeepsRecent": settings.keeps_by_default, "State": state, **shown})
+    state = StateBackups(
+        id=progress.backup_id,
+        repository=settings.cluster_repository,
+        backed_up_at=_time(progress.saved_at),
+        next_at="" if timing.is_paused(view) else _time(timing.next_scheduled(settings, progress)),
+        images=progress.images,
+        answered=progress.answered,
+        error=progress.error,
+        problems=tuple(problem.reason for problem in problems),
+        is_damaged=bool(check and check.is_lost(progress.backup_id)),
+    )
+    return replace(
+        overview,
+        place=settings.place,
+        schedule=settings.schedule,
+        keep=settings.keep,
+        keeps_recent=settings.keeps_by_default,
+        state=state,
+    )
 
 
-def _last_backup(result: OperationResult | None) -> Json:
+def _last_backup(result: OperationResult | None) -> LastBackup | None:
     if result is None:
         return None
-    return {"Message": result.message, "Failed": bool(result.failures), "Index": result.attempt}
+    return LastBackup(message=result.message, failed=bool(result.failures), index=result.attempt)
 
 
-def _repository(view: StoreView, check: RepositoryCheck) -> Json:
+def _repository(view: StoreView, check: RepositoryCheck) -> RepositoryHealth:
     problem = health.problem_of(view, check)
-    return {
-        "Repository": check.repository,
-        "CheckedAt": _time(check.checked_at),
-        "IsAwaited": check.requested > check.answered,
-        "Obstacle": health.obstacle(view, check),
-        "Problem": f"{problem.title}: {problem.reason}" if problem else "",
-        "Advice": problem.advice if problem else "",
-    }
+    return RepositoryHealth(
+        repository=check.repository,
+        checked_at=_time(check.checked_at),
+        is_awaited=check.requested > check.answered,
+        obstacle=health.obstacle(view, check),
+        problem=f"{problem.title}: {problem.reason}" if problem else "",
+        advice=problem.advice if problem else "",
+    )
 
 
-async def list_states(call: ApiCall) -> ApiResponse:
+async def list_states(call: ApiCall, _: Nothing) -> StateList:
     """``GET /swarmlet/cluster-backups/states``: the states in the place, the oldest first."""
     view = await fresh_view(call)
     settings = _require_on(view)
@@ -146,23 +150,22 @@ async def list_states(call: ApiCall) -> ApiResponse:
     repository = call.backend.part(BackupPlace).repository(settings.place, settings.secret)
     check = health.states_check(view)
     entries = [
-        {
-            "ID": state.id,
-            "CreatedAt": rfc3339(state.taken_at),
-            "Images": len(state.images),
-            "IsOwn": state.cluster_id == own_id,
-            "IsDamaged": bool(
+        ListedState(
+            id=state.id,
+            created_at=rfc3339(state.taken_at),
+            images=len(state.images),
+            is_own=state.cluster_id == own_id,
+            is_damaged=bool(
                 check and any(map(check.is_damaged, (state.id, *state.images.values())))
             ),
-        }
+        )
         for state in await repository.states()
     ]
-    return ApiResponse({"States": entries})
+    return StateList(states=tuple(entries))
 
 
-async def enable_backups(call: ApiCall) -> ApiResponse:
+async def enable_backups(call: ApiCall, body: EnableRequest) -> EnabledBackups:
     """``POST /swarmlet/cluster-backups/enable``: check a place, and back up the cluster there."""
-    body = await call.body(_EnableBody)
     try:
         place = parse_place(body.place)
     except ValueError as exc:
@@ -185,16 +188,14 @@ async def enable_backups(call: ApiCall) -> ApiResponse:
         confirms=body.confirms,
     )
     reply = await call.backend.part(BackupPlace).enable(request)
-    return ApiResponse(
-        {
-            "Place": place,
-            "Password": reply.password,
-            "AwaitsReceipt": reply.awaits_receipt,
-            "IsNew": reply.is_new,
-            "PrivateCA": reply.has_ca,
-            "Warnings": reply.warnings,
-            "Backup": msgspec.to_builtins(reply.first),
-        }
+    return EnabledBackups(
+        place=place,
+        password=reply.password,
+        awaits_receipt=reply.awaits_receipt,
+        is_new=reply.is_new,
+        private_ca=reply.has_ca,
+        warnings=reply.warnings,
+        backup=reply.first,
     )
 
 
@@ -205,10 +206,10 @@ async def confirm_password(call: ApiCall, receipt: PasswordReceipt) -> Nothing:
     return Nothing()
 
 
-async def request_backup(call: ApiCall) -> ApiResponse:
+async def request_backup(call: ApiCall, query: BackupQuery) -> RequestedBackup:
     """``POST /swarmlet/cluster-backups/now``: back up the state, with ``volumes`` these too."""
 
-    async def request() -> Json:
+    async def request() -> RequestedBackup:
         view = await fresh_view(call)
         _require_writable(view)
         _require_on(view)
@@ -217,19 +218,19 @@ async def request_backup(call: ApiCall) -> ApiResponse:
                 "the cluster is being restored, and saves no state until that has ended",
                 advice="swarmlet status shows what it waits for",
             )
-        if call.flag("volumes") and (full := timing.full_backup(view)):
+        if query.volumes and (full := timing.full_backup(view)):
             await call.backend.propose(*timing.commands_for(full))
-            return msgspec.to_builtins(full)
+            return RequestedBackup(number=full.number, index=full.index)
         number = progress_of(view).requested + 1
         await call.backend.propose(RequestClusterBackup(number=number))
-        return {"Number": number}
+        return RequestedBackup(number=number)
 
-    return ApiResponse(await retry_on_conflict(request, tries=_TRIES))
+    return await retry_on_conflict(request, tries=_TRIES)
 
 
-async def request_check(call: ApiCall) -> ApiResponse:
+async def request_check(call: ApiCall, body: CheckRequest) -> Nothing:
     """``POST /swarmlet/cluster-backups/check``: request a check of each repository with backups."""
-    forgets = (await call.body(_CheckBody)).forget_damaged
+    forgets = body.forget_damaged
 
     async def request() -> None:
         view = await fresh_view(call)
@@ -249,25 +250,24 @@ async def request_check(call: ApiCall) -> ApiResponse:
             await call.backend.propose(*commands)
 
     await retry_on_conflict(request, tries=_TRIES)
-    return ApiResponse()
+    return Nothing()
 
 
-async def disable_backups(call: ApiCall) -> ApiResponse:
+async def disable_backups(call: ApiCall, _: Nothing) -> Nothing:
     """``POST /swarmlet/cluster-backups/disable``: stop the backups. Those in the place stay."""
     if (await fresh_view(call)).cluster_backups:
         await call.backend.propose(SetClusterBackups(settings=None))
-    return ApiResponse()
+    return Nothing()
 
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/cluster-backups", ADMIN, show_backups),
-    ("GET", "/swarmlet/cluster-backups/states", ADMIN, list_states),
-    ("POST", "/swarmlet/cluster-backups/enable", ADMIN, enable_backups),
-    ("POST", "/swarmlet/cluster-backups/now", ADMIN, request_backup),
-    ("POST", "/swarmlet/cluster-backups/check", ADMIN, request_check),
-    ("POST", "/swarmlet/cluster-backups/disable", ADMIN, disable_backups),
+    typed_route(declared.SHOW, show_backups),
+    typed_route(declared.STATES, list_states),
+    typed_route(declared.ENABLE, enable_backups),
+    typed_route(declared.CONFIRM, confirm_password),
+    typed_route(declared.NOW, request_backup),
+    typed_route(declared.CHECK, request_check),
+    typed_route(declared.DISABLE, disable_backups),
 )
 
-CLUSTER_BACKUPS: Final = Feature(
-    routes=(*ROUTES, typed_route(CONFIRM, confirm_password)), parts=(BackupPlace,)
-)
+CLUSTER_BACKUPS: Final = Feature(routes=ROUTES, parts=(BackupPlace,))
