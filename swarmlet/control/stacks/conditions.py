@@ -9,10 +9,11 @@ from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.dependencies import DependencyCondition
 from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.model.objects import Service, TaskCause, TaskState
+from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.stack_plans import PlanKind, StepAction
+from swarmlet.model.start_order import ends_wait
 from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.store import StoreView
 
@@ -32,7 +33,7 @@ def judge_condition(
     if verdict.progress is Readiness.IN_RELEASE and awaits_promotion(release_owner(view, service)):
         return met
     if AS_COMPOSE_LABEL in service.spec.labels:
-        return _as_compose_judges(condition, service, health, verdict)
+        return _as_compose_judges(view, condition, service, health, verdict)
     if condition is DependencyCondition.STARTED and verdict.progress is not Readiness.FAILED:
         up = _count_done(service, health) + health.others.get("starting", 0)
         if up >= _count_wanted(service, health) and not service.is_updating:
@@ -41,12 +42,16 @@ def judge_condition(
 
 
 def _as_compose_judges(
-    condition: DependencyCondition, service: Service, health: ServiceHealth, verdict: Verdict
+    view: StoreView,
+    condition: DependencyCondition,
+    service: Service,
+    health: ServiceHealth,
+    verdict: Verdict,
 ) -> Verdict:
     if condition is DependencyCondition.STARTED:
         # The tasks that a rollback has brought back are not those that were waited for.
         is_undone = health.automatic and verdict.progress is not Readiness.RUNNING
-        if has_had_processes(service, health) and not is_undone:
+        if has_had_processes(view, service, health) and not is_undone:
             return Verdict(Readiness.RUNNING)
         return verdict
     if service.spec.is_job or verdict.progress is Readiness.FAILED:
@@ -62,7 +67,7 @@ def _as_compose_judges(
     return verdict
 
 
-def has_had_processes(service: Service, health: ServiceHealth) -> bool:
+def has_had_processes(view: StoreView, service: Service, health: ServiceHealth) -> bool:
     """Whether each task has started, even if it has exited since, and no old one serves."""
     if health.state is ServiceState.STOPPED:
         return False
@@ -73,7 +78,14 @@ def has_had_processes(service: Service, health: ServiceHealth) -> bool:
         return False  # each further attempt counts as starting for a moment
     crashed = sum(map(_has_crashed, health.reasons))
     active = sum(health.others.get(state, 0) for state in ("starting", "unready", "running"))
+    # A task is starting already before the engine has accepted or refused its start.
+    active -= sum(map(_awaits_process, view.active_tasks(service.id)))
     return _count_done(service, health) + max(active, crashed) >= _count_wanted(service, health)
+
+
+def _awaits_process(task: Task) -> bool:
+    is_starting = task.status.state is TaskState.STARTING
+    return is_starting and not ends_wait(DependencyCondition.STARTED, task.status)
 
 
 def never_started(problem: SlotProblem) -> bool:

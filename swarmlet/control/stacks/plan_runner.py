@@ -319,7 +319,7 @@ class PlanRunner:
         """Whether a service has started, and has then exited for good or used up the patience."""
         health = self._judge.health(service)
         is_undone = health.automatic and service.written > self._plan.began_index
-        has_started = conditions.has_had_processes(service, health) and not is_undone
+        has_started = conditions.has_had_processes(self._view, service, health) and not is_undone
         if verdict.progress is Readiness.FAILED:
             final = {SlotProblemCause.ENDED, SlotProblemCause.FAILED}
             return has_started and any(reason.cause in final for reason in health.reasons)
