@@ -16,7 +16,7 @@ from swarmlet.cli.errors import UsageError
 from swarmlet.cli.service import change, edit, flags
 from swarmlet.client.typed import decode
 from swarmlet.model import autoscaling
-from swarmlet.model.api.services import TRY_AUTOSCALING
+from swarmlet.model.api.autoscaling import TRY_AUTOSCALING
 from swarmlet.model.autoscaling import ReplayStep
 from swarmlet.model.json_types import Json
 from swarmlet.model.prometheus import PROMETHEUS

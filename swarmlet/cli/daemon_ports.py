@@ -12,7 +12,7 @@ from swarmlet.client.api import TlsAddress, if_route_is_unknown
 from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.api import daemon_ports
-from swarmlet.model.api.daemon_ports import PortOnNode, PortQuery, PortReport, PortSettings
+from swarmlet.model.api.daemon_ports import PortLabels, PortOnNode, PortQuery, PortReport
 from swarmlet.model.daemon_ports import (
     API,
     API_NAMES,
@@ -64,7 +64,7 @@ def set_ports(app: App, labels: dict[str, str], show: Callable[[str], None] | No
         advice="upgrade all nodes, and restart swarmletd",
     )
     with if_route_is_unknown(refusal):
-        reports = ask(app.client, daemon_ports.CHANGE, PortSettings(labels=labels))
+        reports = ask(app.client, daemon_ports.CHANGE, PortLabels(labels=labels))
     failures = [
         failure
         for port in PORTS

@@ -21,9 +21,9 @@ from swarmlet.client.typed import ask
 from swarmlet.errors import NotFound, SwarmletError, Unavailable
 from swarmlet.model.api import notifications
 from swarmlet.model.api.notifications import (
+    NewReceiver,
     Notifications,
     ReceiverReport,
-    ReceiverRequest,
     SilenceReport,
     SilenceRequest,
 )
@@ -101,7 +101,7 @@ def add(  # noqa: PLR0913 - its options
     except ValueError as error:
         raise BadValue(str(error)) from None
     chosen = "heartbeat" if heartbeat else form or ""
-    request = ReceiverRequest(url=url, name=name, form=chosen, cluster_name=cluster_name)
+    request = NewReceiver(url=url, name=name, form=chosen, cluster_name=cluster_name)
     receiver = ask(app.client, notifications.ADD_RECEIVER, request)
     app.out(receiver.name)
     if not (chosen or parsed.certain_form):

@@ -5,6 +5,8 @@ import json
 import jsonschema
 from scripts import reference_pages
 
+from tests.sim.cluster.archivist import PLACE
+
 DOCUMENT = json.loads((reference_pages.FOLDER / "openapi.json").read_text())
 
 #: A query for each route that needs one.
@@ -25,7 +27,7 @@ def closed(schema):
     return inner | {"additionalProperties": False} if is_struct else inner
 
 
-def test_each_answer_to_a_get_has_the_documented_fields_and_no_others(cluster):
+def test_each_answer_to_a_get_has_the_documented_fields_and_no_others(cluster, tmp_path):
     cluster.ok("service", "create", "--name=web", "--route=shop.localhost,port=80", "-d", "app")
     cluster.ok(
         "service",
@@ -40,6 +42,8 @@ def test_each_answer_to_a_get_has_the_documented_fields_and_no_others(cluster):
     cluster.ok("notify", "silence", "--service=web")
     cluster.ok("grant", "add", "shop", "--port=8080")
     cluster.ok("client", "create", "ann")
+    (tmp_path / "keys").write_text("AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=b\n")
+    cluster.ok("backup", "enable", "--env-file", "keys", PLACE)
     cluster.sleep(3)
     names = {"jobs": "nightly", "services": "web", "nodes": "n1", "stacks": "shop"}
     components = closed(DOCUMENT["components"])

@@ -21,6 +21,7 @@ ORCHESTRATION: Final = {"access", "budgets", "encryption", "placement", "sidecar
 MAY_IMPORT_ANY: Final = (
     "swarmlet.api.routes.admission",
     "swarmlet.api.routes.table",
+    "swarmlet.cli.common.completion",
     "swarmlet.cli.machines.restore",
     "swarmlet.cli.machines.restore_ending",
     "swarmlet.cli.machines.setup",

@@ -23,14 +23,14 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model import rehearsal
 from swarmlet.model.api import cluster_backups
 from swarmlet.model.api.cluster_backups import (
+    BackupCheckRequest,
     BackupOverview,
     BackupQuery,
-    CheckRequest,
     EnabledBackups,
     EnableRequest,
     PasswordReceipt,
+    SavedVolumes,
     StateBackups,
-    VolumeBackups,
 )
 from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
 from swarmlet.model.cluster_backups.layout import parse_place
@@ -304,7 +304,7 @@ def check(app: App, timeout: str, *, forget_damaged: bool, yes: bool) -> None:
     ask(
         app.client,
         cluster_backups.CHECK,
-        CheckRequest(forget_damaged=forget_damaged and bool(problems)),
+        BackupCheckRequest(forget_damaged=forget_damaged and bool(problems)),
     )
     watch.await_checks()
     if watch.failed:
@@ -345,8 +345,8 @@ def _state_row(state: StateBackups) -> dict[str, str]:
     return _row("cluster", "state", state, "at risk" if state.problems else "")
 
 
-def _row(kind: str, name: str, part: StateBackups | VolumeBackups, status: str) -> dict[str, str]:
-    pause = part.pause if isinstance(part, VolumeBackups) else 0
+def _row(kind: str, name: str, part: StateBackups | SavedVolumes, status: str) -> dict[str, str]:
+    pause = part.pause if isinstance(part, SavedVolumes) else 0
     return {
         "Kind": kind,
         "Name": name,

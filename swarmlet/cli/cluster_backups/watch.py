@@ -12,7 +12,7 @@ from swarmlet.model.api.cluster_backups import (
     BackupOverview,
     RepositoryHealth,
     RequestedBackup,
-    VolumeBackups,
+    SavedVolumes,
 )
 from swarmlet.model.cluster_backups.settings import LEAST_KEPT, FullBackup
 from swarmlet.runtime.plain_text import one_line
@@ -84,7 +84,7 @@ class BackupWatch:
             elif repository.is_awaited:
                 self._app.warn(f"{title}: not checked, because {repository.obstacle}")
 
-    def _report_volume(self, volume: VolumeBackups, index: int) -> None:
+    def _report_volume(self, volume: SavedVolumes, index: int) -> None:
         title = _title(volume)
         last = volume.last
         if last is None or last.index < index:
@@ -130,7 +130,7 @@ class BackupWatch:
             if volume.repository not in self.failed:
                 self._report_latest_elsewhere(volume)
 
-    def _report_latest_elsewhere(self, volume: VolumeBackups) -> None:
+    def _report_latest_elsewhere(self, volume: SavedVolumes) -> None:
         """A repository that is whole says nothing about a latest backup that was never in it."""
         title = _title(volume)
         if volume.is_damaged and not volume.is_given_up:
@@ -142,11 +142,11 @@ class BackupWatch:
             )
 
 
-def _title(volume: VolumeBackups) -> str:
+def _title(volume: SavedVolumes) -> str:
     return f"volume {' + '.join(volume.names)}"
 
 
-def _skipped_volumes(overview: BackupOverview) -> list[tuple[VolumeBackups, RepositoryHealth]]:
+def _skipped_volumes(overview: BackupOverview) -> list[tuple[SavedVolumes, RepositoryHealth]]:
     """The volumes that have backups but get no new one, each with the state of its repository."""
     return [
         (volume, repository)

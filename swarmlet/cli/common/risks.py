@@ -7,7 +7,7 @@ from swarmlet.cli.common.older_managers import is_before_0_5
 from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
-from swarmlet.model.api.problems import LIST_RISKS
+from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.risks import ACCEPTED, MAX_SHOWN
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line

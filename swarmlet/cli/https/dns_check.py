@@ -10,7 +10,7 @@ from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api import https
 from swarmlet.model.api.https import (
-    DnsQuery,
+    DnsCheckQuery,
 )
 from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE, DnsDomain, LegoVerdict
 
@@ -46,6 +46,6 @@ def check_dns_settings(app: App, changes: Mapping[str, str]) -> None:
 def _ask_managers(app: App, entry: DnsDomain, image: str) -> dict[str, LegoVerdict]:
     if is_before_0_5(app):
         return {"the manager": LegoVerdict(unchecked="runs an older version")}
-    query = DnsQuery(f"{entry.domain}={entry.provider}:{entry.secret}", image)
+    query = DnsCheckQuery(f"{entry.domain}={entry.provider}:{entry.secret}", image)
     client = app.client_with_timeout(timeout=_TIMEOUT)
     return ask(client, https.CHECK_DNS, query)

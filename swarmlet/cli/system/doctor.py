@@ -60,7 +60,7 @@ from swarmlet.host.core.network_checks import (
 )
 from swarmlet.host.repair import FIXES
 from swarmlet.model.api import notifications
-from swarmlet.model.api.problems import LIST_RISKS
+from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.api_routes import Nothing, Reply, TypedRoute
 from swarmlet.model.json_types import Json
 from swarmlet.model.problems import ProblemKind

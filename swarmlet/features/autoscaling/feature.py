@@ -13,7 +13,7 @@ from swarmlet.errors import Unavailable
 from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.features.base import Feature
 from swarmlet.model import label_places, service_labels
-from swarmlet.model.api import services
+from swarmlet.model.api.autoscaling import TRY_AUTOSCALING
 from swarmlet.model.autoscaling import ScalingReport
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.specs import ServiceSpec
@@ -39,7 +39,7 @@ async def dry_run(call: ApiCall) -> ScalingReport:
 
 
 ROUTES: Final = routes(
-    typed_reply(services.TRY_AUTOSCALING, dry_run),
+    typed_reply(TRY_AUTOSCALING, dry_run),
 )
 
 AUTOSCALING: Final = Feature(routes=ROUTES, parts=(ScalingReports,))

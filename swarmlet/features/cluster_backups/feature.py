@@ -15,9 +15,9 @@ from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
 from swarmlet.model import rehearsal
 from swarmlet.model.api import cluster_backups as declared
 from swarmlet.model.api.cluster_backups import (
+    BackupCheckRequest,
     BackupOverview,
     BackupQuery,
-    CheckRequest,
     EnabledBackups,
     EnableRequest,
     LastBackup,
@@ -25,9 +25,9 @@ from swarmlet.model.api.cluster_backups import (
     PasswordReceipt,
     RepositoryHealth,
     RequestedBackup,
+    SavedVolumes,
     StateBackups,
     StateList,
-    VolumeBackups,
 )
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.cluster_backups.layout import parse_place
@@ -75,7 +75,7 @@ async def show_backups(call: ApiCall, _: Nothing) -> BackupOverview:
     view = await fresh_view(call)
     settings = view.cluster_backups
     volumes = [
-        VolumeBackups(
+        SavedVolumes(
             names=volume.names,
             repository=volume.repository,
             backed_up_at=_time(volume.backed_up_at),
@@ -228,7 +228,7 @@ async def request_backup(call: ApiCall, query: BackupQuery) -> RequestedBackup:
     return await retry_on_conflict(request, tries=_TRIES)
 
 
-async def request_check(call: ApiCall, body: CheckRequest) -> Nothing:
+async def request_check(call: ApiCall, body: BackupCheckRequest) -> Nothing:
     """``POST /swarmlet/cluster-backups/check``: request a check of each repository with backups."""
     forgets = body.forget_damaged
 

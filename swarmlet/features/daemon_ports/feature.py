@@ -16,7 +16,7 @@ from swarmlet.features.daemon_ports import messages
 from swarmlet.features.daemon_ports.messages import DaemonPortState
 from swarmlet.model import daemon_ports
 from swarmlet.model.api import daemon_ports as declared
-from swarmlet.model.api.daemon_ports import PortOnNode, PortQuery, PortReport, PortSettings
+from swarmlet.model.api.daemon_ports import PortLabels, PortOnNode, PortQuery, PortReport
 from swarmlet.model.daemon_ports import OFF, PORTS, DaemonPort
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.objects import Node
@@ -38,7 +38,7 @@ async def inspect_ports(call: ApiCall, query: PortQuery) -> dict[str, PortReport
     return await _report(call, [port for port in PORTS if query.port in {None, port.name}])
 
 
-async def update_ports(call: ApiCall, settings: PortSettings) -> dict[str, PortReport]:
+async def update_ports(call: ApiCall, settings: PortLabels) -> dict[str, PortReport]:
     """Change the settings, and report as ``GET`` does.
 
     One request does both, because a remote client may be closing the port that it uses.

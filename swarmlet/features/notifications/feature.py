@@ -15,9 +15,9 @@ from swarmlet.features.notifications.leaderless import LeaderlessAlarm
 from swarmlet.features.notifications.node import ReceiverTester
 from swarmlet.model.api import notifications
 from swarmlet.model.api.notifications import (
+    NewReceiver,
     Notifications,
     ReceiverReport,
-    ReceiverRequest,
     ReceiverTest,
     SilenceReport,
     SilenceRequest,
@@ -81,7 +81,7 @@ def _silence_report(view: StoreView, silence: Silence) -> SilenceReport:
     return SilenceReport(scope=silence.scope, name=name, until=rfc3339(silence.until))
 
 
-async def create_receiver(call: ApiCall, body: ReceiverRequest) -> ReceiverReport:
+async def create_receiver(call: ApiCall, body: NewReceiver) -> ReceiverReport:
     """Add a receiver of notifications."""
     try:
         url = parse_receiver_url(body.url)

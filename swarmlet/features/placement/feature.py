@@ -13,10 +13,10 @@ from swarmlet.model import placement
 from swarmlet.model.api import rebalance
 from swarmlet.model.api.rebalance import (
     CancelledMoves,
-    PlannedMove,
     PlannedMoves,
     RebalanceProgress,
     RebalanceRequest,
+    TaskMove,
 )
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.defaults import update_policy
@@ -52,10 +52,10 @@ def _require_idle(view: StoreView) -> None:
         )
 
 
-def _planned_move(view: StoreView, task: Task, target: str) -> PlannedMove:
+def _planned_move(view: StoreView, task: Task, target: str) -> TaskMove:
     service = view.service(task.service_id)
     start_first = service is not None and update_policy(service.spec.update_config).start_first
-    return PlannedMove(
+    return TaskMove(
         id=task.id,
         name=evictions.slot_name(task),
         from_=node_name(view, task.node_id),

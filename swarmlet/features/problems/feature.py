@@ -16,7 +16,8 @@ from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model import causes
 from swarmlet.model.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
-from swarmlet.model.api.problems import LIST_PROBLEMS, LIST_RISKS, ApiProblem
+from swarmlet.model.api.problems import LIST_PROBLEMS, ApiProblem
+from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause

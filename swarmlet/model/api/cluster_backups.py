@@ -50,7 +50,7 @@ class RequestedBackup(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     index: int = 0
 
 
-class CheckRequest(ApiBody, frozen=True, kw_only=True):
+class BackupCheckRequest(ApiBody, frozen=True, kw_only=True):
     forget_damaged: bool = False
 
 
@@ -60,7 +60,7 @@ class LastBackup(ApiBody, frozen=True, kw_only=True):
     index: int
 
 
-class VolumeBackups(ApiBody, frozen=True, kw_only=True):
+class SavedVolumes(ApiBody, frozen=True, kw_only=True):
     """The backups of volumes that are saved together."""
 
     names: tuple[str, ...]
@@ -111,7 +111,7 @@ class BackupOverview(ApiBody, frozen=True, kw_only=True):
     keep: str | UnsetType = UNSET
     keeps_recent: bool | UnsetType = UNSET
     state: StateBackups | UnsetType = UNSET
-    volumes: tuple[VolumeBackups, ...]
+    volumes: tuple[SavedVolumes, ...]
     #: A line for each kind of data that no backup has.
     left_out: tuple[str, ...]
     #: The leader can back up all volumes and the state by itself.
@@ -141,5 +141,5 @@ STATES: Final = TypedRoute("GET", f"{_PATH}/states", _ADMIN, Nothing, StateList,
 ENABLE: Final = TypedRoute("POST", f"{_PATH}/enable", _ADMIN, EnableRequest, EnabledBackups, "0.5")
 CONFIRM: Final = TypedRoute("POST", f"{_PATH}/confirm", _ADMIN, PasswordReceipt, Nothing, "0.6")
 NOW: Final = TypedRoute("POST", f"{_PATH}/now", _ADMIN, BackupQuery, RequestedBackup, "0.5")
-CHECK: Final = TypedRoute("POST", f"{_PATH}/check", _ADMIN, CheckRequest, Nothing, "0.6")
+CHECK: Final = TypedRoute("POST", f"{_PATH}/check", _ADMIN, BackupCheckRequest, Nothing, "0.6")
 DISABLE: Final = TypedRoute("POST", f"{_PATH}/disable", _ADMIN, Nothing, Nothing, "0.5")

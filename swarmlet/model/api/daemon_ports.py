@@ -13,7 +13,7 @@ class PortQuery(ApiQuery, frozen=True):
     port: str | None = None
 
 
-class PortSettings(ApiBody, frozen=True, kw_only=True):
+class PortLabels(ApiBody, frozen=True, kw_only=True):
     """New values of the cluster's labels. "" removes a label."""
 
     labels: dict[str, str] = msgspec.field(default_factory=dict)
@@ -40,5 +40,5 @@ _PATH: Final = "/swarmlet/daemon-ports"
 #: Both reply with a report for each port's name.
 SHOW: Final = TypedRoute("GET", _PATH, Permission.ADMIN, PortQuery, dict[str, PortReport], "0.3")
 CHANGE: Final = TypedRoute(
-    "POST", _PATH, Permission.ADMIN, PortSettings, dict[str, PortReport], "0.3"
+    "POST", _PATH, Permission.ADMIN, PortLabels, dict[str, PortReport], "0.3"
 )

@@ -30,7 +30,7 @@ class RootCertificate(ApiBody, frozen=True, kw_only=True):
     certificate: str
 
 
-class DnsQuery(ApiQuery, frozen=True):
+class DnsCheckQuery(ApiQuery, frozen=True):
     #: One DOMAIN=PROVIDER:SECRET.
     dns: str = ""
     image: str = ""
@@ -51,7 +51,7 @@ PROXY: Final = TypedRoute("GET", "/swarmlet/proxy", _VIEW, Nothing, RoutesReport
 CERTIFICATES: Final = TypedRoute("GET", _ALL, _VIEW, Nothing, list[ListedCertificate], "0.3")
 ROOT: Final = TypedRoute("GET", f"{_ALL}/root", _VIEW, Nothing, RootCertificate, "0.3")
 CHECK_DNS: Final = TypedRoute(
-    "POST", f"{_ALL}/check-dns", _ADMIN, DnsQuery, dict[str, LegoVerdict], "0.5"
+    "POST", f"{_ALL}/check-dns", _ADMIN, DnsCheckQuery, dict[str, LegoVerdict], "0.5"
 )
 RETRY: Final = TypedRoute("POST", f"{_ONE}/retry", _ADMIN, Nothing, OrderedName, "0.3")
 RENEW: Final = TypedRoute("POST", f"{_ONE}/renew", _ADMIN, Nothing, OrderedName, "0.3")

@@ -9,7 +9,7 @@ from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
 from swarmlet.model.notifications.records import SilenceScope
 
 
-class ReceiverRequest(ApiBody, frozen=True, kw_only=True):
+class NewReceiver(ApiBody, frozen=True, kw_only=True):
     url: str = ""
     #: "" for a name made of its form.
     name: str = ""
@@ -62,7 +62,7 @@ _RECEIVER: Final = "/swarmlet/receivers/{name}"
 
 SHOW: Final = TypedRoute("GET", "/swarmlet/notifications", _ADMIN, Nothing, Notifications, "0.3")
 ADD_RECEIVER: Final = TypedRoute(
-    "POST", "/swarmlet/receivers/create", _ADMIN, ReceiverRequest, ReceiverReport, "0.3", 201
+    "POST", "/swarmlet/receivers/create", _ADMIN, NewReceiver, ReceiverReport, "0.3", 201
 )
 REMOVE_RECEIVER: Final = TypedRoute("DELETE", _RECEIVER, _ADMIN, Nothing, Nothing, "0.3")
 TEST_RECEIVER: Final = TypedRoute("POST", f"{_RECEIVER}/test", _ADMIN, Nothing, ReceiverTest, "0.3")

@@ -1,4 +1,4 @@
-"""The routes that list what is broken, and what is unprotected."""
+"""The route that lists what is broken."""
 
 from typing import Final
 
@@ -8,7 +8,6 @@ from swarmlet.model import older_texts
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
 from swarmlet.model.objects import NodeCause
-from swarmlet.model.risks import Risk
 
 
 class ApiProblem(ApiBody, frozen=True, kw_only=True):
@@ -39,7 +38,4 @@ class ApiProblem(ApiBody, frozen=True, kw_only=True):
 
 LIST_PROBLEMS: Final = TypedRoute(
     "GET", "/swarmlet/problems", Permission.VIEW, Nothing, list[ApiProblem], "0.3"
-)
-LIST_RISKS: Final = TypedRoute(
-    "GET", "/swarmlet/risks", Permission.VIEW, Nothing, list[Risk], "0.5"
 )

@@ -12,7 +12,7 @@ class RebalanceRequest(ApiBody, frozen=True, kw_only=True):
     dry_run: bool = False
 
 
-class PlannedMove(ApiBody, frozen=True, kw_only=True):
+class TaskMove(ApiBody, frozen=True, kw_only=True):
     """A task with the names of its node and of its next one."""
 
     id: str
@@ -24,7 +24,7 @@ class PlannedMove(ApiBody, frozen=True, kw_only=True):
 
 
 class PlannedMoves(ApiBody, frozen=True, kw_only=True):
-    moves: tuple[PlannedMove, ...]
+    moves: tuple[TaskMove, ...]
     #: By the name of a service: why it stays.
     skipped: dict[str, str]
     #: A further rebalance will find more moves.

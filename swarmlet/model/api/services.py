@@ -4,8 +4,6 @@ from typing import Final
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
-from swarmlet.model.autoscaling import ScalingReport
-from swarmlet.model.specs import ServiceSpec
 
 
 class StartQuery(ApiQuery, frozen=True):
@@ -32,9 +30,6 @@ CHECK_START: Final = TypedRoute(
 )
 OVERRIDE: Final = TypedRoute("POST", f"{_SERVICE}/override", _DEPLOY, Nothing, Overridden, "0.4")
 RENEW_LOGIN: Final = TypedRoute("POST", f"{_SERVICE}/login", _DEPLOY, Nothing, Nothing, "0.3", 204)
-TRY_AUTOSCALING: Final = TypedRoute(
-    "POST", f"{_SERVICE}/autoscale/dry-run", _DEPLOY, ServiceSpec, ScalingReport, "0.2"
-)
 RESTART_TASK: Final = TypedRoute(
     "POST", "/swarmlet/tasks/{id}/restart", _DEPLOY, Nothing, Nothing, "0.1"
 )

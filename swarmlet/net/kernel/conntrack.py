@@ -334,7 +334,7 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
     }
 
 
-class Connection(NamedTuple):
+class TrackedConnection(NamedTuple):
     """A tracked TCP connection, as its client sends (``request``) and as its server replies.
 
     ``via`` is the number of the node from which it came, or 0 if it began or entered here.
@@ -357,14 +357,14 @@ class Connection(NamedTuple):
 
 
 async def open_connections(
-    commands: CommandRunner, is_wanted: Callable[[Connection], bool]
-) -> list[Connection]:
+    commands: CommandRunner, is_wanted: Callable[[TrackedConnection], bool]
+) -> list[TrackedConnection]:
     """The open TCP connections for which ``is_wanted`` is true. Raises ForwardingFailed.
 
     Those that were just reset count too: a reset tells only one end.
     """
 
-    def read() -> list[Connection]:
+    def read() -> list[TrackedConnection]:
         with conntrack_socket() as sock:
             entries = (e for e in dump_flows(sock) if _tcp_state(e) in {*_OPEN_STATES, _CLOSE})
             return list(filter(is_wanted, map(_connection, entries)))
@@ -372,13 +372,15 @@ async def open_connections(
     return await trio.to_thread.run_sync(read, limiter=commands.reading)
 
 
-def _connection(entry: dict[int, bytes]) -> Connection:
+def _connection(entry: dict[int, bytes]) -> TrackedConnection:
     zone = dict(parse_attributes(entry[_ORIGINAL])).get(_TUPLE_ZONE, b"")
     via = int.from_bytes(zone, "big")
-    return Connection(_tuple(entry[_ORIGINAL]), _tuple(entry[_REPLY]), via, _key(entry))
+    return TrackedConnection(_tuple(entry[_ORIGINAL]), _tuple(entry[_REPLY]), via, _key(entry))
 
 
-async def delete_connections(commands: CommandRunner, connections: Collection[Connection]) -> None:
+async def delete_connections(
+    commands: CommandRunner, connections: Collection[TrackedConnection]
+) -> None:
     """Delete the entries of these connections. Raises ForwardingFailed."""
 
     def delete() -> None:

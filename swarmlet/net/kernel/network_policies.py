@@ -16,8 +16,8 @@ from swarmlet.model.forwarding import RefusalCount
 from swarmlet.model.network_policies.decision import PolicySide
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import (
-    Connection,
     ConnectionTuple,
+    TrackedConnection,
     delete_flows,
     open_connections,
 )
@@ -54,7 +54,7 @@ async def concerned_ends(
     concerned = {address for service in changed for address in members[service.id].addresses}
     ports = {port.published for s in changed for port in (*s.all_ports, *s.host_ports)}
 
-    def is_concerned(each: Connection) -> bool:
+    def is_concerned(each: TrackedConnection) -> bool:
         has_member = each.client in concerned or each.server in concerned
         return has_member or each.request.server_port in ports
 

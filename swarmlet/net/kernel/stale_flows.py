@@ -21,9 +21,9 @@ from swarmlet.errors import ForwardingFailed
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import (
-    Connection,
     ConnectionTuple,
     Flow,
+    TrackedConnection,
     delete_attempts,
     delete_closed,
     delete_connections,
@@ -299,7 +299,7 @@ async def end_lost_connections(
         return [], []
     local = local_addresses(new)
 
-    def has_lost_client(each: Connection) -> bool:
+    def has_lost_client(each: TrackedConnection) -> bool:
         return each.server in local and (each.client in lost.tasks or each.via in lost.nodes)
 
     ended = await open_connections(commands, lambda c: c.server in lost.tasks or has_lost_client(c))
@@ -329,7 +329,7 @@ async def ends_in_doubt(
     )
     local = local_addresses(new)
 
-    def has_remote_end(each: Connection) -> bool:
+    def has_remote_end(each: TrackedConnection) -> bool:
         if each.via:
             return each.via in back and each.server in local
         return each.server in remote

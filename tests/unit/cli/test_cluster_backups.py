@@ -19,7 +19,7 @@ def cluster(api):
     """A manager of 0.5."""
     state = {
         "Repository": f"{PLACE}/cluster", "BackedUpAt": "2020-01-01T00:00:00Z", "NextAt": "",
-        "Images": 1, "Answered": 1, "Error": "", "Problems": [],
+        "ID": "5e1f", "Images": 1, "Answered": 1, "Error": "", "Problems": [],
     }  # fmt: skip
     volumes = [volume("data"), volume("cache", HasPlace=False, BackedUpAt="", Status="opted out")]
     overview = {"Place": PLACE, "Schedule": "@daily", "Keep": "7", "State": state}

@@ -31,6 +31,7 @@ WRITERS = re.compile(
 
 ALLOWED = {
     # They connect the user to another program.
+    "cli/compose/export.py": {"swarmlet.runtime.console.write_raw"},
     "cli/task/cp.py": {"swarmlet.runtime.console.write_raw"},
     "cli/task/streams.py": {"swarmlet.runtime.console.write_raw"},
     # It hands the stream to another swarmlet command, which prints through the console module.

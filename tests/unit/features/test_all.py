@@ -20,5 +20,5 @@ async def test_a_worker_refuses_the_routes_of_managers(api, backend, resource):
     assert routes
     for route in routes:
         path = re.sub(r"\{\w+\}", "x", "/" + "/".join(route.pattern))
-        body = {"URL": "https://example.com/"} if path.endswith("/create") else None
+        body = {"URL": "https://example.com/"} if path.endswith("/create") else {}
         assert "not a swarm manager" in (await ask(api, route.method, path, body)).message, path

@@ -24,7 +24,7 @@ from swarmlet.net.encryption import TUNNEL_RETRY
 from swarmlet.net.engine_rules import EngineRules
 from swarmlet.net.forwarder import LAST_RETRY, OWNERS_TIMEOUT, SYSCTL_INTERVAL, Forwarder
 from swarmlet.net.kernel import abandoned_servers, iptables, rtnetlink, stale_flows
-from swarmlet.net.kernel.conntrack import Connection, ConnectionTuple
+from swarmlet.net.kernel.conntrack import ConnectionTuple, TrackedConnection
 from swarmlet.net.kernel.host import BridgeState, KernelState
 from swarmlet.net.kernel.monitor import FULL_RESYNC_INTERVAL, InterfaceIndexes, KernelChange
 from swarmlet.net.kernel.port_owners import Sandbox
@@ -392,7 +392,7 @@ async def test_a_changed_sysctl_is_found_by_polling_and_repaired(
 def connection(client, server, via=0):
     request = ConnectionTuple(socket.inet_aton(client), 40_000, socket.inet_aton(server), 80)
     reply = ConnectionTuple(request.server, 80, request.client, 40_000)
-    return Connection(request, reply, via, b"")
+    return TrackedConnection(request, reply, via, b"")
 
 
 @pytest.fixture

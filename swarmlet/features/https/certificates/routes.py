@@ -13,7 +13,7 @@ from swarmlet.control.https.certificate_upkeep import put_command
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.https.certificates.lego_check import LegoChecker, check_request
 from swarmlet.model.api.https import (
-    DnsQuery,
+    DnsCheckQuery,
     ListedCertificate,
     OrderedName,
     RootCertificate,
@@ -60,7 +60,7 @@ async def root_certificate(call: ApiCall, _: Nothing) -> RootCertificate:
     return RootCertificate(certificate=issuers.root.cert)
 
 
-async def check_dns(call: ApiCall, query: DnsQuery) -> dict[str, LegoVerdict]:
+async def check_dns(call: ApiCall, query: DnsCheckQuery) -> dict[str, LegoVerdict]:
     """Whether each manager's lego can serve a domain.
 
     ``dns`` is one DOMAIN=PROVIDER:SECRET, and ``image`` is optional. No setting is changed.

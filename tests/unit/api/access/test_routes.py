@@ -120,7 +120,7 @@ def test_every_route_has_a_reviewed_permission():
 
 
 def test_a_route_without_a_permission_cannot_be_declared():
-    with pytest.raises(ValueError, match="not enough values"):
+    with pytest.raises(TypeError, match="missing 1 required"):
         routes(("GET", "/swarmlet/new", ask))
 
 

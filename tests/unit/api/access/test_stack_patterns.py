@@ -11,9 +11,10 @@ from swarmlet.control.access.client_rights import is_hidden_from
 from swarmlet.control.access.denials import StackScope
 from swarmlet.control.access.ownership import Owners, expand_patterns
 from swarmlet.errors import NotAllowed
-from swarmlet.features.web.routes import WebLinkBody, _narrowed
+from swarmlet.features.web.routes import _narrowed
 from swarmlet.model.access.grants import BACKUP
 from swarmlet.model.access.roles import LOCAL_ADMIN, Caller, ClientRole
+from swarmlet.model.api.web_sessions import LinkRequest
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Service
 from swarmlet.state import formats
@@ -150,7 +151,7 @@ async def test_a_pattern_is_expanded_to_its_present_and_removed_stacks(previews)
 )
 def test_a_link_to_the_web_page_can_narrow_a_pattern_but_not_widen_it(asked, is_allowed):
     with nullcontext() if is_allowed else pytest.raises(NotAllowed):
-        _narrowed(replace(PIPELINE, stacks=("a-b-*",)), WebLinkBody(stacks=(asked,)))
+        _narrowed(replace(PIPELINE, stacks=("a-b-*",)), LinkRequest(stacks=(asked,)))
 
 
 # --- one owner ------------------------------------------------------------------------------------

@@ -13,6 +13,8 @@ MADE: Json = {
     "Name": "ci",
     "CreatedAt": "2026-12-17T00:00:00Z",
     "ExpiresAt": "2027-03-17T00:00:00Z",
+    "Expired": False,
+    "Void": False,
 }
 
 
@@ -86,5 +88,5 @@ def test_a_deployers_build_ignores_a_docker_host_that_points_at_the_manager(
 ):
     address = contexts.parse_host("tcp://m1", Path())
     monkeypatch.setenv("DOCKER_HOST", str(address))
-    client = SimpleNamespace(path=address, find=lambda _path: {"Role": role})
+    client = SimpleNamespace(path=address, call=lambda *_, **__: {"Name": "ci", "Role": role})
     assert ("DOCKER_HOST" in EngineCli(SimpleNamespace(client=client))._environment) == is_kept

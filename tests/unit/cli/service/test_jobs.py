@@ -82,5 +82,6 @@ def test_without_restarts_a_failure_ends_the_wait():
 def test_history_hides_a_message_that_only_repeats_the_exit_code(api, cli, fields, details):
     run = {"Number": 1, "State": "failed", "ExitCode": 3, "Times": 1, "Node": "wrk-1", "Log": ""}
     run |= {"DueAt": swarm.ago(9), "StartedAt": swarm.ago(9), "Duration": None}
-    api.on("GET /swarmlet/jobs/sums", {"Zone": "UTC", "Runs": [run | fields]})
+    job = {"ID": "j", "Schedule": "@daily", "Zone": "UTC", "State": "scheduled"}
+    api.on("GET /swarmlet/jobs/sums", job | {"Runs": [run | fields]})
     assert cli("job", "history", "--format={{.Details}}", "sums").out == f"{details}\n"

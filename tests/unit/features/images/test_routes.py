@@ -6,6 +6,7 @@ import pytest
 from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.errors import EngineError, NotFound
 from swarmlet.features.images import feature, lookups
+from swarmlet.model.api_routes import Nothing
 from swarmlet.rpc.channel import ConnectionLost
 
 from tests.fakes.world import World, a_node
@@ -17,9 +18,9 @@ async def test_an_image_is_lost_only_with_the_last_node_that_has_it(monkeypatch)
     world.nodes(a_node("n1"), a_node("n2"))
     world.ok(put(A, "1", holders=("n1",)))
     monkeypatch.setattr(feature, "fresh_view", AsyncMock(return_value=world.store))
-    [loss] = (await feature.list_losses(Mock(params={"id": "n1"}))).body
+    [loss] = await feature.list_losses(Mock(params={"id": "n1"}), Nothing())
     assert loss.message.endswith("has the image app:1")
-    assert (await feature.list_losses(Mock(params={"id": "n2"}))).body == []
+    assert await feature.list_losses(Mock(params={"id": "n2"}), Nothing()) == []
 
 
 class EmptyEngine:

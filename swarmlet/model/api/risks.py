@@ -1,0 +1,11 @@
+"""The route that lists the protection which a cluster lacks."""
+
+from typing import Final
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import Nothing, TypedRoute
+from swarmlet.model.risks import Risk
+
+LIST_RISKS: Final = TypedRoute(
+    "GET", "/swarmlet/risks", Permission.VIEW, Nothing, list[Risk], "0.5"
+)
