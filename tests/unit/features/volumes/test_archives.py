@@ -29,6 +29,7 @@ from tests.needs import needs
 from tests.unit.api.http_client import ask, connected
 from tests.unit.features.volumes.test_route_guards import cluster
 from tests.unit.features.volumes.test_server import put, server_of
+from tests.waiting import eventually
 
 __all__ = ["cluster"]
 
@@ -334,13 +335,13 @@ async def test_an_upload_does_not_take_a_volume_away_from_those_mounted_with_it(
     assert "stays together" in (await upload(cluster, WHOLE, node="n3")).message
 
 
-async def test_the_next_daemon_removes_what_an_upload_has_left_in_a_crash(cluster):
+async def test_the_next_daemon_removes_what_an_upload_has_left_in_a_crash(cluster, nursery):
     engine = cluster.engines["n3"]
     await upload(cluster, b"no archive", node="n3")
     put(engine.root / SNAPSHOTS / ".work/0/half", "of the files")
-    node = server_of(engine)
-    await node.run()
-    assert not work_folders(cluster)
+    assert work_folders(cluster)
+    nursery.start_soon(server_of(engine).run)
+    await eventually(lambda: not work_folders(cluster))
 
 
 async def test_a_new_volume_is_not_made_on_a_drained_manager(cluster):
