@@ -1,15 +1,25 @@
 """The OpenAPI document of the routes below ``/swarmlet/`` that are declared with their types."""
 
+import inspect
 import json
 import re
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 from scripts.reference_pages.routes import meaning_of, own_routes, roles_of
 from swarmlet import __version__
 from swarmlet.api.routing import Route
-from swarmlet.model.api_routes import ApiQuery, Nothing, TypedRoute
+from swarmlet.model.api_routes import (
+    ApiQuery,
+    Lines,
+    Nothing,
+    RawReply,
+    TarArchive,
+    TypedRoute,
+    Upgraded,
+    UploadQuery,
+)
 from swarmlet.model.json_types import JsonObject
 
 _REFERENCE: Final = "#/components/schemas/{name}"
@@ -28,7 +38,7 @@ class Error(msgspec.Struct):
 
 def document() -> str:
     routes = [(route, route.declared) for route in own_routes() if route.declared]
-    kinds = [Error, *(kind for _, each in routes for kind in (each.request, each.reply))]
+    kinds = [Error, *(kind for _, each in routes for kind in _json_types(each))]
     references, components = msgspec.json.schema_components(
         kinds, ref_template=_REFERENCE, schema_hook=_any_value
     )
@@ -64,8 +74,21 @@ def _any_value(_: type) -> JsonObject:
     return {"description": "Any JSON."}
 
 
+def _is_a(kind: object, base: type | tuple[type, ...]) -> bool:
+    return get_origin(kind) is None and isinstance(kind, type) and issubclass(kind, base)
+
+
 def _is_query(kind: object) -> bool:
-    return isinstance(kind, type) and issubclass(kind, ApiQuery)
+    return _is_a(kind, ApiQuery)
+
+
+def _json_types(declared: TypedRoute[Any, Any]) -> Iterator[type]:
+    """The types of a route that have a schema."""
+    yield from (declared.request, declared.query)
+    if get_origin(declared.reply) is Lines:
+        yield from get_args(declared.reply)
+    elif not _is_a(declared.reply, (RawReply, Upgraded)):
+        yield declared.reply
 
 
 def _operation(
@@ -81,19 +104,34 @@ def _operation(
     }
     if not _is_query(declared.request):
         operation["requestBody"] = {"required": True, **_content(schemas[declared.request])}
-    reply = {} if declared.reply is Nothing else _content(schemas[declared.reply])
+    elif _is_a(declared.request, UploadQuery):
+        operation["requestBody"] = {"required": True, "content": {TarArchive.media_type: {}}}
     operation["responses"] = {
-        str(declared.status): {"description": "Success.", **reply},
+        str(declared.status): _success(declared, schemas),
         "default": {"description": "Failure.", **_content(schemas[Error])},
     }
     return operation
 
 
+def _success(declared: TypedRoute[Any, Any], schemas: dict[Any, JsonObject]) -> JsonObject:
+    reply = declared.reply
+    if reply is Nothing:
+        return {"description": "Success."}
+    if reply is Upgraded:
+        return {"description": "The connection is upgraded, as `Upgrade: tcp` must ask."}
+    if get_origin(reply) is Lines:
+        line = {"application/x-ndjson": {"schema": schemas[get_args(reply)[0]]}}
+        return {"description": "A stream. The schema is that of each line.", "content": line}
+    if _is_a(reply, RawReply):
+        return {"description": inspect.getdoc(reply), "content": {reply.media_type: {}}}
+    return {"description": "Success.", **_content(schemas[reply])}
+
+
 def _parameters(declared: TypedRoute[Any, Any], components: JsonObject) -> Iterator[JsonObject]:
     for name in re.findall(r"\{(\w+)\}", declared.path):
         yield {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
-    if _is_query(declared.request):
-        for name, schema in components[declared.request.__name__]["properties"].items():
+    for query in filter(_is_query, (declared.request, declared.query)):
+        for name, schema in components[query.__name__]["properties"].items():
             yield {"name": name, "in": "query", "schema": schema}
 
 

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from functools import cache, wraps
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -12,6 +12,8 @@ from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.errors import InvalidInput
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import ApiQuery, Nothing, Reply, Request, TypedRoute
+
+Query = TypeVar("Query", bound=ApiQuery)
 
 # Short names for the rows of route tables.
 VIEW: Final = Permission.VIEW
@@ -73,7 +75,8 @@ def typed_route(
 ) -> Route:
     """Build the route of a declaration, for a handler that takes and returns its types.
 
-    A handler returns a response of its own only to send a long reply in pieces.
+    A handler returns a response of its own only to send a long reply in pieces, or if the reply is
+    declared as ``Lines``, a ``RawReply`` or ``Upgraded``.
     """
 
     @wraps(handle)
@@ -100,8 +103,11 @@ def typed_reply(
 
 
 async def _read_request(call: ApiCall, kind: type[Request]) -> Request:
-    if not issubclass(kind, ApiQuery):
-        return await call.body(kind)
+    return read_query(call, kind) if issubclass(kind, ApiQuery) else await call.body(kind)
+
+
+def read_query(call: ApiCall, kind: type[Query]) -> Query:
+    """Give their type to the parameters of the URL. Raises InvalidInput."""
     values: dict[str, object] = dict(call.query)
     for name in _switches_of(kind):
         values[name] = call.flag(name)  # by Docker's rule, which knows more words than msgspec

@@ -1,16 +1,35 @@
 """Calls the routes that are declared with their types (:mod:`swarmlet.model.api_routes`)."""
 
 import threading
-from typing import Final, TypeVar, overload
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from typing import Final, TypeVar, get_args, overload
 
 import msgspec
 
 from swarmlet.client.api import Client, RemoteError
+from swarmlet.client.duplex import DuplexStream
 from swarmlet.errors import SwarmletError
-from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute, body_of, read_reply
+from swarmlet.model.api_routes import (
+    ApiQuery,
+    Line,
+    Lines,
+    Nothing,
+    RawReply,
+    Reply,
+    Request,
+    TypedRoute,
+    Upgraded,
+    UploadQuery,
+    body_of,
+    parameters_of,
+    read_reply,
+)
 from swarmlet.model.json_types import Json
 
 T = TypeVar("T")
+Raw = TypeVar("Raw", bound=RawReply)
+Upload = TypeVar("Upload", bound=UploadQuery)
 
 #: The dashboard runs commands in threads, and msgspec can crash if two are the first to use a type.
 _DECODING: Final = threading.Lock()
@@ -48,6 +67,22 @@ def ask(
     return decode(ask_for_json(client, route, request, **segments), route.reply)
 
 
+def ask_with(
+    client: Client,
+    route: TypedRoute[Request, Reply],
+    request: Request,
+    /,
+    *,
+    query: ApiQuery | None = None,
+    headers: Mapping[str, str] | None = None,
+    **segments: str,
+) -> Reply:
+    """Like :func:`ask`, with headers, or with the parameters that go beside a request in JSON."""
+    target = route.target(query or request, **segments)
+    answer = client.call(route.method, target, body=body_of(request), headers=headers)
+    return decode(answer, route.reply)
+
+
 def ask_for_json(
     client: Client, route: TypedRoute[Request, Reply], request: Request, /, **segments: str
 ) -> Json:
@@ -71,3 +106,39 @@ def find(
         if error.status != 404:
             raise
         return None
+
+
+def follow(
+    client: Client, route: TypedRoute[Request, Lines[Line]], request: Request, /, **segments: str
+) -> Iterator[Line]:
+    """Yield each line of a stream as it arrives. Raises SwarmletError."""
+    (kind,) = get_args(route.reply)
+    for line in client.stream_json(route.target(request, **segments)):
+        yield decode(line, kind)
+
+
+def download(
+    client: Client, route: TypedRoute[Request, Raw], request: Request, /, **segments: str
+) -> Iterator[bytes]:
+    """Yield the pieces of a reply that is not JSON, as they arrive. Raises SwarmletError."""
+    return client.stream(route.target(request, **segments))
+
+
+def upload(
+    client: Client,
+    route: TypedRoute[Upload, Reply],
+    request: Upload,
+    archive: Iterable[bytes],
+    /,
+    **segments: str,
+) -> Reply:
+    """Send a tar archive of any size, and return the reply. Raises SwarmletError."""
+    answer = client.upload(route.target(**segments), parameters_of(request), archive)
+    return decode(answer, route.reply)
+
+
+def connect(
+    client: Client, route: TypedRoute[Request, Upgraded], request: Request, /, **segments: str
+) -> AbstractContextManager[DuplexStream]:
+    """Send a request, and keep its connection for both directions. Raises SwarmletError."""
+    return client.upgrade(route.target(request, **segments), msgspec.to_builtins(request))

@@ -1,6 +1,6 @@
 """Declares a route of swarmlet's own API once, for its handler, its clients and the reference."""
 
-from typing import Generic, NamedTuple, TypeVar
+from typing import ClassVar, Generic, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -10,6 +10,7 @@ from swarmlet.model.naming import docker_name
 
 Request = TypeVar("Request")
 Reply = TypeVar("Reply")
+Line = TypeVar("Line")
 
 
 class ApiBody(msgspec.Struct, frozen=True, rename=docker_name):
@@ -28,6 +29,30 @@ class Nothing(ApiQuery, frozen=True):
     """The request of a route that needs none; or a reply without a body."""
 
 
+class UploadQuery(ApiQuery, frozen=True):
+    """Base of requests whose parameters are in the URL, because their body is a tar archive."""
+
+
+class Lines(Generic[Line]):
+    """Stands for a reply that is a stream, with one JSON document on each line."""
+
+
+class RawReply:
+    """Base of what stands for a reply that is not JSON. Its docstring goes into the reference."""
+
+    media_type: ClassVar[str]
+
+
+class TarArchive(RawReply):
+    """A tar archive."""
+
+    media_type = "application/x-tar"
+
+
+class Upgraded:
+    """Stands for the reply of a route that takes over the connection, with the status 101."""
+
+
 class TypedRoute(NamedTuple, Generic[Request, Reply]):
     """``{x}`` in the path stands for a segment. ``status`` is that of a success."""
 
@@ -39,13 +64,20 @@ class TypedRoute(NamedTuple, Generic[Request, Reply]):
     #: The release that has brought it, such as "0.3".
     since: str
     status: int = 200
+    #: The parameters of the URL, for a route that takes them beside a request in JSON.
+    query: type[ApiQuery] = Nothing
 
     def target(self, request: object = None, /, **segments: str) -> str:
         """The path with its segments, and with the parameters of a request that is a query."""
         path = self.path.format_map({key: quote(text, safe="") for key, text in segments.items()})
-        values = msgspec.to_builtins(request) if isinstance(request, ApiQuery) else {}
-        parameters = {name: "true" if value is True else value for name, value in values.items()}
+        parameters = parameters_of(request)
         return f"{path}?{urlencode(parameters)}" if parameters else path
+
+
+def parameters_of(request: object) -> dict[str, str]:
+    """The parameters of the URL for a request; none for one that is sent as JSON."""
+    values = msgspec.to_builtins(request) if isinstance(request, ApiQuery) else {}
+    return {name: "true" if value is True else str(value) for name, value in values.items()}
 
 
 def body_of(request: object) -> bytes | None:
