@@ -35,7 +35,10 @@ def main() -> None:
 
 
 def _refuse_unfit_computer() -> None:
-    """Exit with the way out where the imports would fail, which would look like a bug."""
+    """Exit with advice on a computer that cannot run swarmlet.
+
+    Otherwise an import would fail there, which would look like a bug.
+    """
     if sys.platform == "win32":
         sys.exit(
             "error: swarmlet does not run on Windows itself; run wsl --install, and install "

@@ -145,7 +145,11 @@ class _OneOff:
         return ended
 
     async def _fail_without_record(self) -> None:
-        """Its addresses are free then, and its service's network policy no longer holds."""
+        """Raise NotFound as soon as the cluster has deleted the one-off's record.
+
+        The one-off must end then: its addresses are free, and its service's network policy no
+        longer holds.
+        """
         await self._host.attachments.wait_unrecorded(self._ident)
         raise NotFound(f"the one-off was ended: {self._start.task.service_name} was removed")
 
@@ -203,7 +207,10 @@ class _OneOff:
         return replace(task, spec=replace(task.spec, container_spec=container))
 
     async def _user_beside(self) -> str:
-        """The IDs of the task's main process. Only that user can open its files in ``/proc``."""
+        """The ``UID:GID`` of the main process of the task that this one-off runs beside.
+
+        Only that user can open the files of the process in ``/proc``.
+        """
         pid = convert.parse_container(await self._engine.inspect(self._start.beside)).pid
         try:
             return bodies.user_of(
@@ -290,7 +297,7 @@ def _failure(error: SwarmletError, exit_status: int | None = None) -> OneOffEnde
 
 
 async def _discard(output: trio.abc.ReceiveStream) -> None:
-    """Read a command's output, or its last lines would block its shutdown."""
+    """Read and discard a command's output, so that a full pipe cannot block its shutdown."""
     with suppress(trio.BrokenResourceError):
         async for _ in output:
             pass

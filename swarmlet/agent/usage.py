@@ -231,7 +231,7 @@ class CounterSnapshot(NamedTuple):
 
 
 class TaskStep(NamedTuple):
-    """A task's counters at both ends of a step. ``before`` is None at its first sample."""
+    """A task's usage counters at the previous sample (None at first) and at the current one."""
 
     task: Assignment
     started_at: Instant
@@ -240,7 +240,7 @@ class TaskStep(NamedTuple):
 
 
 class UsageStep(NamedTuple):
-    """What was counted in the step that ends ``at`` a time."""
+    """The usage of the host and its tasks between the previous sample and the time ``at``."""
 
     at: Instant
     host: ResourceUsage

@@ -72,7 +72,7 @@ class RemoteError(SwarmletError):
         self.remote_exit_status = kind.exit_status if kind else _EXIT_BY_STATUS.get(status, 1)
 
     def missing_name(self, kind: str, names: Iterable[str]) -> str:
-        """The one of these objects that was not found; "" if the error is about something else."""
+        """Which of ``names`` this error reports as not found; "" if it is about something else."""
         if self.about is None:
             return older_texts.name_not_found(self.message, kind, names)
         missing = self.about.names if self.about.kind == kind else ()
@@ -293,7 +293,7 @@ class Client:
 
     @contextmanager
     def connection_after(self, path: str) -> Generator[DuplexStream]:
-        """GET a path on a new connection, and yield that for the requests of another program."""
+        """GET a path on a new connection, then yield the connection for another program to use."""
         connection, duplex = self._connect_any(dial_duplex)
         try:
             with self.connection_errors():

@@ -102,7 +102,10 @@ class _SshConnection(http.client.HTTPConnection):
         self.is_manager = response.getheader("Swarm") in {None, "active/manager"}
 
     def is_still_open(self) -> bool:
-        """If it is readable while idle, the daemon has closed it."""
+        """Whether this idle connection is still open.
+
+        It becomes readable when the daemon closes it.
+        """
         return not select((self.sock,), (), (), 0)[0]
 
     def _remote_error(self) -> DaemonUnreachable | None:
@@ -260,7 +263,7 @@ class IdleConnections:
     def dial(
         self, address: DaemonAddress, timeout: float, *, needs_manager: bool = False
     ) -> http.client.HTTPConnection:
-        """Like :func:`dial`, but complete a connection that was begun."""
+        """Like :func:`dial`, but use the ssh login that :meth:`begin` has started, if any."""
         if begun := self._begun.pop(address, None):
             begun.timeout = timeout
             with connection_errors(address, timeout):

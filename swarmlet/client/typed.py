@@ -42,7 +42,7 @@ class UnreadableReply(SwarmletError):
 
 
 def decode(answer: Json, kind: type[T]) -> T:
-    """Give a type to an answer of the API. Raises UnreadableReply."""
+    """Convert the decoded JSON of an API answer to a typed object. Raises UnreadableReply."""
     try:
         with _DECODING:
             return read_reply(answer, kind)

@@ -242,7 +242,10 @@ def _problems_by_object(cluster: ClusterModel) -> dict[tuple[str, str], list[Clu
 
 
 def is_update_the_problem(cluster: ClusterModel, row: ServiceRow) -> bool:
-    """Whether a paused update is shown as a service's problem. Managers up to 0.2 list none."""
+    """Whether to show a paused update as a service's problem.
+
+    That is needed only with managers up to 0.2, which send no list of problems.
+    """
     return not cluster.has_list and row.update in HALTED and not blocking_reason(cluster, row)
 
 

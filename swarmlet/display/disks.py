@@ -37,13 +37,13 @@ _OF_CONTAINERS: Final = frozenset({OwnerKind.CONTAINER_LOG, OwnerKind.CONTAINER_
 
 
 def describe_space(space: DiskSpace) -> str:
-    """Such as ``2.1GiB free of 40GiB``."""
+    """A disk's free and total space in words, such as ``2.1GiB free of 40GiB``."""
     text = f"{format_bytes(space.free)} free of {format_bytes(space.size)}"
     return f"{text}, read-only" if space.read_only else text
 
 
 def owner_size(owner: DiskOwner) -> str:
-    """An owner's size; with a ``+`` if not all of it was counted."""
+    """The size of something that fills a disk, with a ``+`` if not all of it was counted."""
     return format_bytes(owner.size) + ("+" if owner.is_partial else "")
 
 

@@ -1,4 +1,4 @@
-"""What the dashboard reads from the API besides the board, while a page shows it. Pure."""
+"""The API requests that pages of the dashboard make, besides the stream of rows. Pure."""
 
 from typing import Any, Final, NamedTuple
 

@@ -1,4 +1,4 @@
-"""Times as a reader sees them: in their own zone, and with the wait for what is to come. Pure."""
+"""Formats times in the reader's time zone, and adds how far away future ones are. Pure."""
 
 import datetime as dt
 import re

@@ -447,7 +447,7 @@ class Engine:
         return bool(((await self.info()).get("Swarm") or {}).get("NodeID"))
 
     async def has_foreign_network(self, name: str) -> bool:
-        """Whether a network of this name is no copy of a cluster's: that of Swarm or Compose."""
+        """Whether the engine has a network of this name that swarmlet has not created."""
         with contextlib.suppress(NotFound, EngineError):
             network = await self.http.call(EngineRequest("GET", f"/networks/{name}"))
             return network["Name"] == name and NETWORK_LABEL not in (network.get("Labels") or {})

@@ -27,7 +27,10 @@ def data_folders(info: Json) -> tuple[str, ...]:
 
 
 def _containerd_root(address: str) -> str:
-    """Ask the running containerd's open files, since an option may override its configuration."""
+    """The root folder of containerd, found from the database file that it has open.
+
+    Its configuration file would not do, since an option may override that.
+    """
     with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(1)
         connection.connect(address)

@@ -1,4 +1,4 @@
-"""Saves the end of a container's output from a slow reader.
+"""Reads the last output of a container ahead, so that a slow reader does not lose it.
 
 Two seconds after a process has ended, Docker drops what is still in its pipes. So a dump that is
 piped into a busy program would lack its end, although the exit status is 0.

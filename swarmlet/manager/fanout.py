@@ -164,7 +164,7 @@ class Fanout:
             self._renew_start_order(view, service_id)
 
     def trust_tasks(self, node_id: str, task_ids: Iterable[str]) -> None:
-        """Record that the state has what a node has reported of these tasks."""
+        """Let these tasks satisfy a ``depends_on`` again, since their node's report is stored."""
         view = self._replica.view
         for service_id in sorted(self.start_orders.on_report(view, node_id, task_ids)):
             self._renew_start_order(view, service_id)
@@ -327,7 +327,7 @@ class Fanout:
                     session.resend(task.id)
 
     def _renew_waiting_rules(self, view: StoreView, changed: Task) -> None:
-        """Resend the tasks that may wait for a port, if other tasks listen than before."""
+        """Resend a service's tasks that may wait for a port, when its listening tasks change."""
         ident = changed.service_id
         if changed.status.listens is None or view.service(ident) is None:
             return

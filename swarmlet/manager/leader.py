@@ -284,7 +284,7 @@ class Leader:
         self._record_statuses(changes)
 
     def _end_waits(self, now: float) -> None:
-        """Record which down nodes have been silent for too long to be awaited."""
+        """Stop waiting for the down nodes that have been silent for longer than a stall lasts."""
         view = self._replica.view
         changes = []
         for node in filter(None, map(view.node, sorted(view.down_nodes()))):

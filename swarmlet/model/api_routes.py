@@ -54,7 +54,10 @@ class Upgraded:
 
 
 class TypedRoute(NamedTuple, Generic[Request, Reply]):
-    """``{x}`` in the path stands for a segment. ``status`` is that of a success."""
+    """The declaration of a route: its method, path, permission, request and reply.
+
+    ``{x}`` in the path stands for a segment. ``status`` is the HTTP status of a success.
+    """
 
     method: str
     path: str
@@ -86,6 +89,6 @@ def body_of(request: object) -> bytes | None:
 
 
 def read_reply(answer: object, kind: type[Reply]) -> Reply:
-    """Give its type to decoded JSON. Raises msgspec.ValidationError."""
+    """Convert decoded JSON to this route's type of reply. Raises msgspec.ValidationError."""
     # An older release may send no body where this one sends an object with optional fields.
     return msgspec.convert({} if answer is None or kind is Nothing else answer, kind)

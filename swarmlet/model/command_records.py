@@ -1,4 +1,4 @@
-"""The configs in which commands that need the user's ssh note how far they are.
+"""The configs in which commands that work over the user's ssh record their progress.
 
 A config is what managers of every release can store.
 """

@@ -81,7 +81,10 @@ def dependencies_in(labels: Mapping[str, str]) -> tuple[Dependency, ...]:
 
 
 def reachable(first: Iterable[_T], further: Callable[[_T], Iterable[_T]]) -> list[_T]:
-    """The ``first`` items and all to which ``further`` leads from them. Cycles do no harm."""
+    """The items of ``first``, and all that repeated calls of ``further`` reach from them.
+
+    Cycles do no harm.
+    """
     found: dict[_T, None] = {}
     unseen = list(first)
     while unseen:

@@ -23,7 +23,7 @@ class Encryption(enum.IntEnum):
         return _TEXTS[self]
 
     def towards(self, goal: "Encryption") -> "Encryption":
-        """The next stage on the way to another one."""
+        """The stage that follows this one on the way to ``goal``."""
         return Encryption(self + 1 if goal > self else self - 1)
 
 

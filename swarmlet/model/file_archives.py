@@ -41,7 +41,7 @@ EntryPath = tuple[str, ...]
 
 
 class EntryKind(enum.Enum):
-    """The values are tar's types."""
+    """The kind of an archive's entry. The values are tar's type flags."""
 
     FILE = tarfile.REGTYPE
     FOLDER = tarfile.DIRTYPE
@@ -49,7 +49,7 @@ class EntryKind(enum.Enum):
 
 
 class ArchiveEntry(NamedTuple):
-    """``data`` is a file's content, or what a symbolic link points to."""
+    """A file, folder or link in an archive. ``data`` is the content, or the link's target."""
 
     path: EntryPath
     kind: EntryKind
@@ -64,7 +64,7 @@ def unpacked_size(entries: Iterable[ArchiveEntry]) -> int:
 
 
 def require_placeable(entries: Iterable[ArchiveEntry]) -> None:
-    """Raise ValueError if a node could not record that it has placed these into a volume."""
+    """Raise ValueError if these entries do not fit into a volume's record of placed files."""
     sizes = Counter(entry.path[:-1] for entry in entries if entry.path)
     for folder, size in sizes.items():
         if size > MAX_PLACED:
@@ -144,7 +144,7 @@ def _decompressed(data: bytes) -> bytes:
 
 
 def _members(tar: bytes) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
-    """Each header with its content.
+    """Yield the header and the content of each member of a tar file.
 
     Not :class:`tarfile.TarFile`: in the Pythons that we support, a crafted extended header keeps it
     busy for minutes, and the daemon with it.

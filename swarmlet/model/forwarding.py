@@ -215,7 +215,7 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
         return [port for group in self.port_groups for port in group.ports]
 
     def by_addresses(self) -> "list[ServiceRecord]":
-        """One record for each group of ports, as if the service published only these."""
+        """Split this record into one for each group of ports that share their addresses."""
         return [
             msgspec.structs.replace(self, **msgspec.structs.asdict(group), ports_apart=())
             for group in self.port_groups

@@ -10,7 +10,7 @@ from swarmlet.model.specs import TaskSpec
 
 
 class Hook(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Empty fields keep what the container has."""
+    """A command to run in a container. An empty user or folder means that of the container."""
 
     command: tuple[str, ...]
     user: str = ""
@@ -47,7 +47,10 @@ GROUP: Final = LabelGroup((POST_START, PRE_STOP))
 
 
 def hooks_of(spec: TaskSpec, label: Label[tuple[Hook, ...]]) -> tuple[Hook, ...]:
-    """None for a container whose task the node does not know, and whose spec is empty."""
+    """The hooks that a label of the spec declares.
+
+    There are none if the spec is empty, as for a container whose task the node does not know.
+    """
     return label.get(spec.container_spec.labels, ()) if spec.container_spec else ()
 
 

@@ -9,7 +9,10 @@ from swarmlet.model.paths import name_some
 
 
 class Loosening(NamedTuple):
-    """``subject``, a route, a port or a service, lets pass what the label ``guard`` has refused."""
+    """A change after which the label ``guard`` admits something that it refused before.
+
+    ``subject`` names the route, the port or the service.
+    """
 
     subject: str
     guard: str

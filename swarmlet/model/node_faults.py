@@ -109,8 +109,9 @@ _OF_DAEMON: Final = {
 
 
 class NodeFault(msgspec.Struct, frozen=True, kw_only=True):
-    """A present fault. It brings its own words, so that an older leader can list a newer fault.
+    """Something that is broken on a node now.
 
+    It carries its own text, so that an older leader can list a kind of fault that it does not know.
     ``name`` is a :class:`Fault`. In ``title`` and ``advice``, ``{}`` stands for the node.
     """
 

@@ -561,7 +561,7 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
 
     @property
     def is_on_trial(self) -> bool:
-        """Whether an update has completed, and a failure of its version would still undo that."""
+        """Whether an update has completed so recently that a crash would still fail it."""
         wait = self.update_status.wait if self.update_status else None
         return wait is not None and wait.cause is WaitCause.FIRST_MINUTE
 
@@ -678,12 +678,18 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
 
     @property
     def addresses(self) -> list[str]:
-        """The host's addresses, stored like the runtimes. They tell the sites of a dead node."""
+        """The host's IP addresses, which nodes report among their plugins.
+
+        They show which sites point to a node, even after it has died.
+        """
         return [plugin.name for plugin in self.plugins if plugin.type == ADDRESS_PLUGIN]
 
     @property
     def unpacks_archives(self) -> bool:
-        """A node of an older release would mount the archive in a secret as a plain file."""
+        """Whether the node can unpack an archive in a secret.
+
+        A node of an older release would mount it as a plain file.
+        """
         return ARCHIVE_PLUGIN in self.plugins
 
 
@@ -761,7 +767,7 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the node is down and may only stall."""
+        """Whether the node is down, but for so short a time that it may only have stalled."""
         return self.status.awaited
 
     @property
@@ -776,7 +782,7 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def is_before_0_5(self) -> bool:
-        """Whether the node's release ignores the labels that came with Compose's meaning."""
+        """Whether the node runs a release before 0.5, which ignores the labels for Compose."""
         return self.description is not None and not self.description.unpacks_archives
 
     @property
@@ -1028,7 +1034,7 @@ class Author(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
 
     @property
     def name(self) -> str:
-        """Who it is, in a sentence."""
+        """The author's name for use in a message, such as ``PERSON as ACCOUNT``."""
         account = self.client or self.login or self.user or "somebody"
         return f"{self.person} as {account}" if self.person else account
 

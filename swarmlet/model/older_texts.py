@@ -1,8 +1,9 @@
-"""The one module that reads our own sentences: those of releases that had no field for a fact.
+"""Parses the messages of older releases, which had no fields for these facts.
 
-Releases up to 0.4 sent and stored many facts only as text, and so do managers that still write
-their log format. Ask here only if the field is absent. The wording is that of the releases named
-beside it, and must not follow a change of today's messages.
+No other module may decide by the text of swarmlet's own messages. Releases up to 0.4 sent and
+stored many facts only as text, and so do managers that still write their log format. Ask here only
+if the field is absent. The wording is that of the releases named beside it, and must not follow a
+change of today's messages.
 """
 
 import re
@@ -133,7 +134,7 @@ def is_step_starting(waiting: str) -> bool:
 
 
 def service_blamed_by_deployment(message: str, services: Iterable[str]) -> str:
-    """The one of these services that a failed deployment's message begins with; "" if none.
+    """Which of ``services`` the message of a failed deployment begins with; "" if none.
 
     Managers of 0.3 and 0.4 wrote "NAME: reason", and their clients also "NAME did not …".
     """
@@ -226,7 +227,7 @@ def is_unknown_route(message: str) -> bool:
 
 
 def name_not_found(message: str, kind: str, names: Iterable[str]) -> str:
-    """The one of these names of which an error says that it is not found (0.3.0, 0.4.0)."""
+    """Which of ``names`` an error's message reports as not found (0.3.0, 0.4.0)."""
     return next((name for name in names if message == f"{kind} {name} not found"), "")
 
 

@@ -1,4 +1,7 @@
-"""What a stack was deployed from, as its command has told it. No right depends on that."""
+"""The files and the commit from which a stack was deployed.
+
+The client reports them, so no permission depends on them.
+"""
 
 from typing import Annotated, Final
 

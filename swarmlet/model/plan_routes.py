@@ -43,7 +43,10 @@ class TurnRequest(ApiBody, frozen=True, kw_only=True):
 
 
 class StepRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
-    """A :class:`.stack_plans.PlanStep`. ``spec`` is as for ``POST /services/create``."""
+    """One step of a plan as the client sends it (see :class:`.stack_plans.PlanStep`).
+
+    ``spec`` is as for ``POST /services/create``.
+    """
 
     service: str
     action: StepAction = StepAction.RUN
@@ -92,7 +95,7 @@ class ProgressQuery(ApiQuery, frozen=True):
 
 
 class StepReport(ApiBody, frozen=True, kw_only=True):
-    """A :class:`.stack_plans.TakenStep`."""
+    """A step that a plan has taken, as the API reports it (:class:`.stack_plans.TakenStep`)."""
 
     service: str
     effect: str
@@ -102,7 +105,7 @@ class StepReport(ApiBody, frozen=True, kw_only=True):
 
 
 class FailureReport(ApiBody, frozen=True, kw_only=True):
-    """A :class:`.stack_plans.PlanFailure`."""
+    """Why a plan has failed, as the API reports it (:class:`.stack_plans.PlanFailure`)."""
 
     cause: str
     message: str

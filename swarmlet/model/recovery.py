@@ -14,7 +14,7 @@ class LostNode(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
 
 
 class Survivor(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """A machine that has outlived the lost cluster, with its ID in that.
+    """A machine that has outlived the lost cluster, with the node ID that it had there.
 
     ``services`` are the IDs of those whose folders and unmanaged volumes it still has.
     """
@@ -25,7 +25,7 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
 
 
 class VolumeGap(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """Why a volume was not restored, and what would bring it back; "" if nothing is known to."""
+    """Why a volume was not restored, with advice on how to get it back, if there is any."""
 
     reason: str
     advice: str = ""

@@ -1,4 +1,4 @@
-"""The one definition of "loosened", which every command that changes services asks.
+"""Decides whether a change of services loosens a guard, for every command that changes them.
 
 This is the list of the features that guard a service. Each compares its own labels.
 """

@@ -123,7 +123,7 @@ OPTIONAL: Final = Label(
 
 
 def is_optional(spec: TaskSpec) -> bool:
-    """Whether a task counts from the start of its process, even if it never comes to serve."""
+    """Whether readiness is optional: a task counts as up once started, even if it never serves."""
     return OPTIONAL.get(spec.container.labels, default=False)
 
 

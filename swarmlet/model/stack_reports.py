@@ -47,7 +47,10 @@ class HistoryEntry(DeploymentReport, frozen=True, kw_only=True):
 
 
 class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
-    """A deployment with what it waits for. ``in_release``: only for the steps of a release."""
+    """A deployment with what it waits for.
+
+    ``in_release`` means that it waits only for the steps of a release.
+    """
 
     waits_for: str = ""
     in_release: bool = False

@@ -15,7 +15,7 @@ LONGEST_WAIT: Final = Seconds(300.0)
 
 
 def ends_wait(condition: DependencyCondition, status: TaskStatus) -> bool:
-    """Whether a task that has not ended lets those start that wait for its service."""
+    """Whether a live task with this status lets the services that depend on it start."""
     if status.halted or condition is DependencyCondition.COMPLETED:
         return False
     if condition is DependencyCondition.STARTED:

@@ -1,4 +1,4 @@
-"""Tells the paths of a machine itself from those that may hold a service's data."""
+"""Distinguishes a machine's system paths from paths that may hold a service's data."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Long work, such as a deployment or a volume's move, as every place that shows it gets it.
+"""The common form in which long work, such as a deployment or a volume's move, is shown.
 
 It is not stored. :mod:`swarmlet.control.work.listing` derives it from the record of each kind.
 """
@@ -84,7 +84,10 @@ class Work(ApiBody, frozen=True, kw_only=True):
         return f"the {self.kind} of {self.name}"
 
     def require_cancellation(self) -> Cancellation:
-        """Raises FailedPrecondition, with the reason and with what to do instead."""
+        """Return the request that cancels this work.
+
+        If there is none, raises FailedPrecondition with the reason and with what to do instead.
+        """
         if not self.is_open:
             ending = "stopped halfway" if self.state == WorkState.HALFWAY else self.state
             message = f"{self.title} has {ending} already"

@@ -12,7 +12,11 @@ log = structlog.get_logger()
 
 
 class EngineRules:
-    """Rules count as gone if they were there since the boot: Podman, for one, never has them."""
+    """Tracks whether the engine's own firewall rules have disappeared.
+
+    They count as gone only if they were seen since the boot, because some engines, such as Podman,
+    never have them.
+    """
 
     def __init__(self, directory: Path) -> None:
         # In memory, where it outlasts a restart of the daemon, but not a boot.

@@ -537,7 +537,7 @@ class Forwarder:
         self._wake.clear()
 
     def _next_retry(self) -> float:
-        """When to compare everything, to make tunnels again or to see whether a repair has held."""
+        """When the next full comparison is due, to retry tunnels or to verify a repair."""
         return min(self._encryption.retry_at, self._repairs.verify_at)
 
     async def _step(self, tables: ForwardingTables) -> None:

@@ -1,4 +1,4 @@
-"""Finds the repairs of the kernel's network state that do not hold."""
+"""Notices when the kernel's network state goes wrong again after each repair."""
 
 import math
 from collections.abc import Sequence
@@ -16,7 +16,10 @@ MAX_FOLLOWED: Final = 20
 
 
 class Repairs:
-    """Follows each difference by itself, so that unrelated repairs do not add up to a fault."""
+    """Tracks how often each difference between the plan and the kernel comes back.
+
+    Each is counted by itself, so that unrelated repairs do not add up to a fault.
+    """
 
     def __init__(self) -> None:
         self._differences: dict[str, Setbacks] = {}
@@ -24,7 +27,7 @@ class Repairs:
         self.verify_at = math.inf
 
     def verify_soon(self) -> None:
-        """Ask for a comparison: the kernel may accept rules, and yet hold other ones."""
+        """Schedule a comparison with the kernel, which may accept rules and yet hold others."""
         self.verify_at = trio.current_time() + VERIFY_AFTER
 
     def compared(self, differences: Sequence[str], *, is_complete: bool) -> None:

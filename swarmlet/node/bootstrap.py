@@ -166,7 +166,7 @@ def former_nodes(store: Store) -> tuple[FormerNode, ...]:
 
 
 def volumes_on(store: Store, node_id: str) -> tuple[str, ...]:
-    """A volume of each group that a node had in a backup; none without an ID."""
+    """The IDs of the volume groups whose primary was this node; none if ``node_id`` is empty."""
     groups = (group for group in store.volumes.ordered() if not (group.shared or group.incomplete))
     return tuple(group.id for group in groups if node_id and group.primary == node_id)
 
@@ -204,7 +204,7 @@ def restore_cluster(
 
 
 def _as_rehearsal(cluster: Cluster, rng: Rng) -> Cluster:
-    """A rehearsal of a cluster. No join token and no client's certificate opens both.
+    """Mark a cluster as a rehearsal, and void the real cluster's join tokens and clients in it.
 
     They share the CA, so a machine or a deployment with a wrong address would not notice.
     """

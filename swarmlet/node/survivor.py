@@ -11,7 +11,7 @@ _REFUSAL: Final = "this node is already part of a swarm, {}"
 
 
 async def require_survivor(membership: Membership, cluster_id: str) -> None:
-    """Raise AlreadyInSwarm unless this node is of that cluster, and nothing else is left of it."""
+    """Raise AlreadyInSwarm unless this node is in the given cluster and no manager answers."""
     identity = membership.identity
     # The CA would not do: a rehearsal has it too, and its data must never pass for the newest.
     if identity.cluster_id != cluster_id:

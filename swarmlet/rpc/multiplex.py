@@ -57,7 +57,7 @@ class SharedStream(trio.abc.HalfCloseableStream):
         self._changed = Wakeup()
 
     def on_frame(self, kind: int, payload: bytes) -> None:
-        """Raises RemoteProtocolError."""
+        """Handle a frame that has arrived for this stream. Raises RemoteProtocolError."""
         if kind == _Kind.DATA:
             self._received += payload
             if len(self._received) > WINDOW:
@@ -135,7 +135,7 @@ class Multiplexer:
         self._opened, self._to_accept = trio.open_memory_channel[SharedStream](math.inf)
 
     def open(self) -> SharedStream:
-        """Open a stream, without a round trip. The other end closes one that is too many."""
+        """Open a stream without a round trip. The peer closes it if too many are open."""
         self._last_number += 1
         self._put(self._last_number, _Kind.OPEN, b"")
         return self._add(self._last_number)

@@ -25,7 +25,11 @@ _GO: Final = b"!"
 
 
 class StartOneOff(msgspec.Struct, frozen=True, kw_only=True):
-    """``task`` has the ID of the one-off's record, and its spec before the client's ``request``."""
+    """A manager's request that a node run a one-off.
+
+    ``task`` has the ID of the one-off's record, and the spec to which the client's ``request`` is
+    yet to be applied.
+    """
 
     name: str
     node_name: str
@@ -79,6 +83,6 @@ async def accept(stream: TlsStream, manager: str) -> FramedDuplexStream:
 
 
 async def refuse(stream: TlsStream, manager: str, error: SwarmletError) -> None:
-    """Raises ConnectionLost."""
+    """Answer a manager's stream with an error. Raises ConnectionLost."""
     response = ErrorResponse(code=error.code, message=error.message, advice=error.advice)
     await Channel[object](stream, object, peer=manager).send(response)

@@ -1,4 +1,4 @@
-"""Completes the protection that swarmletd's unit has against busy tasks, and says who shares it.
+"""Protects the daemon from tasks that exhaust the machine, beyond what its systemd unit does.
 
 A child inherits the daemon's score for the OOM killer, and the reserves of its cgroup. That is
 right for the proxy, the DNS server and the like, and wrong for programs that work in bulk.
@@ -74,7 +74,7 @@ def _reserve(cgroup: str, size: int) -> None:
 
 
 def _protect_survivors() -> None:
-    """Give the daemon's score to the processes that a daemon without protection left running."""
+    """Give the daemon's OOM score to the processes that an unprotected daemon left running."""
     # With cgroup v1, systemd has a hierarchy of its own.
     for hierarchy in (CGROUPS, CGROUPS / "systemd"):
         with suppress(OSError):
@@ -99,7 +99,7 @@ def is_memory_short() -> bool:
 
 
 def _own_cgroups() -> list[str]:
-    """A line for each hierarchy; with cgroup v2 alone there is one."""
+    """The lines of ``/proc/self/cgroup``: one for each hierarchy, so only one with cgroup v2."""
     try:
         return (PROC / "self/cgroup").read_text().splitlines()
     except OSError:

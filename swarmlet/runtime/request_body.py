@@ -1,4 +1,4 @@
-"""Reads the body of a request that ``http.server`` has received, which it leaves to its user."""
+"""Reads the body of a request for ``http.server``, which parses only the headers."""
 
 import re
 from collections.abc import Iterator

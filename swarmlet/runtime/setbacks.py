@@ -1,4 +1,4 @@
-"""Tells a failure that the next attempt mends from one that lasts or keeps returning."""
+"""Distinguishes a passing failure from one that lasts or keeps returning."""
 
 import math
 from collections import deque

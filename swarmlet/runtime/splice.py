@@ -65,7 +65,11 @@ async def _copy(source: Stream, target: Stream) -> _CopyResult:
 
 
 def _set_reset_on_close(stream: Stream, *, resets: bool) -> None:
-    """A plain close looks like an EOF to a TCP peer, which would take a cut file for whole."""
+    """Set whether closing a TCP stream sends a reset.
+
+    A plain close looks like an EOF to the peer, which would take a truncated file for a complete
+    one.
+    """
     if isinstance(stream, trio.SocketStream) and stream.socket.family != socket.AF_UNIX:
         with suppress(OSError):  # it has broken already
             stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))

@@ -89,7 +89,10 @@ def open_state(raw: bytes, passphrase: str) -> bytes:
 
 
 def derived_password(password: str, purpose: str) -> str:
-    """A second password that opens nothing of the first, and is as slow to guess it from."""
+    """Derive a second password for one purpose.
+
+    It does not open what the first one protects, and gives no faster way to guess the first one.
+    """
     return _key(password, purpose.encode()).hex()
 
 

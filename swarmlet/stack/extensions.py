@@ -160,7 +160,10 @@ def _text(node: YamlNode) -> str:
 
 
 def _header_text(node: YamlNode) -> str:
-    """Each entry of a mapping or a list is one header, whatever commas its value has."""
+    """Convert the headers in a stack file to the value of a label.
+
+    Each entry of a mapping or a list is one header, whatever commas its value has.
+    """
     if isinstance(node.value, dict):
         return headers.header_label([(name, _text(value)) for name, value in node.fields.items()])
     if not node.items:

@@ -17,7 +17,11 @@ _SHARED_SECTIONS: Final = ("networks", "volumes", "secrets", "configs")
 
 
 class ServiceInputs(NamedTuple):
-    """``given`` and ``lacking`` are as in :class:`.VariableUse`, and also have ``env_file``s."""
+    """The files and the variables on which one service's spec depends.
+
+    ``given`` and ``lacking`` are as in :class:`.VariableUse`, and also name the files of
+    ``env_file``.
+    """
 
     #: The stack files that say something about the service, or about what it uses.
     files: frozenset[str] = frozenset()
@@ -67,7 +71,10 @@ def service_inputs(project: Project, service: str) -> ServiceInputs:
 
 
 def _selected_by(project: Project, service: YamlNode) -> VariableUse:
-    """The variables that bring a service into the project. None is lacking, since it is there."""
+    """The variables that have selected a service's file or profile.
+
+    None of them counts as lacking, since the service is in the project.
+    """
     names = (FILE_LIST, PROFILES) if "profiles" in service.fields else (FILE_LIST,)
     return VariableUse(given=[name for name in names if project.variables.get(name)])
 
@@ -100,7 +107,10 @@ def _passed_on(project: Project, service: YamlNode) -> Iterator[VariableUse]:
 
 
 def _env_files(project: Project, service: YamlNode) -> Iterator[VariableUse]:
-    """With ``required: false``, nothing else would notice that such a file is missing."""
+    """Yield for each ``env_file`` of a service whether it exists.
+
+    With ``required: false``, nothing else would notice that such a file is missing.
+    """
     for file in map(str, _env_file_paths(service)):
         name = name_in_project(file, project.folder)
         yield _use_of(name, is_given=Path(project.locate(file)).exists())

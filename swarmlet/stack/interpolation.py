@@ -57,7 +57,10 @@ def substitute(
 
 
 def variable_use(text: str, variables: Mapping[str, str]) -> VariableUse:
-    """Which variables a text has, apart from the stack's name, which no command can lack."""
+    """Sort the variables that a text refers to into given and lacking ones.
+
+    The variable with the stack's name is left out, since it is always set.
+    """
     given = []
     lacking = []
     for name, default in _REFERENCE.findall(text):

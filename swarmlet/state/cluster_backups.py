@@ -57,7 +57,7 @@ def _set_backups(store: Store, command: SetClusterBackups, now: Instant) -> Outc
 
 
 def _carry_findings(store: Store, repository: str, repository_id: str) -> None:
-    """Let a copy of a repository keep its damage, and not report again what was given up."""
+    """Copy the known damage and the abandoned backups of a repository to the record of its copy."""
     check = check_of(store, repository, repository_id)
     given_up = dict.fromkeys(check.given_up)
     for _, other in sorted(store.repository_checks.items()):

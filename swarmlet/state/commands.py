@@ -534,7 +534,7 @@ class SetClusterBackups(Command, frozen=True, kw_only=True):
 
 
 class RequestClusterBackup(Command, frozen=True, kw_only=True):
-    """Ask the leader for one more backup of the state, by the next number. Since format 9."""
+    """Ask the leader for a backup of the state. Requests are numbered. Since format 9."""
 
     number: int
 
@@ -553,16 +553,19 @@ class PutRecovery(Command, frozen=True, kw_only=True):
 
 
 class NoteBackupPassword(Command, frozen=True, kw_only=True):
-    """Record whether anybody has seen the password, if this is still the place. Since format 10."""
+    """Record whether anybody has seen the password of the cluster's backups.
+
+    It applies only if the backups still go to ``place``. Since format 10.
+    """
 
     place: str
     is_unseen: bool
 
 
 class RequestVolumeBackups(Command, frozen=True, kw_only=True):
-    """Let each volume that has a place for backups owe one. Since format 10.
+    """Mark a backup as due for each volume that has a place for backups.
 
-    A late or repeated one only causes another backup.
+    Since format 10. A late or repeated one only causes another backup.
     """
 
 
@@ -595,7 +598,10 @@ class PutRepositoryCheck(Command, frozen=True, kw_only=True):
 
 
 class JoinLine(Command, frozen=True, kw_only=True):
-    """Give a plan without steps the last place in line, unless it is known. Since format 10."""
+    """Add a plan, still without steps, to the end of its stack's queue.
+
+    A plan that is known already is left as it is. Since format 10.
+    """
 
     stack: str
     plan: Plan
@@ -621,10 +627,10 @@ ServiceWrite = PutService | SetStopped | DeleteService
 
 
 class TakeSteps(Command, frozen=True, kw_only=True):
-    """Record steps of a running plan that has taken ``expect`` of them. Since format 10.
+    """Record further steps of a running plan, if it has taken ``expect`` so far.
 
-    Their writes are part of the command, so no change of leader repeats one, which would run a job
-    twice. A write that is refused for good fails the plan.
+    Since format 10. Their writes are part of the command, so no change of leader repeats one, which
+    would run a job twice. A write that is refused for good fails the plan.
     """
 
     stack: str
@@ -638,9 +644,10 @@ Leftover = DeleteDeployments | DeleteSecret | DeleteConfig | DeleteNetwork
 
 
 class CleanUp(Command, frozen=True, kw_only=True):
-    """Remove a leftover, and note progress, only while this removal runs. Since format 10.
+    """Remove one leftover of a stack and record the progress, if this removal plan still runs.
 
-    An empty one proves that it runs. A repeated one finds nothing to remove.
+    A command without a leftover only proves that the plan runs. A repeated command finds nothing to
+    remove. Since format 10.
     """
 
     stack: str
@@ -730,7 +737,10 @@ def decode(data: bytes) -> Batch:
 
 
 def encode_outcomes(outcomes: list[Outcome]) -> bytes:
-    """A refusal without ``about`` has two elements, as in the formats before 9."""
+    """Encode the outcomes of commands.
+
+    A refusal without ``about`` is written with two elements, as in the formats before 9.
+    """
     return _encoder.encode(
         [(o.code, o.message) if o is not None and o.about is None else o for o in outcomes]
     )

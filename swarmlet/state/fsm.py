@@ -213,7 +213,7 @@ def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
 
 @applies
 def _put_service(store: Store, command: commands.PutService, now: Instant) -> Outcome:
-    """Create or update a service: all that may refuse it, then the write, then its effects."""
+    """Create or update a service: run all checks, store it, then apply the side effects."""
     new = command.service
     old = store.service(new.id)
     if not _has_version(old, command.expect):

@@ -1,4 +1,4 @@
-"""The plans of each stack, the oldest first: some that have ended, the running one, the line."""
+"""The plans of each stack in order: some ended ones, the running one, and those that wait."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -44,7 +44,7 @@ def store_plan(store: Store, stack: str, plan: Plan) -> None:
 
 
 def _last_unfinished(ended: list[Plan]) -> list[Plan]:
-    """The newest deployment, if any, with services that neither it nor a later one has reached."""
+    """The newest ended deployment, if any, that left out services which no later one deployed."""
     deployed_since: set[str] = set()
     for plan in reversed(ended):
         left = [step for step in plan.pending() if step.service not in deployed_since]

@@ -1,4 +1,4 @@
-"""Stores the checks of backup repositories, and the backups that volumes owe."""
+"""Stores the results of checks of backup repositories, and which volumes are due for a backup."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -46,7 +46,7 @@ def with_damage_of_original(view: StoreView, check: RepositoryCheck) -> Reposito
 
 
 def _owe_backups(store: Store, groups: Iterable[VolumeGroup]) -> None:
-    """Have those groups backed up soon that have data, and whose settings name a place."""
+    """Mark a backup as due for each of these groups that has data and a backup repository."""
     for group in groups:
         if group.has_data and labels.REPOSITORY.name in group_labels(store, group):
             owing = replace(group, owed_since=store.index, version=store.index)

@@ -119,7 +119,7 @@ def as_unplaced(view: StoreView, task: Task) -> Task:
 
 
 def with_group(view: StoreView, task: Task) -> Task:
-    """A main task with its group brought up to date."""
+    """Return a main task with the record of its sidecars brought up to date."""
     if task.status.state.ended:
         return task
     if task.status.state <= TaskState.PENDING:

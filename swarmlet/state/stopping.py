@@ -18,7 +18,7 @@ def is_stopped(view: StoreView, service: Service) -> bool:
 
 
 def waits_for_job(view: StoreView, service: Service) -> bool:
-    """Whether no user but a plan has stopped a service, which the leader will start again."""
+    """Whether a plan has stopped a service for a job, so that the leader will start it again."""
     return bool(view.held_for_jobs) and (main_of(view, service) or service).id in view.held_for_jobs
 
 

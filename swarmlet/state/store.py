@@ -252,7 +252,7 @@ class StoreView:
 
     @property
     def has_all_stacks(self) -> bool:
-        """False for the view of a client that is limited to some stacks."""
+        """Whether this view shows all stacks, which it does not for a client limited to some."""
         return True
 
     @property
@@ -261,7 +261,7 @@ class StoreView:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether a backup of this state would lack images that its own backup still has."""
+        """Whether a recovery has yet to restore images, which a new backup would then lack."""
         recovery = self.recovery
         if recovery is None:
             return False

@@ -246,7 +246,7 @@ class VolumeTable(Table):
         return self._tasks.get(name, ())
 
     def service_ids(self, name: str) -> Collection[str]:
-        """The IDs of the services of those tasks."""
+        """The IDs of the services whose tasks mount the volume with this name."""
         return self._tasks_by_service.get(name, {}).keys()
 
     def add(self, group: VolumeGroup) -> None:

@@ -1,4 +1,4 @@
-"""Records the nodes on which tasks have written to volumes that they do not follow.
+"""Records on which nodes tasks have written to volumes that do not tie them to a node.
 
 The tasks themselves cannot tell that for long: they leave the history, and go with their service.
 :mod:`swarmlet.control.volumes.left_data` reads the record.
@@ -49,7 +49,10 @@ def _with_latest_use(store: Store, uses: tuple[VolumeUse, ...], task: Task) -> l
 
 
 def _without_slot(uses: tuple[VolumeUse, ...], task: Task) -> list[VolumeUse]:
-    """The uses once a slot follows a group, which says where it runs. Its earlier data remains."""
+    """Remove a task's slot from a volume's uses, now that a volume group decides its node.
+
+    Data that the slot has left on other nodes stays recorded.
+    """
     remaining = []
     for use in uses:
         if use.node_id == task.node_id:

@@ -225,7 +225,10 @@ def has_settings(view: StoreView, group: VolumeGroup) -> bool:
 
 
 def is_unneeded(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether a group of the default only remembers its node for a service that may come back."""
+    """Whether a group that the default policy created has no owner and no active task.
+
+    It then only remembers the node for a service that may come back.
+    """
     if not group.by_default or group.owners:
         return False
     return not any(task.is_active for task in tasks_of(view, *group.names))
@@ -416,7 +419,10 @@ def bind(store: Store, task: Task, node_id: str) -> None:
 
 
 def bind_to_one_off(store: Store, one_off: OneOff, node_id: str) -> None:
-    """Like :func:`bind`. New volumes count as used at once: no task will report their use."""
+    """Bind a one-off's volumes to its node, as :func:`bind` does for a task.
+
+    New volumes count as used at once, because no task will report their use.
+    """
     for name in one_off.volumes:
         group = store.volumes.get(name)
         if group and (group.empty or group.idle_since or not group.primary):
@@ -463,7 +469,7 @@ def _is_conflicting(store: Store, old: list[VolumeGroup], command: ReplaceVolume
 
 
 def _announce_to_services(store: Store, command: ReplaceVolumeGroups) -> None:
-    """Give a write's event to the services that own or mount the volumes."""
+    """Emit the command's event for each service that owns or mounts its volumes."""
     names = [name for group in command.groups for name in group.names]
     owners = {service_id for group in command.groups for service_id, _ in group.owners}
     users = {task.service_id for task in tasks_of(store, *names) if task.is_active}

@@ -98,7 +98,7 @@ class _CapturingApp(App):
         self.output.append(b"".join(lines).decode(errors="replace"))
 
     def local_times(self, text: str) -> str:
-        """Leave the times to the pager, which also shows the wait for a deadline."""
+        """Return the text unchanged, because the pager converts its times itself."""
         return text
 
     def note(self, text: str) -> None:
@@ -263,7 +263,7 @@ class Dashboard:
         self._start_and_stop_reads()
 
     def _start_and_stop_reads(self) -> None:
-        """Read what the open pages need besides the board, and nothing else."""
+        """Start the API requests that the open pages need, and stop all others."""
         wanted = render.page_reads(self._state)
         for read in self._reads.keys() - wanted:
             self._reads.pop(read).cancel()

@@ -88,7 +88,7 @@ def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plai
 
 
 def _app_of(context: str) -> App:
-    """Another run of the command line, with a context. The user's current one stays as it is."""
+    """A new :class:`App` that uses this context. The user's current context does not change."""
     app = App()
     app.connection_flags = contexts.ConnectionFlags(context=context)
     return app
@@ -97,7 +97,10 @@ def _app_of(context: str) -> App:
 def _connect(
     app: App, view: str, *, readonly: bool, once: bool = False, first: App | None = None
 ) -> DashboardState:
-    """The first state for a cluster. ``first`` began the dashboard. Raises SwarmletError."""
+    """Connect to a cluster, and return the dashboard's initial state.
+
+    ``first`` is the app with which the dashboard was started. Raises SwarmletError.
+    """
     state = dashboard.initial_state(fetch_board(app.client, checked=once), view, readonly=readonly)
     context = app.context_selection().context
     rows = tuple(_context_rows(first or app, context))

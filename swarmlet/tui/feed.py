@@ -176,7 +176,7 @@ ANSWER_TIMEOUT: Final = 90.0
 
 
 def fetch_result(client: Client, read: ApiRead) -> ReadFinished:
-    """Send a read. A failure is a part of its result."""
+    """Send a page's API request. A failure is returned in the result, and not raised."""
     try:
         result = ReadResult(msgspec.convert(client.get(read.path), read.kind))
     except msgspec.ValidationError:

@@ -44,7 +44,7 @@ class ForwardProcesses:
         self.publish()
 
     async def _run_process(self, ident: str, argv: Sequence[str]) -> str:
-        """Run the command to its end, and return its last words."""
+        """Run ``swarmlet forward`` until it exits, and return the last lines of its stderr."""
         start = partial(
             trio.run_process,
             argv,

@@ -43,7 +43,10 @@ def describe_failure(
 
 
 def with_output(head: str, output: str, secrets: Iterable[str] | None) -> str:
-    """A command's failure with its last lines, which are withheld if ``secrets`` are unknown."""
+    """A failure's message, followed by the last lines of the command's output.
+
+    The lines are withheld if the ``secrets`` to mask in them are unknown.
+    """
     if secrets is None:
         return head
     output = _last_lines(_mask(remove_escape_sequences(output), secrets))
@@ -79,7 +82,7 @@ def _mask(output: str, secrets: Iterable[str]) -> str:
 
 
 def _start_of_cut_value(text: str, value: str) -> int:
-    """Where the beginning of a value stands at the very end of a text; -1 if it does not."""
+    """The index of a secret value that is cut off by the end of the text; -1 if none is."""
     head = value[:_SHORTEST_SECRET]
     start = text.find(head, max(0, len(text) - len(value)))
     while start >= 0 and not value.startswith(text[start:]):

@@ -66,7 +66,7 @@ def usage_between(before: UsageCounters | None, after: UsageCounters) -> Resourc
 
 
 def most_memory_between(before: UsageCounters, after: UsageCounters) -> int:
-    """The most memory between two samples, as far as the kernel's own peak shows it."""
+    """The highest memory use between two samples, as far as the kernel's peak counter shows it."""
     if after.memory_peak <= before.memory_peak:
         return after.memory  # the peak is from an earlier time
     # The larger cache, or a task that only reads files would seem to need their size.

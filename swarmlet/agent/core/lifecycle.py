@@ -300,7 +300,7 @@ def _step_exited(
 
 
 def _by_hand(step: LifecycleStep) -> LifecycleStep:
-    """The step that ends a task, marked so that no update blames the task's version for it."""
+    """Mark a step's status as stopped by hand, so that no update counts it as a failure."""
     if step.status is None:
         return step
     return replace(step, status=replace(step.status, stopped_by_hand=True))

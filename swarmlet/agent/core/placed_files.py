@@ -19,7 +19,7 @@ _LINE: Final = _KEY + _CONTENT + _DETAILS
 
 
 class Placed(NamedTuple):
-    """Digests of an entry as its archive had it.
+    """The digests that a file, link or folder had in the archive from which it was placed.
 
     ``details`` stands for a file's mode and owner, and for everything below a folder.
     """
@@ -41,7 +41,10 @@ def key_of(name: str) -> bytes:
 
 
 def content_of(kind: EntryKind, data: bytes = b"") -> bytes:
-    """Without mode and owner: many programs chown their folder at each start."""
+    """The digest of an entry's kind and data.
+
+    Mode and owner are left out, because many programs chown their folder at each start.
+    """
     return _digest(kind.value + data, _CONTENT)
 
 
@@ -60,7 +63,10 @@ def encode(record: Record) -> bytes:
 
 
 def decode(data: bytes) -> Record:
-    """Any bytes are a record, since a container can overwrite it."""
+    """Parse a record of placed files.
+
+    This never fails, because a container can overwrite the record with any bytes.
+    """
     lines = (data[start : start + _LINE] for start in range(0, len(data) - _LINE + 1, _LINE))
     return {line[:_KEY]: Placed(line[_KEY:-_DETAILS], line[-_DETAILS:]) for line in lines}
 
@@ -91,7 +97,7 @@ _JOURNALS: Final = ("-wal", "-shm", "-journal")
 
 
 def partners_of(name: str) -> list[str]:
-    """The other files of a database, should this be one of them."""
+    """The names of the files that belong with this one if it is a database or its journal."""
     database = name.rpartition("-")[0] if name.endswith(_JOURNALS) else name
     files = (database, *(database + suffix for suffix in _JOURNALS))
     return [file for file in files if file and file != name]

@@ -191,7 +191,7 @@ class ServingJudge:
         self._last_check_timed_out = timed_out
 
     def _is_news(self, now: float, *, timed_out: bool) -> bool:
-        """Whether a check that has just failed is to be reported."""
+        """Whether a check that has just failed must be reported to the managers."""
         if not self._failure:
             # One failure alone must not take a task out of the load balancers.
             return self._last_check_failed

@@ -136,7 +136,7 @@ def sidecar_step(
 
 
 def _reporting_halt(step: LifecycleStep, observed: ObservedTask) -> LifecycleStep:
-    """The step, with a status that says "halted" if the task would otherwise count as up."""
+    """Mark a step's status as halted, if the task would otherwise be reported as running."""
     status = step.status or observed.status
     if status is None or status.state is not TaskState.RUNNING or status.halted:
         return step

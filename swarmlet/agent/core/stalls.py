@@ -43,7 +43,7 @@ _ROUND_NUMBERS: Final = 1 << 16
 
 @dataclass
 class _Watch:
-    """The pings of one node, until the time ``until``."""
+    """The counts of one node's missed and answered pings, and until when it is pinged."""
 
     until: float
     misses: int = 0
@@ -78,7 +78,7 @@ class StallDetector:
         self._watch(node, now)
 
     def excuse(self, node: int) -> None:
-        """Note that unanswered pings say nothing of a node, for example since it answers by TCP."""
+        """Note that a node's missed pings do not mean a stall, as when it answers by TCP."""
         watch = self._watches.get(node)
         if watch is not None and not watch.is_excused:
             watch.is_excused = True

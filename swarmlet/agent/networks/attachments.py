@@ -303,7 +303,7 @@ class AttachmentManager:
 
     @contextmanager
     def holding(self, ident: str) -> Iterator[None]:
-        """Keep a one-off's record and container during the block. Afterwards they are leftovers."""
+        """Protect a one-off's record and container from the cleanup while the block runs."""
         self._busy[ident] = 1
         self._recently_busy.add(ident)
         try:

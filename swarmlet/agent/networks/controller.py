@@ -439,7 +439,7 @@ class NetworkManager:
             self._forward()
 
     def keep_for_boot(self) -> None:
-        """From now on, save the local tasks' records as they are, because the host shuts down.
+        """Freeze the saved forwarding records of local tasks, because the host shuts down.
 
         Saved as withdrawn, the tasks would get no clients after the boot until a leader answers.
         """

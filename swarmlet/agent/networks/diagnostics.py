@@ -95,7 +95,11 @@ async def lasting_problem(check: Callable[[], Awaitable[str]]) -> str:
 
 
 async def _cancel_after_waking_time(scope: trio.CancelScope) -> None:
-    """Wait for BACK_WITHIN in steps, or a daemon that stalls would blame the process for it."""
+    """Cancel a scope once this daemon has been running for BACK_WITHIN.
+
+    The wait is split into steps, so that a stall of the daemon itself is not counted against the
+    process that it waits for.
+    """
     for _ in range(WAIT_STEPS):
         await trio.sleep(BACK_WITHIN / WAIT_STEPS)
     scope.cancel()

@@ -19,7 +19,7 @@ LONGEST_GAP: Final = Seconds(60.0)
 
 
 class GapLimit:
-    """Takes ``in_gap`` from the records of services that have had it for too long."""
+    """Clears ``in_gap`` for services whose clients have waited too long for a task."""
 
     def __init__(self, on_expiry: Callable[[], None]) -> None:
         self._on_expiry = on_expiry
@@ -31,7 +31,7 @@ class GapLimit:
         self._limited: dict[str, ServiceRecord] = {}
 
     def apply(self, tables: ForwardingTables) -> ForwardingTables:
-        """The tables by which to forward now."""
+        """Return the forwarding tables without the ``in_gap`` marks that have expired."""
         now = trio.current_time()
         if tables.services is not self._received or now >= self._next_deadline:
             self._update(tables.services, now)

@@ -94,7 +94,7 @@ class StallWatch:
         return bool(self._detector.watched)
 
     def _is_eligible(self, node: int) -> bool:
-        """Whether a node's silence would be news: the leader trusts it, and it answers probes."""
+        """Whether a node is worth pinging: it counts as ready, and its release answers probes."""
         topology = self._forwarder.plan.parts.topology
         if topology is None or abs(node) not in topology.ready:
             return False
@@ -126,7 +126,7 @@ class StallWatch:
         return ENCRYPTED_DEVICE if is_tunnelled else DEVICE, node_address(node)
 
     async def _try_tcp(self, node: int, device: str, address: str) -> None:
-        """A healthy host may ignore pings."""
+        """Probe a silent node by TCP and excuse it if it answers, since hosts may ignore pings."""
         port = self._forwarder.plan.tables.control_port
         if await answering_tcp([address], port, device=device):
             self._detector.excuse(node)

@@ -284,7 +284,11 @@ class TaskExecutor:
             handle.observe(failure=ActionFailure(TaskAction.POST_START, failure))
 
     async def _run_pre_stop(self, handle: TaskHandle) -> None:
-        """A failure does not keep the task running, or it would block every update and drain."""
+        """Run a task's ``pre_stop`` hooks, once for each start of its container.
+
+        A failed hook does not keep the task running, because that would block every update and
+        drain.
+        """
         container = handle.observed.container
         if container is None or handle.pre_stopped == container.started_at:
             return  # the engine has failed to stop it, and this is another attempt

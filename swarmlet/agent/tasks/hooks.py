@@ -21,7 +21,11 @@ _CONFLICT: Final = 409
 
 
 class HookRunner:
-    """``secrets_of`` gives the values that a failure must not show; None if they are unknown."""
+    """Runs the ``post_start`` and ``pre_stop`` hooks of tasks.
+
+    ``secrets_of`` gives the values to mask in the output of a failed hook, or None if they are
+    unknown.
+    """
 
     def __init__(
         self, engine: Engine, secrets_of: Callable[[TaskHandle], Sequence[str] | None]
@@ -30,9 +34,10 @@ class HookRunner:
         self._secrets_of = secrets_of
 
     async def after_start(self, handle: TaskHandle) -> str | None:
-        """Why a hook has failed; "" if none has. None if the task must stop before they end.
+        """Run the ``post_start`` hooks, and return why one has failed, or "".
 
-        Raises EngineError while the container is paused, and EngineUnavailable.
+        Returns None if the task must stop before the hooks end. Raises EngineError while the
+        container is paused, and EngineUnavailable.
         """
         with trio.CancelScope() as scope:
             handle.preparing = scope
@@ -43,9 +48,10 @@ class HookRunner:
         return None
 
     async def before_stop(self, handle: TaskHandle) -> str:
-        """Why a hook has failed; "" if none has. Raises EngineUnavailable.
+        """Run the ``pre_stop`` hooks, and return why one has failed, or "".
 
-        They get the time of the grace period, so that none holds up a drain or a reboot for ever.
+        Raises EngineUnavailable. They get the time of the grace period, so that none holds up a
+        drain or a reboot for ever.
         """
         seconds = stop_seconds(handle.task.spec)
         with trio.move_on_after(seconds):

@@ -46,7 +46,10 @@ _T = TypeVar("_T")
 
 
 class _Archive(NamedTuple):
-    """An archive of a task. Without a ``volume`` mount to be placed into, it is mounted itself."""
+    """An archive from a task's secrets or configs, with its entries.
+
+    They are unpacked into ``volume``. If that is None, they get a mount of their own.
+    """
 
     file: ContainerFile
     entries: list[ArchiveEntry]
@@ -63,7 +66,10 @@ def _subpath(mount: Mount) -> str:
 
 
 class TaskMounts:
-    """Its methods take a task whose templates are filled in. They raise PreparationFailed."""
+    """Prepares the mounts of a task before its container is created and started.
+
+    The methods take a task whose templates are filled in, and raise PreparationFailed.
+    """
 
     def __init__(self, engine: Engine, folders: MountFolders) -> None:
         self._engine = engine
@@ -73,7 +79,7 @@ class TaskMounts:
     async def before_create(
         self, task: Assignment, files: Sequence[FileMount], image: str
     ) -> tuple[Assignment, list[FileMount]]:
-        """The task and its files as the engine is to mount them.
+        """Unpack a task's archives, and return the task and the files to give to the engine.
 
         No volume is touched: the task's predecessor may still run on it.
         """
@@ -228,7 +234,10 @@ def _given(file: ContainerFile) -> Owner | None:
 
 
 def _writer(mount: Mount, user: Owner | None) -> Owner | None:
-    """A reader that happens to start first must not take a folder from the service that writes."""
+    """The user who should own a mount's folder; None if the mount is read-only.
+
+    A reader that happens to start first must not take the folder from the service that writes.
+    """
     return None if mount.read_only else user
 
 

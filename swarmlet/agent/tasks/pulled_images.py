@@ -16,7 +16,7 @@ log = structlog.get_logger(__name__)
 
 
 class PulledImage(msgspec.Struct, omit_defaults=True):
-    """The ``tags`` that the cluster's pulls gave an image, and its seconds without a use."""
+    """An image that the cluster has pulled: its tags, and for how many seconds it is unused."""
 
     tags: set[str] = set()
     unused_for: int = 0

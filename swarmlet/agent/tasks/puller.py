@@ -86,7 +86,7 @@ class ImagePuller:
             return await self._engine.image(image)
 
     async def may_be_outdated(self, task: Assignment) -> bool:
-        """Whether the engine has a task's tag from its registry, but from before this version."""
+        """Whether the task's tag was pulled before this version of the service, and may be old."""
         image = task.spec.container.image
         if "@" in image or task.image_source or IMAGE_ID.fullmatch(image):
             return False
@@ -150,7 +150,7 @@ class ImagePuller:
 
     @asynccontextmanager
     async def _recording(self, name: str, before: Json) -> AsyncIterator[None]:
-        """Record what a pull has left, also if its task was stopped in the last moment."""
+        """Record the image that the block pulls, even if the block is cancelled at its end."""
         try:
             yield
         finally:

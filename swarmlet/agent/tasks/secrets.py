@@ -230,7 +230,7 @@ class PayloadStore:
 
 
 def _only_file_in(archive: bytes) -> bytes:
-    """What a container reads of a packed secret, as of a Compose file; nothing for a folder."""
+    """The content of an archive that holds a single file; empty for a folder or a large file."""
     with suppress(ValueError):
         if len(archive) <= _LARGEST_MASKED:
             top = read_archive(archive)[0]

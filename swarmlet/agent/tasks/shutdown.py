@@ -49,7 +49,10 @@ POLL_INTERVAL: Final = Seconds(0.05)
 
 
 class StopOrder(enum.IntEnum):
-    """The order of the stops. A task may need the later ones to finish a request or a job."""
+    """The order in which tasks stop.
+
+    A task may need those that stop later to finish a request or a job.
+    """
 
     FRONT = enum.auto()  # visitors reach it
     INTERNAL = enum.auto()
@@ -78,7 +81,7 @@ class TaskShutdown:
         self._persister = persister
 
     async def run(self, *, is_reboot: bool) -> None:
-        """Return when all tasks have ended, or have had all their time."""
+        """Stop all tasks, and return when they have ended or their time limits have passed."""
         self._networks.keep_for_boot()
         for handle in self._handles:
             handle.observe(shutdown=ShutdownPhase.QUEUED, interrupted=_is_underway(handle))

@@ -18,14 +18,17 @@ RECHECK: Final = Seconds(1.0)
 
 
 class StartGate:
-    """The leader says what to wait for. Without one, only the tasks of this node count."""
+    """Decides whether a task may start yet, or must wait for its ``depends_on``.
+
+    The leader names the services to wait for. Without a leader, only the tasks of this node count.
+    """
 
     def __init__(self, handles: TaskHandles, has_leader: Callable[[], bool]) -> None:
         self._handles = handles
         self._has_leader = has_leader
 
     def checked(self, handle: TaskHandle, step: LifecycleStep) -> LifecycleStep:
-        """A task's next step, or a wait in place of a start that comes too early."""
+        """Return ``step``, or a wait if it would start the task before its dependencies are up."""
         if step.action is not TaskAction.START:
             handle.waits_since = None
             return step
@@ -65,7 +68,10 @@ class StartGate:
 
 
 def _runs_or_may_start(handle: TaskHandle) -> bool:
-    """A task that needs the managers for its secrets will not come up without them."""
+    """Whether a task has a process, or can get one without the managers.
+
+    A task that still needs its secrets from the managers cannot.
+    """
     if handle.task.desired is not TaskState.RUNNING or handle.observed.state(handle.task).ended:
         return False
     return handle.has_process or not handle.observed.hold

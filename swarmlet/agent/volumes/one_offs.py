@@ -24,7 +24,10 @@ from swarmlet.rpc.one_offs import StartOneOff
 
 
 class MountPlan(NamedTuple):
-    """A one-off's mounts. While it ``owns_data``, no task may start on its volumes."""
+    """The mounts of a one-off.
+
+    If ``owns_data`` is set, no task may start on its volumes while it runs.
+    """
 
     mounts: tuple[Mount, ...]
     owns_data: bool

@@ -39,7 +39,7 @@ _LOCK: Final = threading.Lock()
 
 
 class Owner(NamedTuple):
-    """The owner that files get in place of the archive's. Without ``gid``, they keep that one."""
+    """The owner to give to unpacked files. Without ``gid``, they keep the archive's group."""
 
     uid: int
     gid: int | None = None
@@ -63,7 +63,10 @@ class FilePlacement(NamedTuple):
 
 
 def place(volume: Path, placement: FilePlacement) -> list[EntryPath]:
-    """Place an archive. Returns the entries whose change was left out. Raises OSError."""
+    """Unpack an archive into a volume.
+
+    Returns the paths that were not updated because of a conflict. Raises OSError.
+    """
     with _LOCK, _opened(volume) as top:
         path = _resolved(volume, placement.subpath)
         placer = key_of(f"{placement.placer}\0{placement.subpath}")
@@ -239,7 +242,7 @@ def _write_entry(folder: int, name: str, entry: ArchiveEntry) -> None:
 
 
 def _remove_placed(folder: int, record: Record, keys: set[bytes], depth: int = 0) -> None:
-    """Remove these entries, if they are as they were placed, and forget them.
+    """Delete the placed files that nobody has changed, and drop all ``keys`` from the record.
 
     Folders stay: another task may have one mounted, and Git leaves out those that are empty.
     """
@@ -288,7 +291,10 @@ class _Archive:
 
 
 class _Placing:
-    """One pass over an archive and a volume. If it ``only_looks``, no file's content changes."""
+    """One pass that brings a volume up to date with an archive.
+
+    With ``only_looks``, it changes no file's content.
+    """
 
     def __init__(self, archive: _Archive, owner: Owner | None, *, only_looks: bool) -> None:
         self._archive = archive

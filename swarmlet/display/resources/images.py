@@ -62,7 +62,7 @@ def _copy_count(row: ImageRow) -> int:
 
 
 def _severity(_: ClusterModel, row: ImageRow) -> str:
-    """Only an image that no node can serve needs a person: missing copies are made again."""
+    """Mark an image with a warning only if no node has it, since missing copies are made again."""
     return "" if _copy_count(row) else "warn"
 
 

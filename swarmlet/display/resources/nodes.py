@@ -34,7 +34,10 @@ def node_role(cluster: ClusterModel, row: NodeRow) -> Span:
 
 
 def _role_cell(cluster: ClusterModel, row: NodeRow) -> Span:
-    """The role in a narrow column. The note below a silent manager has the words."""
+    """A node's role for a narrow column.
+
+    An unreachable manager gets only a cross, because the note below its row explains it.
+    """
     role = node_role(cluster, row)
     return Span("manager ✗", role.style) if row.manager and not row.reachable else role
 

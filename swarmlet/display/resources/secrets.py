@@ -38,7 +38,7 @@ def _users_cell(_: ClusterModel, row: FileRow) -> Span:
 
 
 def file_table(noun: str) -> TableSpec:
-    """The table of each ``secret`` or each ``config``."""
+    """Build the table of secrets or that of configs; ``noun`` is ``secret`` or ``config``."""
     read = ApiRead(f"/{noun}s", list[ListedFile])
 
     def file_rows(cluster: ClusterModel, _: ListScope) -> Sequence[FileRow]:

@@ -32,7 +32,7 @@ def one_off_body(body: JsonObject, start: StartOneOff, *, owns_data: bool) -> Js
 
 
 def status_of_bad_command(refusal: str) -> int | None:
-    """A shell's exit status, if a runtime has refused to start a container's command.
+    """The exit status, 126 or 127, for a command that could not start; None for other errors.
 
     Only runc's and crun's words tell: Podman records no exit code for it.
     """

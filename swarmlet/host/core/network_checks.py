@@ -87,7 +87,7 @@ class QueryFailure(NamedTuple):
 
 
 class NodePair(NamedTuple):
-    """One direction between two nodes: the prober's whole report, and its entry for the other."""
+    """One node's probe of another: the prober's whole report, and its entry for that peer."""
 
     prober: CheckTarget
     probed: CheckTarget
@@ -135,7 +135,7 @@ def evaluate_network_checks(
 def tunnel_failures(
     nodes: Sequence[CheckTarget], findings: Sequence[CheckResult]
 ) -> list[CheckResult]:
-    """The failed checks of tunnels, and of those of the nodes that do not answer."""
+    """The findings that a tunnel is broken, or that one of ``nodes`` does not answer."""
     names = {node.name for node in nodes}
     return [
         finding

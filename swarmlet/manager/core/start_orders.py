@@ -16,7 +16,10 @@ from swarmlet.state.store import ChangeSet, StoreView
 
 
 class StartOrders:
-    """Each method that records a change returns the IDs of the services to :meth:`refresh`."""
+    """Tracks the dependencies that each service with ``depends_on`` is waiting for.
+
+    Each method that records a change returns the IDs of the services to :meth:`refresh`.
+    """
 
     def __init__(self) -> None:
         #: By service ID.
@@ -40,7 +43,10 @@ class StartOrders:
         return self._dependants(view, change.services | owners)
 
     def on_session(self, view: StoreView, node_id: str) -> set[str]:
-        """Doubt a node's tasks. After a power cut, the state still has them as running."""
+        """Treat a reconnected node's tasks as unconfirmed until it has reported them.
+
+        After a power cut, the state still has them as running.
+        """
         tasks = view.tasks_on_node(node_id)
         self._unreported[node_id] = {task.id for task in tasks if task.is_up}
         dependants = self._dependants(view, (task.service_id for task in tasks))
@@ -52,7 +58,7 @@ class StartOrders:
         return dependants
 
     def on_report(self, view: StoreView, node_id: str, task_ids: Iterable[str]) -> set[str]:
-        """Record that the state has what a node says of these tasks."""
+        """Mark these tasks as confirmed, since their node's report of them is stored."""
         unreported = self._unreported.get(node_id)
         if not unreported:
             return set()
@@ -101,7 +107,7 @@ class StartOrders:
             self._awaited_since.pop(service_id, None)
 
     def _dependants(self, view: StoreView, service_ids: Iterable[str]) -> set[str]:
-        """The services with ``depends_on`` in the stacks of these."""
+        """The IDs of the services that have ``depends_on`` and share a stack with a given one."""
         if not self._stack_by_service:
             return set()
         stacks = {stack_of(service.spec) for service in map(view.service, service_ids) if service}

@@ -43,7 +43,7 @@ def parse_place(text: str) -> str:
 
 
 def enclosing_place(place: str) -> str:
-    """The place that is meant if ``place`` is one of its two repositories; "" if it cannot be."""
+    """The parent of a location that is named like one of the cluster's repositories; else ""."""
     parent = place.rpartition("/")[0]
     return parent if place in {cluster_repository(parent), volumes_repository(parent)} else ""
 

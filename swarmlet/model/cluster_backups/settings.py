@@ -47,7 +47,7 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
     @property
     def keeps_by_default(self) -> bool:
-        """Whether recent backups stay too, besides those that ``keep`` names."""
+        """Whether the default retention applies, which also keeps all recent backups."""
         return self.keep == DEFAULT_KEEP and not self.is_keep_set
 
     @property

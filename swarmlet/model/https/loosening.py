@@ -1,4 +1,4 @@
-"""The requests that pass after a change, although a route's guard or limit has refused them.
+"""Finds the requests that a route's guard or limit refused before a change, and that pass now.
 
 Requests are compared, not labels: a route may get another number or another service, and the
 requests of a removed route fall to a shorter path or a wildcard.
@@ -18,7 +18,10 @@ _SECONDS: Final = {"s": 1, "m": 60, "h": 3600}
 
 
 class _Router:
-    """Finds a request's route as the proxy does. Of two specs with one name, the later has it."""
+    """Finds a request's route as the proxy does.
+
+    If two specs have the same host name, the later one wins.
+    """
 
     def __init__(self, specs: Iterable[ServiceSpec]) -> None:
         self._routes: dict[str, dict[str, RouteRecord]] = {}
@@ -31,7 +34,7 @@ class _Router:
         return {path for name in matching_names(host) for path in self._routes.get(name, ())}
 
     def find(self, host: str, path: str) -> RouteRecord | None:
-        """None if the request reaches no task: it has no route, or is redirected."""
+        """The route that serves a request; None if there is none, or if it only redirects."""
         segments = path.split("/")
         prefixes = ["/".join(segments[:count]) for count in range(len(segments), 0, -1)]
         for name, prefix in product(matching_names(host), prefixes):
@@ -88,7 +91,7 @@ def _has_higher_rate(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
 
 
 def _new_routes_around(old: ServiceSpec, new: ServiceSpec, router: _Router) -> Iterator[Loosening]:
-    """A service's new names and paths for pages that it has guarded under another."""
+    """Find the new host names and paths that open pages which the service guarded before."""
     own = _Router([old])
     routes = declared_routes(new)
     old_ports = {route.port for route in declared_routes(old)}
@@ -116,7 +119,7 @@ def _new_routes_around(old: ServiceSpec, new: ServiceSpec, router: _Router) -> I
 
 
 def _had_page(earlier: RouteRecord | None, route: RouteRecord, port: int) -> bool:
-    """Whether a request's ``earlier`` route led to ``port``, with the path that ``route`` sends."""
+    """Whether the ``earlier`` route sent requests to ``port``, with the same path as ``route``."""
     if earlier is None or earlier.port != port:
         return False
     return _path_at_proxy(earlier, "") == _path_at_proxy(route, "")

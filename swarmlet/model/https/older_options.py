@@ -57,7 +57,10 @@ def unreadable_by_0_4(labels: Mapping[str, str]) -> list[str]:
 
 
 def readable_by_0_4(route: RouteRecord) -> RouteRecord:
-    """A route for nodes, in which options that would close it on 0.4 are in ``newer_options``."""
+    """Move the options that 0.4 cannot read into a route's ``newer_options``.
+
+    A node of that release would otherwise close the route.
+    """
     labels = route.labels
     newer = {name: labels.pop(name) for name in unreadable_by_0_4(labels)}
     if options.MAINTENANCE.name in newer:

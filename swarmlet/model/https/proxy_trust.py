@@ -1,4 +1,4 @@
-"""How a change of the proxies in front of the nodes loosens the guards that go by addresses."""
+"""Warns when a change of the trusted proxies weakens the guards that check clients' addresses."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_network

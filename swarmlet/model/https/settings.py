@@ -41,7 +41,11 @@ def _parse_constraints(text: str) -> tuple[str, ...]:
 
 
 def is_trustable_header(name: str) -> bool:
-    """Whether a header can be passed on as a trusted proxy sends it. Nodes write the other two."""
+    """Whether a header may be passed on unchanged from a trusted proxy.
+
+    That holds for ``X-Forwarded-*``, except ``-For`` and ``-Proto``, which the nodes write
+    themselves.
+    """
     return re.fullmatch("x-forwarded-(?!(for|proto)$)[a-z0-9_-]+", name) is not None
 
 

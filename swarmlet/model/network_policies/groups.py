@@ -21,5 +21,8 @@ def host_problem(sidecar: Mapping[str, str], main: Mapping[str, str]) -> str:
 
 
 def had_closed_host(sidecar: ServiceSpec, old: ServiceSpec | None) -> bool:
-    """Whether a sidecar has that label already. Releases up to 0.4 accepted it in any group."""
+    """Whether a sidecar's old spec already closed the host, under the same main service.
+
+    Releases up to 0.4 accepted that label in any group.
+    """
     return old is not None and closes_host(old.labels) and main_name(old) == main_name(sidecar)

@@ -1,4 +1,4 @@
-"""The connections that pass after a change, although a policy or a port's list has refused them."""
+"""Finds the connections that were refused before a change of a service, and that pass now."""
 
 from collections.abc import Iterator, Sequence
 
@@ -70,7 +70,10 @@ def _is_covered(rule: PolicyRule, earlier: Sequence[PolicyRule]) -> bool:
 
 
 def loosened_ports(old: ServiceSpec, new: ServiceSpec) -> Iterator[Loosening]:
-    """Compare addresses and allowed clients by the tasks' port, which may get a new number."""
+    """Find the published ports that a change opens at more addresses or to more clients.
+
+    Ports are also matched by their target, since the published number may change.
+    """
     if ALLOW.name not in old.labels and ADDRESS.name not in old.labels:
         return
     by_number = {(port.key, port.target_key): port for port in old.ports}

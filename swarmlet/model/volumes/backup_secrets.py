@@ -122,10 +122,11 @@ def missing_ca_file(data: bytes) -> str:
 
 
 def doubt_about(data: bytes) -> str:
-    """Why no new repository may be made with a secret; "" if one may. Raises ValueError.
+    """Why a secret is too ambiguous to create a repository with, or "".
 
-    A value that a shell would change is taken as it stands, so that existing repositories open. A
-    new one would get a password that plain restic, with the same file, does not find.
+    Raises ValueError. A value that a shell would change is taken as it stands, so that existing
+    repositories open. A new one would get a password that plain restic, with the same file, does
+    not find.
     """
     doubts = (each.doubt for name, each in _settings(data).items() if name != CA_KEY)
     return next(filter(None, doubts), "")
@@ -175,7 +176,10 @@ def format_backup_secret(values: Mapping[str, str]) -> bytes:
 
 
 def exact(data: bytes) -> bytes:
-    """Mark a secret in the exact form as such. Release 0.5 stores and sends it without the mark."""
+    """Mark a secret's values as literal, if they would be read differently without the mark.
+
+    Release 0.5 stores and sends such secrets without it.
+    """
     if data.startswith(_EXACT):
         return data
     with suppress(ValueError):  # its reader reports that, with the right number of the line
@@ -261,7 +265,7 @@ def _require_assignment(line: str, where: str) -> re.Match[str]:
 
 
 def _read_value(assignment: re.Match[str]) -> _Value:
-    """A line's value as a shell reads it. One that is in doubt stays as it was written."""
+    """Read an assignment's value as a shell would. An ambiguous value stays as written."""
     written = assignment["text"]
     if written.lstrip(" \t").startswith(_QUOTES):
         value = _read_quoted(written)

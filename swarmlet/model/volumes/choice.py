@@ -1,4 +1,4 @@
-"""Which backup a restore takes, and when only a person can say that."""
+"""Chooses the backup for a restore, or refuses if only a person can make the choice."""
 
 from collections.abc import Collection, Sequence
 from typing import Final
@@ -41,7 +41,7 @@ def last_good(backups: Sequence[ListedBackup]) -> ListedBackup | None:
 
 
 def named(name: str, backups: Sequence[ListedBackup], ident: str) -> ListedBackup:
-    """The latest of a volume's backups whose ID begins so. Raises NotFound."""
+    """The latest of a volume's backups whose ID begins with ``ident``. Raises NotFound."""
     for backup in reversed(backups):
         if backup.id.startswith(ident):
             return backup
@@ -50,7 +50,7 @@ def named(name: str, backups: Sequence[ListedBackup], ident: str) -> ListedBacku
 
 
 def require_clear_latest(backups: Sequence[ListedBackup]) -> None:
-    """Refuse to take the latest backup unasked if an earlier one may be the better."""
+    """Refuse to restore the latest backup by default if the user may want an earlier one."""
     earlier_volume.require_clear_latest(backups)
     latest = backups[-1]
     good = last_good(backups)

@@ -1,4 +1,4 @@
-"""The volume policy of services without volume settings: its setting, and what a spec must be.
+"""The default volume policy: the cluster's setting for it, and which specs it applies to.
 
 :func:`swarmlet.state.volumes.policy_of` decides with these. Where the default cannot apply, a
 service runs as in Swarm, and :func:`warnings` says what that means for its data.
@@ -157,7 +157,7 @@ def _shares(other: ServiceSpec, source: str) -> bool:
 
 
 def _keeps(spec: ServiceSpec, source: str) -> bool:
-    """Whether a service makes all that mount a volume run on that volume's node."""
+    """Whether this service's policy ties all users of a volume to that volume's node."""
     if labels.has_settings(spec):
         return labels.is_managed(spec) and any(m.source == source for m in _local_mounts(spec))
     return is_single(spec) and source in written_sources(spec)

@@ -1,4 +1,4 @@
-"""Tells the backups of a new volume from those of an earlier volume that had its name.
+"""Distinguishes a new volume's backups from those of an earlier volume with the same name.
 
 A service that is deployed before its data is restored starts empty. Its backups are still made,
 since it may get real data. But they are marked until a user has chosen between the two volumes.

@@ -50,7 +50,7 @@ class LogPiece(NamedTuple):
 
 
 class LogSpan(msgspec.Struct, frozen=True):
-    """A time to any second of which a database can be restored."""
+    """A period within which a database can be restored to any second."""
 
     start: Instant
     end: Instant
@@ -60,7 +60,7 @@ class LogSpan(msgspec.Struct, frozen=True):
 
 
 def without_superseded(pieces: Iterable[LogPiece]) -> list[LogPiece]:
-    """The pieces in the order of the log, except those of which a later one has all."""
+    """Sort pieces in the order of the log, and drop those that a later piece fully contains."""
     ordered = sorted(pieces, key=lambda piece: (piece.last, piece.at))
     latest = {(piece.series, timeline_of(piece.last), piece.first): piece for piece in ordered}
     kept = set(latest.values())
@@ -96,7 +96,7 @@ def has_gap(base: LogBase, pieces: Collection[LogPiece]) -> bool:
 
 
 def up_to(chain: Sequence[LogPiece], moment: Instant) -> list[LogPiece] | None:
-    """The start of a chain that has all commits before a moment; None if it ends earlier."""
+    """The first pieces of a chain, as many as reach ``moment``; None if the chain ends earlier."""
     # What the former node has saved after a failover lacks the commits of the new one.
     in_use = (timeline_of(piece.last) for piece in chain if piece.branched_at <= moment)
     timeline = max(in_use, default="")
@@ -120,7 +120,10 @@ def resume_points(base: LogBase | None, pieces: Collection[LogPiece]) -> list[st
 
 
 def segments_from(starts: Iterable[str], present: Sequence[str]) -> list[str]:
-    """A database's segments from the first of ``starts`` that it still has; else only its last."""
+    """The ``present`` segments, beginning at the first of ``starts`` that lies within them.
+
+    If none does, only the last segment is returned.
+    """
     oldest = min(map(place_of, present))
     for start in starts:
         if place_of(start) >= oldest and start <= present[-1]:
@@ -129,7 +132,7 @@ def segments_from(starts: Iterable[str], present: Sequence[str]) -> list[str]:
 
 
 def end_of_series(base: LogBase, bases: Iterable[LogBase]) -> Instant:
-    """When a backup of another history has followed a backup; ``END_OF_LOG`` if none has.
+    """The time of the first backup of another history after ``base``; else ``END_OF_LOG``.
 
     A machine that was given up may boot again, and save the log of its old data. No restore to a
     later moment must get those commits in place of the ones that the clients have seen.

@@ -75,7 +75,7 @@ class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def is_without_log(self) -> bool:
-        """Whether a restore takes the backup as it is."""
+        """Whether a restore uses only the named backup, and replays no database log onto it."""
         return bool(self.backup_id) and not self.until
 
 
@@ -201,7 +201,7 @@ class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_all_commits(self) -> bool:
-        """Whether it is certain to have every commit that the database has acknowledged."""
+        """Whether this copy certainly has every commit that the database has acknowledged."""
         return self.is_complete and self.may_take_over
 
     @property
@@ -356,7 +356,10 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     @property
     def anchor(self) -> str:
-        """A volume that stands for a folder of the primary node, which no move takes; else ""."""
+        """The name of the group's anchor, or "".
+
+        An anchor is a volume that stands for a folder of the primary node, which cannot be moved.
+        """
         return next(filter(is_anchor, self.names), "")
 
     @property

@@ -58,7 +58,7 @@ class Retention(NamedTuple):
         ]
 
     def expires_at(self, made_at: int, schedule: CronSchedule) -> int:
-        """When the backups of a schedule push out the one that is the latest now; or NEVER."""
+        """When the latest backup will expire as the schedule adds newer ones; or NEVER."""
         if not any(self) or max(self) > _MAX_FORETOLD:
             return NEVER
         following = schedule.next_after(made_at)

@@ -1,4 +1,4 @@
-"""The cluster's memory of where tasks have written to volumes that they do not follow."""
+"""Records on which nodes tasks have written to volumes that do not tie them to a node."""
 
 import msgspec
 
@@ -7,7 +7,7 @@ from swarmlet.model.volumes.records import slot_volumes
 
 
 class VolumeUse(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A node on which a slot has run with a volume. Without ``service``: one that has its data.
+    """A node that has data of a volume, with the service and slot that wrote it, if any.
 
     The service is known by its name, which stays when a stack is removed and deployed again.
     """

@@ -51,7 +51,10 @@ def place_of(segment: str) -> str:
 
 
 def header_of(segment: str, data: bytes) -> SegmentHeader | None:
-    """None for a file that is not written yet. PostgreSQL gives old files new names in advance."""
+    """Parse the header of a segment; None if the segment is not written yet.
+
+    Such files exist because PostgreSQL gives old files new names in advance.
+    """
     if len(data) < FIRST_HEADER.size:
         return None
     position, system, size, page_size = FIRST_HEADER.unpack_from(data)
@@ -62,7 +65,10 @@ def header_of(segment: str, data: bytes) -> SegmentHeader | None:
 
 
 def end_of(segment: str, data: bytes) -> SegmentEnd:
-    """Find the last written page. It counts also behind a hole, which a replay must not hide."""
+    """Find the last written page of a segment.
+
+    Pages behind a hole count too, so that a replay that stops at the hole is seen to be incomplete.
+    """
     header = header_of(segment, data)
     if header is None:
         return SegmentEnd(0, 0)

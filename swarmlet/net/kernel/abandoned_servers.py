@@ -1,4 +1,4 @@
-"""Resets the servers whose clients are gone, as soon as the server's node can be reached.
+"""Resets TCP connections whose clients are gone, once the server's node can be reached.
 
 Otherwise a database would keep those sessions for hours, with their transactions and locks.
 

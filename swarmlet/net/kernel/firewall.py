@@ -256,7 +256,10 @@ class FirewallRuleset:
                 return [statements]
 
     def _on_each_bridge(self, samples: Collection[Packet]) -> Iterator[Packet]:
-        """The samples, also on those of our bridges that another program's map names."""
+        """Yield each sample packet, and a variant for each of our bridges in a device map.
+
+        Another program's map may give one of these bridges a verdict of its own.
+        """
         named = {device for verdicts in self._device_maps.values() for device, _ in verdicts}
         bridges = {_ANY_BRIDGE, *(name for name in named if name.startswith(BRIDGE_PREFIX))}
         for packet in samples:

@@ -281,7 +281,7 @@ PROBE_PAUSES: Final = (1, 1, 2, 4, 8, 16, 32, 64)
 
 
 class ServerEnds(NamedTuple):
-    """Connections to the tasks of the node with this number, as their servers reply."""
+    """The servers' ends of connections to tasks on the node with the number ``node``."""
 
     node: int
     ends: tuple[ConnectionTuple, ...]

@@ -206,7 +206,7 @@ class DnsIndex:
 
 
 def _as_task_of(service: ServiceRecord, task: TaskRecord, client: DnsClient) -> DnsClient:
-    """A client with the names that mean something else to the tasks of this service."""
+    """Add to a DNS client its service's links, and the addresses that resolve to its own task."""
     own_addresses = {}
     if task.is_ready_optional:
         # A program cannot bind to a virtual address, and does not recognize itself in one.

@@ -1,4 +1,4 @@
-"""Decides from two plans whose connections end, and whose idle ends must look for each other."""
+"""Compares two forwarding plans to find the connections to reset, and the idle ones to probe."""
 
 from collections.abc import Container
 from typing import NamedTuple
@@ -9,7 +9,10 @@ from swarmlet.runtime.checkpoints import paced
 
 
 class Losses(NamedTuple):
-    """What a change gives up: tasks' addresses, each with its node's number, and whole nodes."""
+    """The tasks and the nodes whose connections a change of the plan ends.
+
+    ``tasks`` maps each task's address to the number of its node.
+    """
 
     tasks: dict[str, int]
     nodes: set[int]

@@ -162,7 +162,7 @@ def _changed_records(
 
 
 def _way_to(topology: Topology, node: int) -> tuple[Reachability, bool, bool, bool]:
-    """All that the plan of a task takes from the topology about its node."""
+    """The facts about a node on which the forwarding plan for its tasks depends."""
     is_stalled = node in topology.stalled
     return (
         topology.reachability(node),

@@ -1,4 +1,4 @@
-"""The mounted paths that have volumes, and the earlier paths whose place they take. Pure."""
+"""Finds the mounted paths that are kept in volumes, and the earlier paths they replace. Pure."""
 
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
@@ -62,7 +62,7 @@ def may_exist(volume: str, facts: ComposeFacts) -> bool:
 
 
 def was_deployed_by_0_5(facts: ComposeFacts) -> bool:
-    """That release has noted no mounts in the stack's records, and has left no marks."""
+    """Whether the stack was last deployed by 0.5, which recorded no mounts and left no marks."""
     records = facts.paths.remembered.values()
     return bool(records) and not any(record.uses for record in records)
 
@@ -70,7 +70,10 @@ def was_deployed_by_0_5(facts: ComposeFacts) -> bool:
 def former_names(
     uses: Collection[str], facts: ComposeFacts, services: Collection[str], *, is_new: bool
 ) -> Iterator[str]:
-    """The paths whose data these mounts have had. ``services`` are those of all profiles."""
+    """The names of the paths that held the data of these mounts in earlier deployments.
+
+    ``services`` are the services of all profiles.
+    """
     is_of_0_5 = was_deployed_by_0_5(facts)
     for name, record in facts.paths.remembered.items():
         volume = volume_name(facts.stack, name)
@@ -90,7 +93,7 @@ def former_names(
 
 
 def is_of_other_application(data: DataPath) -> bool:
-    """Whether the volume's last users share neither a name nor a target with the new ones."""
+    """Whether a volume was last mounted only by other services, and only at other targets."""
     if not (data.has_volume and data.earlier and data.earlier.uses):
         return False
     before = {word for use in data.earlier.uses for word in use.split(":", 1)}

@@ -76,7 +76,7 @@ def _constraints(service: YamlNode) -> list[str]:
 
 
 def _can_follow(service: YamlNode) -> bool:
-    """Whether a service runs on the node of its volumes."""
+    """Whether volumes can tie a service to their node: it is not global, and has not opted out."""
     return not (is_global(service) or is_opted_out(written_labels(service)))
 
 

@@ -1,4 +1,4 @@
-"""What the steps of the rewrite know besides the file, and what they have to say."""
+"""The facts that the rewrite of a Compose file starts from, and the messages that it collects."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

@@ -22,7 +22,10 @@ def declared_files(root: YamlNode) -> list[str]:
 
 
 def pack_file_secrets(root: YamlNode, rewriting: Rewriting) -> YamlNode:
-    """The declarations stay, since labels may name them. Unused ones are not created."""
+    """Replace the services' secrets and configs that have ``file:`` with packed archives.
+
+    The original declarations stay, since labels may name them. Unused ones are not created.
+    """
     packed: dict[str, YamlNode] = {}
     rewritten = map_entries(root, "services", partial(_rewrite_service, root, rewriting, packed))
     return with_entries(rewritten, "secrets", packed)

@@ -31,7 +31,11 @@ def translate_hooks(root: YamlNode, rewriting: Rewriting) -> YamlNode:
 
 
 def _read_hook(item: YamlNode, where: str, findings: Diagnostics) -> Hook | None:
-    """None after an error, which is added to the findings."""
+    """Parse one hook.
+
+    If it is invalid, the error is added to ``findings``; without a usable command, the result is
+    None.
+    """
     if (privileged := node_at(item, "privileged")).value:
         message = "a hook has its service's privileges; remove it, and give the service cap_add:"
         findings.report(privileged.mark, f"{where}.privileged", message)

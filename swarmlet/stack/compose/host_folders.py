@@ -1,4 +1,4 @@
-"""Keeps services with the absolute paths that they write to, by anchors."""
+"""Ties services to the node whose absolute paths they write to, by adding anchor volumes."""
 
 from collections.abc import Collection
 from functools import partial
@@ -52,7 +52,7 @@ def is_node_folder(path: str, facts: ComposeFacts) -> bool:
 
 
 def _anchored_folders(root: YamlNode, facts: ComposeFacts) -> list[str]:
-    """The absolute paths that hold data, or in which services meet."""
+    """The absolute paths that need an anchor, because they hold data or services share them."""
     uses = [
         (name, path, mount)
         for name, service in node_at(root, "services").fields.items()

@@ -150,7 +150,10 @@ def _with_host_namespaces(service: YamlNode, reader: FieldReader) -> YamlNode:
 
 
 def _with_gpu_capabilities(service: YamlNode) -> YamlNode:
-    """The driver reads capabilities such as ``video`` from a variable, which the engine sets."""
+    """Move GPU capabilities such as ``video`` into the variable from which the driver reads them.
+
+    Under Compose, the engine sets that variable.
+    """
     wanted: list[str] = []
     for path in (["gpus"], ["deploy", "resources", "reservations", "devices"]):
         requests = []
@@ -229,7 +232,10 @@ def _with_restart_condition(service: YamlNode) -> YamlNode:
 
 
 def join_domain_names(root: YamlNode, _rewriting: Rewriting) -> YamlNode:
-    """Mail servers ask for the full name of their host, which a task can only have as a whole."""
+    """Append each service's ``domainname`` to its ``hostname``.
+
+    Mail servers ask for the full name of their host, and a task has no separate domain name.
+    """
 
     def joined(_name: str, service: YamlNode) -> YamlNode:
         host = node_at(service, "hostname")

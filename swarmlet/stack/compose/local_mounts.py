@@ -72,7 +72,7 @@ def deployed_version(facts: ComposeFacts, key: str) -> NodeValue:
 
 
 def _folders_on_nodes(root: YamlNode, facts: ComposeFacts) -> dict[str, str]:
-    """For each path that a service wrote to before the stack got the option, the nodes' folder."""
+    """Map each path to the node's folder that a service wrote to before ``--as-compose``."""
     folders = {}
     for name, service in node_at(root, "services").fields.items():
         spec = facts.deployed.get(name)
@@ -151,7 +151,10 @@ class _MountRewriter:
         return with_items(with_items(service, "volumes", items), "secrets", secrets)
 
     def _refuse_if_volume_is_unknown(self, mount: MountItem, path: str, where: str) -> None:
-        """Else files from here could be mixed into a database that a silent node has."""
+        """Report an error if a node that does not answer may have a volume for this path.
+
+        Otherwise local files could be mixed into a database on that node.
+        """
         silent = self._facts.silent_nodes
         if silent and not mount.is_read_only and self._plan.assumes_no_volume(path):
             name = self._paths.mounted[path].name
@@ -162,7 +165,10 @@ class _MountRewriter:
             self._findings.report(mount.node.mark, where, message)
 
     def _warn_of_dropped_files(self, mount: MountItem, path: str, where: str) -> None:
-        """Another checkout lacks what Git ignores, such as keys."""
+        """Warn once for each path if files that were sent before are missing now.
+
+        That happens in another checkout, which lacks what Git ignores, such as keys.
+        """
         if path not in self._compared and (dropped := self._plan.dropped_files(path)):
             message = (
                 f"{self._paths.mounted[path].name} lacks files that were sent before, so services "
@@ -246,7 +252,10 @@ class _MountRewriter:
         return self._packed(path)
 
     def _archive_of_data(self, path: str, holder: Decided, deployed: NodeValue) -> NodeValue:
-        """An empty data folder is sent once, since its owner and mode decide who may write."""
+        """The declaration of the archive to send for a data folder; None if it needs none.
+
+        An empty data folder is sent once, since its owner and mode decide who may write.
+        """
         local = self._paths.mounted[path]
         name, found = local.name, local.found
         # Another archive would restart the services, for a change that is not sent.

@@ -14,7 +14,10 @@ from swarmlet.stack.values import parse_short_port, split_port_address
 
 
 def with_long_forms(root: YamlNode) -> YamlNode:
-    """What cannot be read, such as a port with a variable in it, stays as it is."""
+    """Rewrite the keys of all services in their long syntax.
+
+    What cannot be parsed, such as a port with a variable in it, stays as it is.
+    """
 
     def spelled_out(_name: str, service: YamlNode) -> YamlNode:
         for key, convert in _LONG_FORMS.items():

@@ -119,7 +119,7 @@ def translate_links(root: YamlNode, rewriting: Rewriting) -> YamlNode:
 
 
 def _own_stack_first(root: YamlNode, stack: str, client: YamlNode) -> dict[str, str]:
-    """The full name of the service for each name by which a client finds one of its own stack.
+    """Map each name by which ``client`` reaches a service of its own stack to the full name.
 
     In an external network, a second stack from the same file has all of these names too.
     """

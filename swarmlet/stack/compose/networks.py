@@ -91,7 +91,10 @@ def translate_networks(root: YamlNode, rewriting: Rewriting) -> YamlNode:
 
 
 def open_to_containers(root: YamlNode, _rewriting: Rewriting) -> YamlNode:
-    """A service with the engine's socket may start containers in the project's networks."""
+    """Make the project's networks attachable if a service mounts the engine's socket.
+
+    Such a service may start containers in these networks.
+    """
     mounts = (
         m for service in node_at(root, "services").fields.values() for m in mounts_of(service)
     )
@@ -171,7 +174,7 @@ def _check_attachment(
 
 
 def _users_of(root: YamlNode, word: str) -> Iterator[str]:
-    """The keys of services that mention an address or an interface."""
+    """The keys, as ``services.NAME.KEY``, whose values mention this address or interface."""
     mention = re.compile(rf"(?<![\w.]){re.escape(word)}(?!\w|\.\w)")
     for name, service in node_at(root, "services").fields.items():
         for key, value in service.fields.items():
@@ -186,6 +189,9 @@ def _texts(node: YamlNode) -> Iterator[str]:
 
 
 def _plain_port(port: YamlNode) -> YamlNode:
-    """Compose ignores a port's mode, and only the default one keeps it at its address."""
+    """Drop a port's ``app_protocol``, and also its ``mode`` if it has a host address.
+
+    Compose ignores the mode, and only the default mode binds a port to its address.
+    """
     has_address = node_at(port, "host_ip").text not in ("", "0.0.0.0", "::")  # noqa: S104 - compared
     return without_keys(port, "app_protocol", *(["mode"] if has_address else []))

@@ -55,7 +55,7 @@ class Found(enum.Enum):
 
 
 class Keeping(enum.Enum):
-    """Where a path is in the cluster. The values are stored."""
+    """How the cluster keeps the files of a mounted path. The values are stored."""
 
     #: Nobody writes to it, so each task gets its files.
     READ = "read"
@@ -68,7 +68,10 @@ class Keeping(enum.Enum):
 
 
 class PathRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What was decided for a path. ``source`` is the node's folder, or an absolute spelling."""
+    """What a stack remembers about one mounted path.
+
+    ``source`` is the node's folder, or the path's absolute spelling.
+    """
 
     keeping: Keeping
     is_file: bool = False
@@ -105,7 +108,10 @@ class AbsoluteMount(NamedTuple):
 
 @dataclass(frozen=True)
 class PathFacts:
-    """``send`` and ``no_send`` are the paths of the options of these names."""
+    """What is known about a project's mounted paths before anything is decided.
+
+    ``send`` and ``no_send`` are the paths given with ``--send`` and ``--no-send``.
+    """
 
     #: The folder from which the names of paths start.
     folder: str = "/"
@@ -327,7 +333,10 @@ class PathPlan:
         return [each for each in decided if each.record.keeping is not Keeping.READ]
 
     def _decide(self, path: str, local: LocalPath) -> PathRecord | None:
-        """None for a part of an outer path, and for one without files that is only read."""
+        """Decide how the cluster keeps a path.
+
+        Returns None if the path is covered by an outer one, or if it has no files and is only read.
+        """
         before = self._decided[path].record if path in self._decided else None
         holder = self.holder(path)
         if holder and holder.path == path:
@@ -368,7 +377,10 @@ class PathPlan:
         return Keeping.READ if has_files else None
 
     def _revised(self, path: str, found: Found, record: PathRecord) -> PathRecord:
-        """A volume stays a volume. Only the user changes whether files are sent into it."""
+        """Update the record of a path that an earlier deployment has decided on.
+
+        A volume stays a volume, and only the user changes whether files are sent into it.
+        """
         if path in self._facts.no_send:
             return PathRecord(Keeping.DATA, record.is_file)
         if path in self._facts.send:

@@ -42,7 +42,10 @@ def rename_networks(root: YamlNode, rewriting: Rewriting) -> YamlNode:
 
 
 def rename_services(root: YamlNode, rewriting: Rewriting) -> YamlNode:
-    """Each keeps its name as an alias, so its clients and its certificates need no change."""
+    """Rename the services whose names a cluster cannot have.
+
+    Each keeps its old name as an alias, so its clients and its certificates need no change.
+    """
     stack, services = rewriting.facts.stack, root.fields["services"]
     fitting = {name: fit_service_name(stack, name) for name in services.fields}
     new_names = {name: new for name, new in fitting.items() if new != name}

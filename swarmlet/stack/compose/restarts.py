@@ -10,7 +10,10 @@ from swarmlet.stack.load import YamlNode
 
 
 def spare_unhealthy_tasks(root: YamlNode, _rewriting: Rewriting) -> YamlNode:
-    """Also services without ``healthcheck`` get the setting: their images may have a check."""
+    """Make readiness optional for all services, so that unhealthy tasks keep running.
+
+    Services without ``healthcheck`` get the setting too, since their images may have a check.
+    """
 
     def spared(_name: str, service: YamlNode) -> YamlNode:
         return with_default(service, serving.OPTIONAL, value=True)
@@ -56,7 +59,7 @@ def _may_end(service: YamlNode) -> bool:
 
 
 def _as_job(service: YamlNode) -> YamlNode:
-    """A job, which a rollback of its stack does not run again."""
+    """Turn a service into a replicated job, which a rollback of its stack does not run again."""
     deploy = without_keys(node_at(service, "deploy"), "update_config", "rollback_config")
     return with_key(service, ["deploy"], with_key(deploy, ["mode"], "replicated-job"))
 

@@ -1,4 +1,4 @@
-"""Finds what only Compose's meaning makes work, in a file that is read without it."""
+"""Finds signs that a file which is read as an ordinary stack works only as a Compose file."""
 
 import re
 from collections.abc import Iterator
@@ -40,9 +40,9 @@ _MAY_PASS: Final = re.compile(
 
 
 def name_in_own_check(spec: ServiceSpec) -> str:
-    """The service's own name, if its first task cannot become healthy for using it; else "".
+    """The service's own name, if its health check connects to that name; else "".
 
-    The name leads only to healthy tasks.
+    The name leads only to healthy tasks, so the first task could never pass such a check.
     """
     container = spec.task_template.container
     test = " ".join(container.healthcheck.test) if container.healthcheck else ""
@@ -61,7 +61,7 @@ def name_in_own_check(spec: ServiceSpec) -> str:
 
 
 def _names_of(spec: ServiceSpec) -> Iterator[str]:
-    """The names that no other service has. Further aliases may be shared."""
+    """Yield the DNS names that only this service has. Its further aliases may be shared."""
     yield spec.name
     for network in spec.effective_networks:
         yield from network.aliases[-1:]

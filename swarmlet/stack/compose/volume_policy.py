@@ -76,7 +76,7 @@ def _local_volumes(service: YamlNode, root: YamlNode) -> set[str]:
 
 
 def _companions(name: str, volumes: dict[str, set[str]]) -> list[str]:
-    """The services that must share a node with one, through any chain of volumes; itself too."""
+    """The named service and all that must run on its node, through any chain of shared volumes."""
     reached = set(volumes[name])
     while joined := [own for own in volumes.values() if own & reached and own - reached]:
         reached.update(*joined)
@@ -84,7 +84,10 @@ def _companions(name: str, volumes: dict[str, set[str]]) -> list[str]:
 
 
 def _with_anchors_of(service: YamlNode, companions: Iterable[YamlNode]) -> YamlNode:
-    """Without them a service might start first on another node, and could never join the rest."""
+    """Add to a service the anchor volumes of the services that must share its node.
+
+    Without them it might start first on another node, and could never join the rest.
+    """
     mounts = mounts_of(service)
     anchors = {m.source: m.node for c in companions for m in mounts_of(c) if is_anchor(m.source)}
     missing = sorted(anchors.keys() - {mount.source for mount in mounts})

@@ -88,7 +88,10 @@ def _begin_plan(store: Store, command: BeginPlan, _now: Instant) -> Outcome:
 
 
 def _with_all_services(store: Store, stack: str, removal: Plan) -> Plan:
-    """The deployment that a removal replaces may have created services up to this moment."""
+    """Give a removal plan a step for every service that the stack has now.
+
+    The deployment that the removal replaces may have created services up to this moment.
+    """
     steps = {step.service: step for step in removal.steps}
     for service in sorted(stack_services(store, stack), key=lambda each: each.spec.name):
         name = service.spec.name
@@ -98,7 +101,10 @@ def _with_all_services(store: Store, stack: str, removal: Plan) -> Plan:
 
 
 def _supersede_version(store: Store, stack: str) -> None:
-    """A rollback that went on would bring removed services back."""
+    """Mark the running deployment of a stack that is being removed as superseded.
+
+    If it were a rollback and went on, it would bring removed services back.
+    """
     last = current(store, stack)
     if last is not None and last.state is DeploymentState.APPLYING:
         state = DeploymentState.SUPERSEDED

@@ -54,7 +54,7 @@ def coloured_spans(line: str) -> tuple[Span, ...]:
 
 
 def _changed(pen: _Pen, parameters: str) -> _Pen:
-    """The pen after a sequence. Codes for anything but colours and bold type are skipped."""
+    """Apply the codes of an ANSI escape sequence to a style. Only colours and bold type count."""
     codes = (int(code[:9] or 0) for code in parameters.split(";"))
     for code in codes:
         base = code - code % 10
@@ -70,7 +70,10 @@ def _changed(pen: _Pen, parameters: str) -> _Pen:
 
 
 def _hue(digit: int, following: Iterator[int]) -> str:
-    """The hue for the last digit of a code; "" for none. After 8, further codes have the colour."""
+    """The hue for the last digit of an ANSI colour code; "" for none.
+
+    If the digit is 8, the colour is read from the ``following`` codes.
+    """
     if digit != 8:
         return _STANDARD[digit] if digit < 8 else ""
     is_numbered = next(following, 0) == 5

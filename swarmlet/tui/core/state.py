@@ -239,7 +239,7 @@ class LinesReceived(msgspec.Struct, frozen=True):
 
 
 class ReadFinished(msgspec.Struct, frozen=True):
-    """The message with the result of a read besides the board."""
+    """The message with the result of an API request that a page has made."""
 
     path: str
     result: ReadResult

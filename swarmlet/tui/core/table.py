@@ -126,9 +126,9 @@ def _with_longest_notes(content: TableContent, height: int) -> TableContent:
 
 
 def _rows_to_see(content: TableContent, height: int) -> int:
-    """The number of rows up to the first screen's last problem; without one, of all rows.
+    """How many rows must stay visible: up to the last troubled row of the first screen, or all.
 
-    Healthy rows below it give way, or a long list would cut off the reasons.
+    Healthy rows further down give way, or a long list would cut off the reasons.
     """
     first_screen = enumerate(content.rows[:height], 1)
     troubled = [n for n, row in first_screen if content.table.severity(content.cluster, row)]

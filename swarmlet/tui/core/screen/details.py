@@ -54,7 +54,7 @@ _ROUTE_LINES: Final = 4
 
 
 def reads(scope: ListScope, cluster: ClusterModel) -> Iterator[ApiRead]:
-    """What the details of an object show besides the board."""
+    """The API requests that the details of an object need, besides the stream of rows."""
     if scope.kind == "volume":
         yield volumes.VOLUMES
     yield from history.reads(scope, cluster)

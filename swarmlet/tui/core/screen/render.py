@@ -93,7 +93,7 @@ def layout_page(state: DashboardState, width: int, height: int) -> Block:
 
 
 def page_reads(state: DashboardState) -> set[ApiRead]:
-    """What the open pages show besides the board."""
+    """The API requests that the open pages need, besides the stream of rows."""
     # Those below the visible page count too, or each way back would repeat a costly read.
     reads: set[ApiRead] = set()
     for page in state.pages:
@@ -137,7 +137,10 @@ def _render_list(state: DashboardState, number: int, width: int, height: int) ->
 
 
 def _with_doubts(pane: Pane, cluster: ClusterModel) -> tuple[TableSpec, list[str]]:
-    """A pane's table, and why its rows may be wrong. Only an answer may say that there are none."""
+    """A pane's table, with warnings if its rows may be old or incomplete.
+
+    The table is called empty only after the API has answered.
+    """
     table = TABLES[pane.table]
     read = table.source(pane.scope)
     if read is None:
