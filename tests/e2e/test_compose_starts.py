@@ -43,7 +43,7 @@ services:
 """
 
 
-def test_a_compose_file_starts_as_under_compose_and_moves_with_its_proxy(
+def test_a_compose_file_starts_as_under_compose_and_its_services_move_with_their_traefik(
     cluster, program, tmp_path
 ):
     loaders = (f"{path.resolve()}:{path}:ro" for path in Path("/lib64").glob("ld-linux*"))

@@ -7,7 +7,7 @@ from tests.e2e.cluster import eventually
 HOSTS = (1, 2)
 
 
-def test_files_reach_containers_and_a_later_version_spares_what_they_have_written(cluster):
+def test_a_later_deployment_does_not_overwrite_files_that_containers_have_changed(cluster):
     with mounted_files.deployed(cluster, "w1") as stack:
         stack.check_what_containers_see()
         declared = cluster.client("m1").get(

@@ -7,7 +7,7 @@ HOSTS = (2, 1)
 MIB = 1 << 20
 
 
-def test_a_spike_outlasts_its_service_and_a_crash_and_a_log_has_its_owner(cluster):
+def test_a_memory_peak_survives_a_daemon_crash_and_disk_use_is_listed_by_service(cluster):
     spike = "dd if=/dev/zero of=/dev/null bs=60M count=1"
     log = "yes $(seq -s- 1000 1200) | head -n 3000"
     files = "head -c 3000000 /dev/urandom | tee /in-container >/data/in-volume"

@@ -164,7 +164,7 @@ def test_the_logs_of_removed_tasks_keep_their_lines(stored):
 
 
 @since_0_4
-def test_the_log_of_a_route_keeps_its_requests(stored):
+def test_the_request_log_that_a_release_has_stored_for_a_route_can_be_read(stored):
     [path] = [
         path
         for path in StateDir(stored / "w1").logs.glob(f"*{log_files.SUFFIX}")
@@ -175,7 +175,7 @@ def test_the_log_of_a_route_keeps_its_requests(stored):
 
 
 @since_0_4
-def test_the_state_keeps_what_format_8_has_added(stored, state):
+def test_a_stored_state_of_format_8_is_read_with_the_fields_that_this_format_added(stored, state):
     store = read_backup(state)
     member = store.service_by_name("shop_member")
     assert [ports for _, ports in store.listened.get(member.id)] == [(80,)]
@@ -207,7 +207,7 @@ async def test_a_volume_keeps_its_stamp_its_fencing_tokens_and_its_protection(st
 
 
 @since_0_5
-def test_the_state_keeps_what_format_9_has_added(stored, state):
+def test_a_stored_state_of_format_9_is_read_with_the_fields_that_this_format_added(stored, state):
     store = read_backup(state)
     assert list(store.stopped) == [store.service_by_name("resting").id]
     assert store.cluster.volume_policy == "move"
@@ -222,7 +222,7 @@ def test_the_state_keeps_what_format_9_has_added(stored, state):
 
 @since_0_5
 @each_host
-def test_a_node_keeps_its_peaks(stored, host):
+def test_the_usage_peaks_that_a_release_has_stored_can_be_read(stored, host):
     folder, windows = StateDir(stored / host).peaks, []
     for path in folder.iterdir():
         header, *lines = path.read_bytes().split(b"\n")
@@ -244,7 +244,9 @@ def test_a_node_knows_which_images_the_cluster_has_pulled(stored):
 
 @since_0_5
 @needs("restic")
-async def test_a_place_keeps_its_state_its_manifest_and_its_images(stored, state, tmp_path):
+async def test_state_manifest_and_images_can_be_read_from_the_backups_of_a_release(
+    stored, state, tmp_path
+):
     store = read_backup(state)
     repository = ClusterRepository(str(stored / "place"), ADMIN_SECRET, tmp_path / "cache")
     saved = (await repository.states())[-1]
@@ -265,7 +267,9 @@ async def test_a_place_keeps_its_state_its_manifest_and_its_images(stored, state
 
 @since_0_5
 @needs("restic")
-async def test_the_nodes_password_restores_a_volume_from_a_place(stored, state, tmp_path):
+async def test_the_password_for_nodes_restores_a_volume_from_the_backups_of_a_release(
+    stored, state, tmp_path
+):
     store = read_backup(state)
     location = layout.volumes_repository(str(stored / "place"))
     repository = Repository(location, store.cluster_backups.volumes_secret, tmp_path / "cache")
@@ -279,7 +283,7 @@ async def test_the_nodes_password_restores_a_volume_from_a_place(stored, state, 
 
 @since_0_5
 @needs("restic")
-async def test_a_recovery_begins_from_a_copy_of_a_place(stored, state):
+async def test_a_recovery_can_begin_from_a_copy_of_the_backups_of_a_release(stored, state):
     place = str(stored / "place")
     request = RecoveryRequest(source=place, secret=ADMIN_SECRET)
     found = await opening.describe(await opening.open_backup(request, wall_clock()))

@@ -164,7 +164,7 @@ def test_a_suspect_node_keeps_its_connections_but_gets_no_new_ones(fresh):
 
 
 @pytest.mark.parametrize("end", ["the wait ends", "another task serves"])
-def test_an_only_task_keeps_its_connections_while_its_node_is_awaited(fresh, end):
+def test_the_only_task_of_a_service_keeps_its_connections_while_its_node_may_be_stalled(fresh, end):
     fresh.settle()  # a task reaches itself only when its port is set up
     fresh.change("web1", serving=False)
     paths = [

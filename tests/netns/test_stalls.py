@@ -111,7 +111,7 @@ def socket_to(task, space, kind):
         sock.close()
 
 
-def test_attempts_to_a_stalled_node_go_to_other_tasks_and_its_connections_stay(lan):
+def test_new_connections_avoid_a_stalled_node_and_its_open_connections_stay(lan):
     host, client = lan.hosts[1], lan.containers["web1"].space
     watch_at_first_host(lan)
     with (
@@ -129,7 +129,7 @@ def test_attempts_to_a_stalled_node_go_to_other_tasks_and_its_connections_stay(l
     assert host.order("differences") == []
 
 
-def test_an_attempt_to_an_only_task_waits_for_its_node(lan):
+def test_a_new_connection_to_the_only_task_waits_until_its_stalled_node_answers(lan):
     host, client = lan.hosts[1], lan.containers["web1"].space
     watch_at_first_host(lan)
     with ThreadPoolExecutor(1) as pool:
@@ -139,7 +139,7 @@ def test_an_attempt_to_an_only_task_waits_for_its_node(lan):
         assert answer.result() == "db3"
 
 
-def test_attempts_go_to_other_tasks_when_only_the_leader_suspects_the_node(lan):
+def test_new_connections_go_to_other_tasks_when_only_the_leader_suspects_the_node(lan):
     host = lan.hosts[1]
     with dropping(lan.hosts[3]), ThreadPoolExecutor(1) as pool:
         answers = pool.submit(at_once, ask, lan.client, PORT)

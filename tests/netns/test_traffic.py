@@ -82,7 +82,7 @@ def test_clients_of_a_sleeping_service_wait_until_its_task_listens(fresh):
             assert exchange(sock).startswith("late ")
 
 
-def test_clients_wait_in_a_gap_and_reach_the_next_task_with_their_own_address(fresh):
+def test_clients_wait_while_a_task_is_replaced_and_reach_the_next_with_their_own_address(fresh):
     fresh.network("blue", 10)
     fresh.service("other", Attachment("blue", "10.10.10.200"))
     fresh.task("other1", 1, Attachment("blue", "10.10.10.11"))

@@ -74,7 +74,7 @@ def lego_containers(cluster):
     return cluster.engine("m1", "ps", "-aq", "--filter=name=swarmlet-lego-").stdout.split()
 
 
-def test_legos_image_gets_a_wildcard_for_a_site_behind_a_cdn_and_ends_with_the_daemon(
+def test_lego_in_a_container_gets_a_wildcard_behind_a_cdn_and_its_container_is_cleaned_up(
     cluster, tmp_path
 ):
     gateway = cluster.playground.record.gateway

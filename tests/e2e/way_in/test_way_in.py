@@ -72,7 +72,7 @@ def test_a_revoked_token_is_reported_and_the_address_is_taken_back_afterwards(si
     eventually(lambda: provider.holder == holder, "the address is back")
 
 
-def test_the_balancers_job_runs_again_to_turn_on_the_proxy_protocol(site):
+def test_the_proxy_protocol_is_turned_on_by_deploying_the_load_balancers_job_again(site):
     site.laptop.environ["PROXY_PROTOCOL"] = "true"
     with site.visited(patience=2):  # ends only when all visitors are served again
         site.deploy(BALANCER)

@@ -80,7 +80,7 @@ async def test_a_new_leader_makes_the_first_backups_after_the_admin_has_left(wor
 
 
 @story(uses="backups")
-async def test_a_requested_backup_that_the_store_has_refused_is_made_up(world, n1):
+async def test_a_requested_backup_that_the_store_has_refused_is_retried_later(world, n1):
     first = await protect(world, n1)
     with misbehaving(world.volumes.restic.store, "refuses", ("Save", "data")):
         assert await back_up(world) == first
@@ -90,7 +90,7 @@ async def test_a_requested_backup_that_the_store_has_refused_is_made_up(world, n
 
 
 @story(uses="backups")
-async def test_a_failed_backup_is_made_up_although_its_schedule_has_become_rarer(world, n1):
+async def test_a_failed_backup_is_retried_although_its_schedule_has_become_rarer(world, n1):
     first = await protect(world, n1)
     with misbehaving(world.volumes.restic.store, "refuses", ("Save", "data")):
         assert await world.archivist.enable(Schedule="@every 20s")
@@ -100,7 +100,9 @@ async def test_a_failed_backup_is_made_up_although_its_schedule_has_become_rarer
 
 
 @story(managers=3, uses="backups", reaches=("damage reported",))
-async def test_a_new_leader_repeats_the_check_of_a_lost_one(world, n1, n2):
+async def test_a_new_leader_repeats_the_repository_check_that_the_lost_leader_had_begun(
+    world, n1, n2
+):
     await protect(world, n2)
     states, saved = world.volumes.state_restic, progress_of(world.view).backup_id
     states.store.lose("data")
@@ -130,7 +132,7 @@ async def test_the_lock_of_a_lost_node_stops_no_backup(world, n2, n3):
 
 
 @story(uses="backups", breaks={"init-without-a-look": 25})
-async def test_no_answer_of_the_store_lets_enable_create_a_repository_over_another(world, n1):
+async def test_enabling_backups_never_overwrites_a_repository_whatever_the_store_answers(world, n1):
     await protect(world, n1)
     store = world.volumes.state_restic.store
     for fault in ("refuses", "fails", "cuts"):
@@ -213,7 +215,7 @@ async def test_a_backup_that_has_failed_its_verification_is_noted_and_not_restor
 
 
 @story(uses="backups")
-async def test_a_lost_backup_is_missed_although_the_next_one_was_never_recorded(world, n1):
+async def test_a_lost_backup_is_reported_although_the_next_backup_was_never_recorded(world, n1):
     await protect(world, n1)
     for restic, mark in ((world.volumes.restic, "volume:data"), (world.volumes.state_restic, "")):
         lost = list(restic.snapshots)[-1]
@@ -242,7 +244,9 @@ async def test_the_lost_backup_of_a_volume_is_made_again_after_another_has_joine
 
 
 @story(uses="backups")
-async def test_what_expired_while_two_volumes_were_one_group_is_not_missed_later(world, n1):
+async def test_a_backup_that_expired_while_two_volumes_were_one_group_is_not_reported_as_lost(
+    world, n1
+):
     first, restic = await protect(world, n1), world.volumes.restic
     world.archivist.ledger.keeps_by_default = False
     assert await world.archivist.enable(Keep="2")
@@ -277,7 +281,7 @@ async def test_the_daily_check_finds_a_lost_backup_without_being_asked(world, n1
 
 
 @story(uses="backups", breaks={"recent-backups-expire": 25})
-async def test_backups_stay_for_two_days_and_those_by_hand_for_a_week(world, n1):
+async def test_scheduled_backups_are_kept_for_two_days_and_manual_ones_for_a_week(world, n1):
     snapshots = world.volumes.restic.snapshots
     by_hand = await protect(world, n1)
     assert await world.archivist.enable(Schedule="0 * * * *")

@@ -22,7 +22,9 @@ async def back_up_twice_and_split(world, machine) -> tuple[str, str]:
 
 
 @story(uses="backups")
-async def test_a_lost_common_backup_is_missed_after_a_split(world, n1):
+async def test_the_loss_of_a_backup_of_two_volumes_is_reported_after_their_group_has_split(
+    world, n1
+):
     for lost in reversed(await back_up_twice_and_split(world, n1)):
         world.volumes.restic.store.lose("snapshots", lost)
         await back_up(world)
@@ -33,7 +35,7 @@ async def test_a_lost_common_backup_is_missed_after_a_split(world, n1):
 
 
 @story(uses="backups")
-async def test_a_common_backup_that_the_other_group_lets_expire_is_not_missed(world, n1):
+async def test_a_shared_backup_that_the_other_group_lets_expire_is_not_reported_as_lost(world, n1):
     older, newer = await back_up_twice_and_split(world, n1)
     world.archivist.ledger.keeps_by_default = False
     await world.create(writer_spec("spare", "logs", {"swarmlet.backup.keep": "2"}))
@@ -46,7 +48,9 @@ async def test_a_common_backup_that_the_other_group_lets_expire_is_not_missed(wo
 
 
 @story(uses="backups")
-async def test_a_common_backup_that_expires_with_a_lost_reply_is_not_missed(world, n1):
+async def test_a_shared_backup_whose_expiry_never_reached_the_leader_is_not_reported_as_lost(
+    world, n1
+):
     older, _ = await back_up_twice_and_split(world, n1)
     world.archivist.ledger.keeps_by_default = False
     await world.create(writer_spec("spare", "logs", {"swarmlet.backup.keep": "2"}))

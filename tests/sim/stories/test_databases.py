@@ -105,7 +105,9 @@ async def test_a_copy_for_which_commits_no_longer_wait_does_not_take_over(world,
 
 
 @story(managers=3, uses="database", breaks={"releasable-copy-takes-over": 31})
-async def test_a_copy_that_its_database_may_have_released_does_not_take_over(world, n1, n2, n3):
+async def test_a_copy_does_not_take_over_if_its_database_may_have_stopped_waiting_for_it(
+    world, n1, n2, n3
+):
     n3.power_off()
     await world.until(world.view.down_nodes)
     await start(world, n2, n1)
@@ -185,7 +187,9 @@ async def test_a_late_report_does_not_make_a_copy_complete_again(world, n1, n2, 
 
 
 @story(**THREE, breaks={"node-releases-any-copy": 32}, reaches=("successor of a running database",))
-async def test_a_database_that_is_cut_off_acknowledges_nothing_beside_its_successor(world, n2, n3):
+async def test_a_database_that_is_cut_off_acknowledges_no_commit_once_its_copy_has_taken_over(
+    world, n2, n3
+):
     database = await start(world, n2, n3)
     database.clients.avoided.add(n2)
     await trio.sleep(1.0)
@@ -216,7 +220,9 @@ async def test_a_copy_whose_daemon_restarts_in_a_failover_receives_nothing_more(
 
 
 @story(**THREE, breaks={"order-during-failover": 31})
-async def test_a_node_that_is_back_just_before_its_failover_ends_is_not_released(world, n2, n3):
+async def test_an_old_primary_that_returns_just_before_the_failover_ends_cannot_commit_alone(
+    world, n2, n3
+):
     database = await start(world, n2, n3)
     propose, has_installed = VolumeController._propose, trio.Event()
 
@@ -235,7 +241,9 @@ async def test_a_node_that_is_back_just_before_its_failover_ends_is_not_released
 
 
 @story(**THREE, breaks={"old-order-counts": 31})
-async def test_a_late_order_of_a_former_leader_releases_no_copy(world, n2, n3):
+async def test_a_late_order_of_a_former_leader_does_not_stop_commits_from_waiting_for_a_copy(
+    world, n2, n3
+):
     follow = DatabaseGuards._follow
     with mock.patch.object(DatabaseGuards, "_follow", autospec=True, side_effect=follow) as calls:
         database = await start(world, n2, n3)

@@ -114,7 +114,9 @@ async def test_a_stall_of_the_leader_starts_no_second_copy_of_its_only_task(worl
 
 
 @story(workers=2, breaks={"stalled-task-is-replaced": 24})
-async def test_an_only_task_that_starts_unreported_gets_no_second_copy(world, n2):
+async def test_a_single_replica_whose_start_was_not_reported_is_not_started_a_second_time(
+    world, n2
+):
     with slow_engines({"POST /containers/create": 1.0}):
         await create_on(world, n2, plain_spec("cron"))
         await trio.sleep(0.5)
@@ -143,7 +145,7 @@ async def test_a_task_that_starts_as_its_node_is_cut_off_outlasts_a_short_cut(wo
 
 
 @story(workers=2)
-async def test_a_task_that_never_had_a_client_gives_way_after_a_long_cut(world, n2):
+async def test_a_task_that_was_cut_off_while_starting_is_replaced_after_a_long_partition(world, n2):
     await cut_off_while_starting(world, n2, 45)
     assert world.running("db") not in ([], [n2])
 

@@ -25,7 +25,9 @@ async def test_a_node_with_a_full_disk_does_not_restart_a_writer_that_has_moved(
 
 
 @story(workers=2, breaks={"no-wait-for-a-lost-init": 5})
-async def test_no_second_node_creates_a_repository_that_a_dead_daemon_has_begun(world, n2, n3):
+async def test_no_second_node_creates_a_repository_whose_creation_a_killed_daemon_has_begun(
+    world, n2, n3
+):
     account = await start_database(world, n2, BACKUPS)
     await start_database(world, n3, BACKUPS, service="spare", volume="other")
     await world.request("POST", "/swarmlet/volumes/data/backup", {})
@@ -36,7 +38,7 @@ async def test_no_second_node_creates_a_repository_that_a_dead_daemon_has_begun(
 
 
 @story(breaks={"outdated-groups-merge": 4})
-async def test_a_volume_that_was_made_anew_does_not_spoil_one_that_is_added(world, n1):
+async def test_a_recreated_volume_stays_outdated_when_another_volume_joins_its_group(world, n1):
     account = await start_database(world, n1, STAY)
     await world.keeper.recreate_on_engine()
     await world.until(lambda: account.group.outdated)

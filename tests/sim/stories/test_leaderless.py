@@ -58,7 +58,7 @@ async def silence(world, seconds, machine):
 
 
 @story(managers=3)
-async def test_the_last_manager_sends_one_message_and_the_next_leader_reports_the_end(
+async def test_a_manager_without_quorum_notifies_once_and_the_next_leader_reports_the_recovery(
     world, n1, n2, n3
 ):
     async with receiving(world, chat="json", late="json", beat="heartbeat") as receivers:
@@ -86,7 +86,7 @@ async def test_the_last_manager_sends_one_message_and_the_next_leader_reports_th
 
 
 @story(managers=3)
-async def test_a_manager_that_boots_alone_reports_it_and_a_forced_cluster_ends_it(
+async def test_a_manager_that_boots_alone_reports_no_leader_until_a_new_cluster_is_forced(
     world, n1, n2, n3
 ):
     async with receiving(world) as receivers:
@@ -119,7 +119,7 @@ async def test_a_message_that_a_cut_off_manager_could_not_send_is_dropped(world,
 
 
 @story(managers=2)
-async def test_the_message_waits_for_the_end_of_planned_work(world, n2):
+async def test_the_message_about_a_missing_leader_waits_for_the_end_of_planned_work(world, n2):
     async with receiving(world) as receivers:
         await silence(world, 150, n2)
         n2.power_off()

@@ -58,7 +58,9 @@ async def test_the_leader_notices_that_data_left_behind_was_removed_on_its_engin
 
 
 @story(workers=1)
-async def test_a_node_that_lists_no_volumes_holds_up_only_a_service_with_a_policy(world, n2):
+async def test_a_node_that_fails_to_list_its_volumes_delays_only_services_with_a_volume_policy(
+    world, n2
+):
     list_volumes = VolumeClient._list
 
     async def fail_on_n2(client, peer, request):

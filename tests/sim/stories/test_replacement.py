@@ -7,7 +7,9 @@ from tests.sim.cluster.story import story
 
 
 @story(workers=1)
-async def test_a_database_outlives_a_wrong_image_and_takes_the_corrected_one(world):
+async def test_a_database_keeps_running_through_an_update_to_a_missing_image_until_it_is_corrected(
+    world,
+):
     await world.create(writer_spec("db", "rows", {}))
     (machine,) = world.running("db")
     (old,) = machine.engine.running("db")

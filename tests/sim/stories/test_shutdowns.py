@@ -220,7 +220,9 @@ async def test_a_database_stays_with_its_volume_if_the_manager_reboots_first(wor
 
 
 @story(workers=1)
-async def test_under_the_default_policy_a_database_outwaits_any_reboot(world, n2):
+async def test_under_the_default_policy_a_database_waits_for_its_node_however_long_a_reboot_takes(
+    world, n2
+):
     await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
     before = containers(n2)
     await n2.shut_down()

@@ -452,7 +452,9 @@ async def start_empty_beside_a_backup(world, n1, *, is_own):
 
 
 @story()
-async def test_a_volume_that_a_user_has_reset_is_no_problem_but_no_restore_guesses(world, n1):
+async def test_a_volume_that_a_user_has_reset_is_no_problem_but_its_restore_needs_a_backup_id(
+    world, n1
+):
     earlier = await start_empty_beside_a_backup(world, n1, is_own=True)
     assert await volume_problem(world) == ""
     assert await world.keeper.request("backup", {})

@@ -44,7 +44,7 @@ def read_only(planned):
 
 
 @pytest.mark.parametrize("cmd", [(), ("db",), ("db", "--repair"), ("--repair",)])
-async def test_the_services_own_command_can_write_nothing_beside_a_task(cmd):
+async def test_a_one_off_with_the_services_own_command_gets_read_only_mounts_beside_a_task(cmd):
     planned = await plan(cmd=cmd)
     assert (read_only(planned), planned.owns_data) == (["data", "/srv/files"], False)
     [warning] = planned.notes
@@ -52,7 +52,7 @@ async def test_the_services_own_command_can_write_nothing_beside_a_task(cmd):
     assert "--write-volumes" in warning.text
 
 
-async def test_another_command_writes_all_but_the_images_data_and_the_user_hears_of_both():
+async def test_a_one_off_with_another_command_may_write_all_mounts_but_the_images_data():
     planned = await plan(cmd=("db", "dump"))
     assert (read_only(planned), planned.owns_data) == (["data"], False)
     guarded, shared = planned.notes
@@ -67,7 +67,7 @@ async def test_a_one_off_that_writes_the_data_keeps_tasks_from_starting(how):
     assert (read_only(planned), planned.owns_data, planned.notes) == ([], True, [])
 
 
-async def test_a_writer_of_another_service_counts_too():
+async def test_a_one_off_gets_the_data_read_only_if_another_service_writes_to_it():
     assert read_only(await plan(WRITER, has_tasks=False)) == ["data"]
 
 
@@ -82,12 +82,16 @@ async def test_a_writer_of_another_service_counts_too():
         ({"entrypoint": ("",), "cmd": ("db", "--single")}, ["data"]),
     ],
 )
-async def test_a_one_off_that_shares_volumes_is_only_kept_from_doubling_its_service(asked, guarded):
+async def test_a_one_off_that_shares_volumes_is_restricted_only_if_it_runs_its_services_program(
+    asked, guarded
+):
     assert read_only(await plan(TASK, shares_volumes=True, **asked)) == guarded
 
 
 @pytest.mark.parametrize(("writer", "guarded"), [(TASK, []), (WRITER, ["data"])])
-async def test_it_writes_beside_other_services_but_not_beside_a_plain_container(writer, guarded):
+async def test_a_sharing_one_off_may_write_beside_other_services_but_not_a_plain_container(
+    writer, guarded
+):
     assert read_only(await plan(writer, has_tasks=False, shares_volumes=True)) == guarded
 
 

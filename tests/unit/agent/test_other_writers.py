@@ -60,30 +60,32 @@ EARLIER_TASK = container(state="exited", task_id="t")
         pytest.param([container(task_id="t")], "", id="task"),
     ],
 )
-async def test_a_task_waits_only_for_what_looks_like_its_own_program(containers, expected):
+async def test_a_task_waits_only_for_a_container_that_seems_to_run_the_same_program(
+    containers, expected
+):
     assert await outcome(*containers) == expected
 
 
 @pytest.mark.parametrize(("kind", "expected"), [(OWNS_DATA, WAITS), ("true", "")])
-async def test_a_task_waits_only_for_a_one_off_that_has_its_data(kind, expected):
+async def test_a_task_waits_for_a_one_off_only_if_the_one_off_owns_the_data(kind, expected):
     labels = {ONE_OFF_LABEL: kind, ATTACHED_LABEL: "o1"}
     assert await outcome(container() | {"Names": ["/db.run.o1"], "Labels": labels}) == expected
 
 
-async def test_a_container_of_an_image_that_was_committed_from_a_one_off_is_none():
+async def test_a_container_that_only_inherits_the_labels_of_a_one_off_counts_as_plain():
     labels = {ONE_OFF_LABEL: "true", ATTACHED_LABEL: "o1"}
     assert await outcome(container() | {"Labels": labels}) == WAITS
 
 
-async def test_a_stamp_shows_that_the_service_was_there_before_a_backup():
+async def test_a_task_does_not_wait_for_a_backup_container_if_its_volume_has_a_stamp():
     assert await outcome(container("restic"), volumes={"data": 7}) == "old-db-1"
 
 
-async def test_a_task_that_only_reads_has_no_rival():
+async def test_a_task_that_only_reads_a_volume_waits_for_no_other_container():
     assert await outcome(container(), read_only=True) == ""
 
 
-async def test_with_policy_none_the_other_writer_is_only_named():
+async def test_with_policy_none_a_task_reports_another_writer_but_does_not_wait_for_it():
     labels = {"swarmlet.volumes.policy": "none"}
     assert await outcome(container(), service_labels=labels) == "old-db-1"
 
@@ -113,7 +115,9 @@ def database(service_id, *, labels=None, **container):
         pytest.param(database("pg", labels={POLICY.name: "stay"}), "/db", False, id="own-policy"),
     ],
 )
-async def test_a_task_waits_for_its_twin_on_the_images_own_data(new, declared, waits):
+async def test_a_task_waits_for_a_second_service_that_runs_the_same_database_on_its_volume(
+    new, declared, waits
+):
     engine = mock.AsyncMock()
     engine.declared_volumes.return_value = [declared]
     with pytest.raises(VolumeInUse) if waits else nullcontext():

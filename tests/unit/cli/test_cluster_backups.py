@@ -61,7 +61,7 @@ def test_enable_names_the_right_form_of_a_copied_address_and_sends_nothing(cli, 
     assert (result.status, cluster.sent) == (2, [])
 
 
-def test_now_waits_for_an_earlier_request_and_then_makes_its_own(cli, api, cluster):
+def test_backup_now_waits_for_an_earlier_request_and_then_makes_its_own(cli, api, cluster):
     def overview(_request):
         cluster.overview["Volumes"][0]["IsBusy"] = cli.now - began < 60
         return cluster.overview
@@ -73,7 +73,7 @@ def test_now_waits_for_an_earlier_request_and_then_makes_its_own(cli, api, clust
     assert [at - began >= 60 for at in asked_at] == [True]
 
 
-def test_now_reports_a_volume_while_an_earlier_one_waits(cli, api, cluster):
+def test_backup_now_reports_a_finished_volume_while_an_earlier_one_still_runs(cli, api, cluster):
     cluster.overview["Volumes"].insert(0, volume("big"))
     api.on("POST /swarmlet/volumes/big/backup", {"ID": "r0"})
     api.on("GET /swarmlet/volumes/big/requests/r0", {"State": "running"})
@@ -93,12 +93,14 @@ def test_now_reports_a_volume_while_an_earlier_one_waits(cli, api, cluster):
         ("--env-file", "missing.env", PLACE),
     ],
 )
-def test_a_mistake_sends_nothing(cli, cluster, words):
+def test_backup_enable_with_invalid_arguments_sends_no_request(cli, cluster, words):
     result = cli("backup", "enable", *words)
     assert (result.status, cluster.sent, "s3cret" in result.err) == (2, [], False)
 
 
-def test_now_fails_if_one_volume_does_and_names_what_no_backup_has(cli, cluster):
+def test_backup_now_fails_if_one_volume_fails_and_names_the_data_that_is_not_backed_up(
+    cli, cluster
+):
     cluster.result |= {"State": "failed", "Message": "restic ended with status 1"}
     cluster.overview["LeftOut"] = ["not backed up: /srv of web"]
     result = cli("backup", "now")

@@ -333,7 +333,7 @@ def test_an_idle_connection_serves_only_its_own_host(lab, ssh, tmp_path):
         ("", {"SWARMLET_CREDENTIAL": ""}, False),
     ],
 )
-def test_dial_stdio_finds_the_socket_of_other_commands_or_leaves_it_to_them(
+def test_the_fast_path_of_dial_stdio_finds_the_same_socket_as_other_commands_or_declines(
     tmp_path, flag, env, is_plain
 ):
     env = env | {"XDG_CONFIG_HOME": str(tmp_path)}

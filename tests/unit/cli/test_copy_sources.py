@@ -26,6 +26,6 @@ from swarmlet.cli.copy_sources import sources_of
         ("rm -rf data logs", "data logs"),
     ],
 )
-def test_only_what_a_command_reads_is_a_source(line, sources):
+def test_only_the_paths_that_a_copy_command_reads_count_as_its_sources(line, sources):
     program, *words = line.split()
     assert sources_of(program, words, lambda file: [f"in-{file}"]) == sources.split()

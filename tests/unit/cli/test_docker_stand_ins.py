@@ -29,7 +29,9 @@ AT_CLUSTER = "docker [unix:///relay] run -v data:/d"
         ("sudo -u app mkdir data", "sudo [unix:///relay] -u app mkdir data"),
     ],
 )
-def test_only_swarmlet_gets_the_machines_own_engine(tmp_path, monkeypatch, line, called):
+def test_under_as_docker_only_swarmlet_itself_gets_the_users_original_docker_settings(
+    tmp_path, monkeypatch, line, called
+):
     for name in ("docker", "python", "sudo", "id"):
         (tmp_path / name).write_text(f'#!/bin/sh\necho "{name} [{SHOWN}] $*"')
         (tmp_path / name).chmod(0o700)

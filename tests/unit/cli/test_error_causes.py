@@ -40,7 +40,7 @@ def test_an_error_says_which_of_several_objects_is_missing(error):
     assert received(error).missing_name("task", ["a", "b"]) == ""
 
 
-def test_the_objects_of_a_conflict_are_not_sent():
+def test_an_error_response_does_not_reveal_the_objects_that_are_in_the_way():
     error = InvalidInput("taken", about=About("service", ("bank_web",)))
     assert json.loads(error_response(error).encode_body()).keys() == {"message", "code"}
 
@@ -75,7 +75,7 @@ def test_a_warning_that_the_command_has_given_is_not_repeated():
     assert shown == ["b is unknown", "without a cause", "older"]
 
 
-def test_an_import_leaves_out_the_warnings_that_it_settles():
+def test_an_import_hides_the_warnings_whose_cause_it_removes_itself():
     answer = sent(
         SpecNotice("one", NoticeCause.VOLUME_UNMANAGED),
         SpecNotice("two", NoticeCause.PORT_IN_USE, ("dockerd",)),

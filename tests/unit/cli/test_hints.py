@@ -89,7 +89,9 @@ def named(advice: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("line", "expected"), CASES)
-def test_a_known_word_leads_to_our_command_and_does_nothing(cli, api, line, expected):
+def test_a_command_known_from_other_tools_gets_a_hint_and_sends_no_request(
+    cli, api, line, expected
+):
     result = cli(*line.split())
     assert (result.status in {2, 16}, api.requests) == (True, [])
     shown = named(re.findall(r"fix:  (.*)", result.err)[0])
@@ -114,7 +116,7 @@ def test_a_known_word_leads_to_our_command_and_does_nothing(cli, api, line, expe
         ("/", "swarmlet --help lists the commands"),
     ],
 )
-def test_no_command_for_another_job_is_named(cli, line, advice):
+def test_a_hint_never_suggests_a_command_that_does_something_else(cli, line, advice):
     assert f"fix:  {advice}\n" in cli(*line.split()).err
 
 
@@ -125,7 +127,7 @@ def test_a_name_from_the_compose_file_leads_to_the_full_name(kind, is_named):
 
 
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.command)
-def test_each_way_is_a_whole_command_and_its_phrases_lead_to_it(way):
+def test_each_suggested_command_is_valid_and_is_found_by_each_of_its_phrases(way):
     program, *words = way.command.split()
     if program == "swarmlet":
         assert refusal(words) == ""
@@ -139,7 +141,7 @@ def test_each_synonym_leads_somewhere_and_has_one_meaning():
     assert [other for other in others if not named(hints.advise([], [other]))] == []
 
 
-def test_each_verb_of_the_tree_is_found_from_the_top():
+def test_each_verb_typed_without_its_group_gets_a_hint():
     groups = [entry for entry in ROOT.values() if isinstance(entry, GroupEntry)]
     for verb in {verb for group in groups for verb in group.verbs} - set(ROOT):
         assert named(hints.advise([], [verb])), verb

@@ -69,7 +69,7 @@ async def test_a_rule_for_a_sidecar_allows_its_main_service_until_it_leaves(clus
     assert dependants.update(cluster.store, [ids["app"]]) == {ids["db"]}
 
 
-async def test_a_node_that_serves_no_routes_is_no_way_to_a_route(cluster):
+async def test_network_why_says_that_a_node_without_the_proxy_serves_no_routes(cluster):
     await run(cluster, f"{CREATE} web --route a.test,port=81 app:1")
     await run(cluster, "update --http-nodes node.labels.edge==true")
     said = await run(cluster, "network why 198.51.100.9 n1 --port 443", fails=True)

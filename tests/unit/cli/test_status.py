@@ -125,7 +125,7 @@ def test_route_list_does_not_repeat_the_reason_of_a_listed_problem():
     assert route_notes(answer, WEB) == ["https://a.test: another fault"]
 
 
-def test_route_list_knows_a_listed_certificate_or_proxy_by_its_object():
+def test_route_list_does_not_repeat_a_certificate_or_proxy_that_is_listed_as_a_problem():
     route = replace(WORKING, certificate=CertificateReport("failed", "failed", message="refused"))
     nodes = (
         NodeProxyReport("w1", ProxyState.FAILED, problem="no HAProxy"),

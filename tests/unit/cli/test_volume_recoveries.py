@@ -38,13 +38,13 @@ def _in_berlin(monkeypatch):
         ("2h", "2026-01-27 10:00:00"),
     ],
 )
-def test_a_day_or_a_time_reaches_to_its_end_in_the_users_zone(text, expected):
+def test_a_typed_day_or_time_means_its_last_second_in_the_users_zone(text, expected):
     tuesday_noon = dt.datetime(2026, 1, 27, 11, tzinfo=dt.UTC)
     assert time.strftime("%F %T", time.localtime(end_of(text, tuesday_noon))) == expected
 
 
 @pytest.mark.parametrize("text", ["", "4f2a", "1234", "2026-02-30", "2027-01-20", "someday"])
-def test_what_is_no_time_in_the_past_is_refused(text):
+def test_an_invalid_or_future_time_is_refused(text):
     with pytest.raises(InvalidSpec):
         end_of(text, dt.datetime(2026, 1, 27, tzinfo=dt.UTC))
 
@@ -74,5 +74,5 @@ def test_options_that_would_be_overlooked_are_refused(api, cli, words):
     assert (cli(*words.split()).status, api.requests) == (2, [])
 
 
-def test_an_archive_that_a_stack_mounts_is_to_stay_a_file():
+def test_the_advice_for_uploading_a_mounted_tar_file_says_not_to_unpack_it():
     assert "--no-unpack --upload dump.tar" in _way_for_data("dump.tar", "shop_dump.path")

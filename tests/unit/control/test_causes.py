@@ -108,7 +108,7 @@ def test_a_task_without_a_node_says_whether_it_lacks_room(cluster, options, lack
 
 
 @both_formats
-def test_the_tasks_that_a_budget_keeps_from_preemption_are_due(cluster):
+def test_tasks_whose_budget_blocks_their_preemption_are_listed_as_due_to_stop(cluster):
     world = cluster()
     world.deploy(cpus=8, labels=MAJORITY)
     world.deploy("other", labels=MAJORITY)
@@ -157,7 +157,7 @@ def test_the_cause_of_a_node_is_read_from_the_message_of_an_older_release(state,
 
 
 @pytest.mark.parametrize("cause", ["silent", "unheard", "heard-by-others", "shut-down"])
-def test_the_wording_for_a_down_node_gives_its_cause_to_older_managers(cause):
+def test_older_managers_can_tell_why_a_node_is_down_from_the_text_of_its_status(cause):
     message = NodeTransition("n0", NodeState.DOWN, NodeCause(cause)).message
     assert causes.of_node(NodeStatus(state=NodeState.DOWN, message=message)) == cause
 

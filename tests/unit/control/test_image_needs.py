@@ -214,13 +214,15 @@ def test_a_needed_image_is_known_by_each_name_that_engines_give_it(world, image,
         ([pinned(1, "main"), pinned(2, "fix"), pinned(3, "main")], True),
     ],
 )
-def test_a_tag_carries_releases_if_it_is_latest_or_has_moved(world, versions, carries):
+def test_a_tag_is_expected_to_get_new_releases_if_it_is_latest_or_has_changed_its_digest(
+    world, versions, carries
+):
     for image in versions:
         service = deploy(world, image)
     assert tags.carries_releases(world.store, service) is carries
 
 
-def test_a_pushed_latest_has_no_releases_in_a_registry(world):
+def test_a_latest_tag_pushed_to_the_cluster_is_not_expected_to_get_new_releases(world):
     put(world, 1)
     assert not tags.carries_releases(world.store, deploy(world, pinned(1)))
 

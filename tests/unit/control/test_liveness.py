@@ -513,7 +513,7 @@ def test_the_node_of_the_leader_goes_down_when_its_engine_is_lost():
     assert bench.states == {"me": DOWN, "w": READY}
 
 
-def test_an_own_agent_that_never_connects_again_does_not_end_failure_detection():
+def test_failure_detection_goes_on_if_the_leaders_own_agent_never_reconnects():
     bench = Bench("me", "w", "x", me="me")
     bench.live(seconds=2)
     bench.detector.on_disconnect("me", bench.now)
@@ -560,7 +560,7 @@ def test_a_node_goes_down_as_usual_if_the_leader_hears_another_also_after_it_hea
     assert bench.when(DOWN, "a") == pytest.approx(111.3)
 
 
-def test_a_time_that_a_user_has_set_holds_for_all_nodes_and_none_is_awaited():
+def test_an_explicit_down_after_applies_even_if_all_nodes_are_silent_and_allows_no_stall():
     bench = by_default("a", "b", labels={"swarmlet.failure.down-after": "5"})
     bench.live(dead=["a", "b"], seconds=6)
     assert bench.when(DOWN, "a") == bench.when(DOWN, "b") == pytest.approx(107)

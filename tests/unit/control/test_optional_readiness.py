@@ -64,7 +64,7 @@ def problems(world):
 # --- optional readiness -------------------------------------------------------------------------
 
 
-def test_a_node_of_an_older_release_gets_no_such_task():
+def test_a_node_of_an_older_release_gets_no_task_with_optional_readiness():
     world = World()
     world.nodes(current_node("old"))
     world.networks(a_network("net"))
@@ -84,7 +84,9 @@ def test_a_node_of_an_older_release_gets_no_such_task():
         ({}, TaskState.SHUTDOWN, False),
     ],
 )
-def test_a_task_fills_in_while_it_has_a_process_that_stays(world, status, desired, fills_in):
+def test_an_unready_task_may_take_clients_while_it_has_a_process_and_is_not_told_to_stop(
+    world, status, desired, fills_in
+):
     world.service(web())
     world.run()
     task = only_task(world)

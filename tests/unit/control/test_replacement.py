@@ -123,7 +123,7 @@ def with_port(name, port, **options):
 
 @pytest.mark.parametrize(("nodes", "replicas"), [(1, 1), (3, 3), (3, None)])
 @pytest.mark.parametrize("names", ["ab", "abc"])
-def test_services_pass_their_host_ports_round(names, nodes, replicas):
+def test_services_can_swap_their_host_ports_in_a_circle(names, nodes, replicas):
     world = cluster(nodes)
     for port, name in enumerate(names, 1):
         world.service(with_port(name, port, replicas=replicas))
@@ -192,7 +192,7 @@ def test_an_old_task_that_crashes_starts_again_while_the_new_version_fits_nowher
     assert images(world) == [NEW]
 
 
-def test_successors_do_not_swap_the_places_of_a_limit_for_each_node():
+def test_with_a_replica_limit_per_node_each_successor_is_placed_on_its_predecessors_node():
     options = {"replicas": 3, "update": UpdateConfig(parallelism=0)} | NEEDS["place"]
     world = cluster(3, **options)
     for node_id in ("n0", "n1"):  # the nodes now rank in another order

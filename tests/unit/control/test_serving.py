@@ -90,7 +90,9 @@ def rule_of_last(world):
     ("order", "target", "has_stand_in"),
     [("start-first", 80, True), ("start-first", 90, False), ("stop-first", 80, False)],
 )
-def test_only_an_old_task_that_takes_the_clients_stands_in(world, order, target, has_stand_in):
+def test_an_old_task_covers_for_a_new_one_only_if_it_listens_at_the_published_port(
+    world, order, target, has_stand_in
+):
     def publishing(target, image):
         port = PortConfig(target_port=target, published_port=8080, publish_mode="ingress")
         update = UpdateConfig(parallelism=1, order=order)

@@ -38,7 +38,7 @@ def started_in_slot(world: World, first: Task) -> list[Task]:
     return [task for task in tasks if task.running_at and task.id != first.id]
 
 
-def test_an_only_task_has_had_no_successor_when_its_node_continues():
+def test_a_single_replica_is_not_replaced_if_its_stalled_node_comes_back():
     world, first = start()
     stall(world, first.node_id)
     world.node_state(first.node_id, NodeState.READY)
@@ -46,7 +46,7 @@ def test_an_only_task_has_had_no_successor_when_its_node_continues():
     assert list(world.store.tasks()) == [first]
 
 
-def test_an_only_task_is_replaced_once_its_node_is_no_longer_awaited():
+def test_a_single_replica_is_replaced_once_its_node_is_silent_for_longer_than_a_stall():
     world, first = start()
     stall(world, first.node_id)
     world.node_state(first.node_id, NodeState.DOWN)

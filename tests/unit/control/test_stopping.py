@@ -242,7 +242,7 @@ def test_no_client_wakes_a_stopped_service_or_waits_for_it(world):
     assert wakes() == (True, True)
 
 
-def test_a_stopped_service_keeps_no_partner_awake(world):
+def test_a_stopped_service_does_not_keep_a_service_awake_to_which_it_has_an_affinity(world):
     create(world, a_service(), a_service("app", labels=policy(affinity="name-web")))
     policies = PolicyIndex()
     policies.update(world.store, ["web", "app"], cluster=False)

@@ -97,7 +97,7 @@ def test_a_crash_after_the_first_minute_is_left_to_the_restart_policy(world):
     assert (world.states(), world.running_images(WEB)) == (["succeeded"] * 2, [NEW])
 
 
-def test_a_monitor_time_keeps_its_meaning(world):
+def test_a_crash_after_an_explicit_monitor_period_does_not_fail_the_update(world):
     release(world, update=replace(ROLLS_BACK, monitor=5 * SECOND), atomic=True)
     for _ in range(3):
         end_task(world)
@@ -132,7 +132,7 @@ def test_a_stop_by_hand_and_the_end_of_a_one_shot_program_are_no_failures(
     assert world.images() == {WEB: OLD if fails else NEW}
 
 
-def test_a_drain_is_no_failure_and_hides_none(world):
+def test_a_drain_does_not_fail_a_new_version_but_a_crash_after_the_drain_does(world):
     release(world, update=ROLLS_BACK)
     node = world.store.node("n1")
     drained = replace(node, spec=replace(node.spec, availability=Availability.DRAIN))
@@ -236,7 +236,7 @@ def test_a_new_service_that_is_not_restarted_fails_its_deployment_at_once(world)
     assert world.history[0].message == "shop_web: exit 3, in its first minute"
 
 
-def test_a_deployment_fails_after_a_later_one_which_stays(world):
+def test_a_late_crash_fails_its_own_deployment_and_leaves_a_later_deployment_in_place(world):
     release(world, atomic=True)
     world.deploy(web(NEW), member("api"))
     end_task(world)

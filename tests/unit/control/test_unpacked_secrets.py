@@ -79,7 +79,9 @@ NFS = VolumeOptions(driver_config=Driver(options={"type": "nfs"}))
         ),
     ],
 )
-def test_only_an_archive_shares_its_path_and_only_with_a_local_volume(mount, secrets, problem):
+def test_a_secret_may_share_its_target_with_a_mount_only_as_an_archive_in_a_local_volume(
+    mount, secrets, problem
+):
     container = ContainerSpec(mounts=(replace(mount, target="/data/"),), secrets=secrets)
     problems = list(file_problems("", container))
     assert problem in str(problems)

@@ -7,7 +7,9 @@ import trio.testing
 from swarmlet.engine.read_ahead import ReadAhead
 
 
-async def test_the_rest_is_taken_from_the_engine_when_the_process_ends(nursery, autojump_clock):
+async def test_the_remaining_output_is_read_from_the_engine_at_once_when_the_process_ends(
+    nursery, autojump_clock
+):
     engine, output = trio.testing.lockstep_stream_one_way_pair()
     data, is_running, was_taken = os.urandom(2 << 20), True, trio.Event()
 

@@ -39,7 +39,9 @@ def with_driver(name="local", **options):
         (spec(mounts=[DATA, {"Type": "bind", "Source": "/srv", "Target": "/a"}]), "/srv stays"),
     ],
 )
-def test_each_limit_has_one_warning_with_a_way_out(service, text):
+def test_each_case_that_the_default_policy_cannot_protect_gets_one_warning_with_advice(
+    service, text
+):
     (warning,) = warnings(service, [])
     assert text in warning
     assert "swarmlet.volumes.policy" in warning
@@ -55,7 +57,7 @@ def test_each_limit_has_one_warning_with_a_way_out(service, text):
         with_driver(type="tmpfs", device="tmpfs"),
     ],
 )
-def test_a_service_that_loses_nothing_unasked_has_no_warning(service):
+def test_a_service_whose_data_is_safe_or_has_its_own_settings_gets_no_warning(service):
     assert not list(warnings(service, []))
 
 
@@ -69,11 +71,13 @@ def test_a_service_that_loses_nothing_unasked_has_no_warning(service):
         ("node.platform.arch==amd64", "node.platform.arch==x86_64", False),
     ],
 )
-def test_constraints_part_services_only_if_they_contradict(first, second, is_parted):
+def test_constraints_keep_services_apart_only_if_they_contradict_each_other(
+    first, second, is_parted
+):
     assert bool(conflict(spec(constraints=[first]), spec("web", constraints=[second]))) == is_parted
 
 
-def test_host_ports_and_anti_affinities_part_services():
+def test_host_ports_and_anti_affinities_keep_services_apart():
     assert conflict(spec(EndpointSpec=HOST_PORT), spec("web", EndpointSpec=HOST_PORT))
     assert conflict(spec(), spec("web", EndpointSpec=HOST_PORT, Mode=TWO))
     assert conflict(spec(), spec("web", Labels={"swarmlet.placement.anti-affinity": "db"}))

@@ -99,7 +99,7 @@ def test_an_archive_that_could_harm_a_node_or_is_damaged_is_refused(reason):
         read_archive(BAD[reason]())
 
 
-def test_only_so_many_entries_of_one_folder_can_be_placed():
+def test_a_folder_with_too_many_entries_cannot_be_placed_into_a_volume():
     files = [ArchiveEntry(("a", str(n)), EntryKind.FILE, 0o644) for n in range(MAX_PLACED + 1)]
     require_placeable([TOP, *files[1:]])
     with pytest.raises(ValueError, match='its folder "a" has 251 entries'):

@@ -458,7 +458,7 @@ async def test_idle_clients_are_probed_for_a_while_after_their_tasks_node_is_bac
     assert probes == [CLIENTS] * len(stale_flows.PROBE_PAUSES)
 
 
-async def test_servers_stay_owed_until_their_node_has_been_back_for_all_probes(
+async def test_servers_to_reset_are_remembered_until_their_node_was_reachable_for_all_probes(
     rig, nursery, autojump_clock, probes, tmp_path, monkeypatch
 ):
     async def without_thread(function, *args):  # or the clock would jump during a write
@@ -685,7 +685,9 @@ async def test_a_deleted_bridge_is_a_fault_if_it_had_containers(host, autojump_c
     assert faults(host.forwarder) == {}
 
 
-async def test_a_record_that_stays_left_out_is_a_fault(rig, rules_hold, nursery, autojump_clock):
+async def test_a_network_that_stays_out_of_the_plan_is_a_fault_until_it_is_removed(
+    rig, rules_hold, nursery, autojump_clock
+):
     await nursery.start(rig.forwarder.run)
     twin = replace(network(1), id="net2", name="twin")
     rig.forwarder.set_tables(replace(tables(), networks={"net1": network(1), "net2": twin}))

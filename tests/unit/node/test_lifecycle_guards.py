@@ -240,7 +240,9 @@ async def test_a_manager_without_state_cannot_force_a_new_cluster(manager):
 
 
 @scenario()
-async def test_nor_can_one_that_an_older_release_has_stopped_without_state(manager):
+async def test_a_manager_that_an_older_release_halted_without_state_cannot_force_a_new_cluster(
+    manager,
+):
     reason = "its state directory was replaced by a copy without the cluster's state"
     await halt(manager, reason)
     assert reason in (await manager.call("POST", "/swarm/init", FORCE)).body

@@ -88,7 +88,7 @@ def test_an_empty_log_folder_is_not_set_aside(state):
     assert (state.set_raft_aside(), state.logs_set_aside()) == (None, [])
 
 
-def test_a_damaged_member_is_set_aside_whole_and_replaces_no_earlier_one(tmp_path):
+def test_damaged_state_files_are_all_set_aside_without_overwriting_those_set_aside_before(tmp_path):
     state = StateDir(tmp_path)
     names = ("raft/log", "raft.key", "identity/node.pem", "node.json", "tasks/a", "volumes.json")
     for text in ("first", "second"):

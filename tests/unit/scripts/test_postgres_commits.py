@@ -7,16 +7,16 @@ def commit(server, sent_at, acknowledged_at):
     return Commit(0, "m1", server, sent_at, acknowledged_at)
 
 
-def test_a_commit_that_an_old_server_takes_after_its_successors_first_is_found():
+def test_a_commit_by_the_old_server_after_the_first_commit_of_the_new_one_is_detected():
     late = commit(OLD, 5, 6)
     assert by_replaced_servers([commit(OLD, 1, 2), late, commit(NEW, 3, 4)]) == [late]
 
 
-def test_an_answer_that_a_stall_has_delayed_is_no_second_server():
+def test_a_commit_whose_answer_was_only_delayed_is_not_blamed_on_a_replaced_server():
     assert by_replaced_servers([commit(NEW, 3, 4), commit(OLD, 1, 9), commit(NEW, 10, 11)]) == []
 
 
-def test_the_longest_wait_may_be_at_either_end_of_the_span_or_all_of_it():
+def test_the_longest_wait_for_a_commit_includes_both_ends_of_the_measured_period():
     commits = [commit(OLD, at, at) for at in (10, 14, 11)]
     assert longest_wait(commits, 9, 15) == 3
     assert longest_wait(commits, 0, 15) == 10

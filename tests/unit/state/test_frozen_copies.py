@@ -17,7 +17,7 @@ def store_with(stale, level):
     return store
 
 
-def test_a_struct_that_writes_all_fields_is_written_without_a_later_one():
+def test_an_older_format_omits_a_later_field_even_if_the_struct_writes_its_defaults():
     data = snapshot.snapshot_store(store_with(StaleData("n1"), formats.V0_5))()
     assert msgpack.packb({"node_id": "n1", "volumes": [], "moved_as": 0}) in data
 

@@ -22,11 +22,13 @@ def exited(task, code, seconds, *, seen_in="first", grace=10, runs_once=True) ->
 
 
 @pytest.mark.parametrize("neighbour", [exited("b", 0, -60), exited("b", 255, 0.1)])
-def test_a_service_of_an_earlier_engine_starts_again_whenever_it_ended(neighbour):
+def test_a_service_container_of_an_earlier_engine_process_restarts_whatever_its_exit_time(
+    neighbour,
+):
     assert ended_by_host([exited("db", 0, -900, runs_once=False), neighbour], NOW) == {"db", "b"}
 
 
-def test_a_neighbour_that_used_its_long_grace_period_does_not_make_an_exit_look_earlier():
+def test_a_container_with_a_long_grace_period_does_not_hide_which_others_ended_with_the_host():
     exits = [exited("done", 0, -600), exited("quick", 0, -300), exited("slow", 0, -9, grace=300)]
     assert ended_by_host(exits, NOW) == {"quick", "slow"}
 

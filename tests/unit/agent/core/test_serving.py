@@ -54,13 +54,13 @@ def test_a_task_must_listen_at_routed_ports_and_at_declared_ports_of_its_predece
         (ServingRule(routed=(80,), declared=(80, 81), inherited=(81,)), [81], DEAF),
     ],
 )
-def test_a_learned_port_keeps_no_clients_from_a_task_that_listens_where_they_are_sent(
+def test_a_task_that_listens_at_its_clients_port_does_not_wait_for_a_learned_port(
     rule, ports, unready
 ):
     assert look(new_judge(), *ports, rule=rule).unready == unready
 
 
-def test_beside_a_task_that_serves_a_port_of_the_image_is_awaited_for_a_while():
+def test_while_another_task_serves_a_new_one_waits_a_limited_time_for_the_images_ports():
     judge, rule = new_judge(), replace(RULE, inherited=(80, 9000), has_stand_in=True)
     assert look(judge, rule=rule, now=50).unready
     assert look(judge, 80, rule=rule, now=100).unready == "it does not listen at port 9000"
@@ -133,7 +133,7 @@ def test_two_failed_checks_make_a_task_unready_and_its_reason_is_seldom_updated(
     assert not judge.verdict(600).unready
 
 
-def test_a_timeout_is_reported_at_once_although_the_reason_is_not_due():
+def test_a_timeout_of_the_check_is_reported_at_once_although_other_reasons_are_throttled():
     judge = new_judge(RUNNING, has_check=True)
     for now in range(200):
         judge.see_check("no leader", now)
@@ -175,7 +175,9 @@ def test_a_new_cause_is_reported_once_even_if_the_reason_stays():
         ({"health": "unhealthy"}, TaskCause.FAILED),
     ],
 )
-def test_an_exit_is_plain_only_if_the_engine_tells_no_more(details, cause):
+def test_an_exit_has_the_plain_cause_only_if_the_engine_reports_nothing_but_its_code(
+    details, cause
+):
     container = replace(CONTAINER, state="exited", exit_code=3, **details)
     observed = ObservedTask(container=container, status=RUNNING)
     assert next_step(task(), observed, 2).status.cause is cause
@@ -252,7 +254,7 @@ def test_the_end_of_an_unhealthy_task_is_judged_like_any_other():
     assert next_step(OPTIONAL, replace(observed, host_ended=True), 2).action is TaskAction.START
 
 
-def test_after_a_reboot_such_a_task_is_reached_before_it_is_healthy():
+def test_after_a_reboot_a_task_with_optional_readiness_is_reachable_before_it_is_healthy():
     container = replace(CONTAINER, pid=8, health="starting")
     observed = ObservedTask(container=container, status=replace(RUNNING, halted=True))
     status = next_step(OPTIONAL, observed, 2).status

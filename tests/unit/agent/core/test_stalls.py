@@ -63,7 +63,7 @@ def test_a_node_is_pinged_until_the_kernel_would_report_its_next_connection():
     assert stalls.WATCH_FOR > 1 / REPORTS_PER_SECOND + ROUND
 
 
-def test_a_near_node_is_stalled_after_three_rounds_and_is_back_after_five():
+def test_a_fast_node_counts_as_stalled_after_three_missed_pings_and_as_back_after_five_answers():
     network = near(2, 3)
     network.dead = {2}
     assert network.rounds(3, 2, 3) == [set(), set(), {2}]
@@ -72,7 +72,7 @@ def test_a_near_node_is_stalled_after_three_rounds_and_is_back_after_five():
     assert network.rounds(5) == [{2}, {2}, {2}, {2}, set()]
 
 
-def test_one_connection_to_a_node_that_never_answered_is_enough():
+def test_one_connection_is_enough_to_detect_a_stall_of_a_node_that_never_answered_a_ping():
     network = Network()
     network.dead = {2}
     network.play(2)

@@ -368,7 +368,7 @@ async def test_a_new_network_can_reuse_the_subnet_of_a_removed_network(node):
     assert node.engine_networks() == {"other": "net9"}
 
 
-async def test_a_copy_gets_another_name_beside_a_network_of_compose(node):
+async def test_a_local_network_gets_another_name_if_a_network_of_compose_has_its_name(node):
     node.engine.networks["x"] = {"Id": "x", "Name": "front", "Labels": {}}
     node.send_records(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
@@ -939,7 +939,9 @@ async def test_a_task_is_not_drained_if_its_service_has_no_other_backend(node, o
     assert node.forwarder.count_calls == 0
 
 
-async def test_a_node_ends_a_long_gap_without_word_from_the_managers(node, autojump_clock):
+async def test_a_node_stops_holding_clients_for_a_missing_task_without_word_from_the_managers(
+    node, autojump_clock
+):
     def send(*, in_gap: bool, name: str = "web") -> None:
         node.send_records(FRONT, services=(ServiceRecord(id="web", name=name, in_gap=in_gap),))
 

@@ -167,7 +167,7 @@ async def test_an_http_check_without_an_answer_times_out(nursery, autojump_clock
 
 
 @pytest.mark.parametrize("labels", [{COMMAND.name: "check"}, {HTTP.name: "/ready?all"}])
-async def test_the_wording_of_a_timeout_gives_its_cause_to_older_managers(
+async def test_older_managers_can_tell_a_timeout_of_the_check_from_the_text_of_the_status(
     nursery, autojump_clock, monkeypatch, labels
 ):
     """While a manager runs 0.4, the cause is not stored, and budgets have only this text."""

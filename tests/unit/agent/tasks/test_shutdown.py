@@ -25,7 +25,9 @@ def runs(fake, assignment) -> bool:
 
 @pytest.mark.parametrize("code", [0, 1, 137])
 @pytest.mark.parametrize("kind", ["any", "on-failure", "none", "job"])
-async def test_a_task_that_was_stopped_for_the_host_runs_again(fake, directory, kind, code):
+async def test_a_task_that_was_stopped_for_a_shutdown_of_the_host_runs_again(
+    fake, directory, kind, code
+):
     """No manager answers after the boot, and the engine's records are of no help."""
     assignment = replace(task(), job=True) if kind == "job" else with_condition(task(), kind)
     async with running(fake.socket_path, directory / "state") as rig:

@@ -67,7 +67,9 @@ def change(path):
         (lambda path: change(path.with_name("b")), {"b": "2"}, {"b": "data"}, ["b"]),
     ],
 )
-def test_what_a_program_has_changed_made_or_deleted_stays(volume, program, then, left, conflicts):
+def test_files_that_a_program_has_changed_created_or_deleted_are_left_as_they_are(
+    volume, program, then, left, conflicts
+):
     place(volume, {"a": "1"})
     program(volume / "a")
     for _ in range(2):  # the user is told until it is put right
@@ -84,7 +86,9 @@ def test_what_a_program_has_changed_made_or_deleted_stays(volume, program, then,
         ("a.db", {"a.db": "1", "a.db-journal": "2"}, ["a.db-journal"]),
     ],
 )
-def test_a_database_is_never_mixed_with_that_of_a_local_run(volume, written, then, conflicts):
+def test_the_files_of_a_sent_database_are_never_mixed_with_those_that_a_task_has_written(
+    volume, written, then, conflicts
+):
     place(volume, {"a.db": "1"})
     change(volume / written)
     before = files_in(volume)
@@ -160,7 +164,7 @@ def test_files_that_were_there_before_any_archive_are_data(volume):
     assert details(volume)[0] == 0
 
 
-def test_an_old_task_that_restarts_in_an_update_leaves_the_new_files_but_a_rollback_not(volume):
+def test_a_rollback_brings_the_old_files_back_but_an_old_task_that_restarts_does_not(volume):
     old, new = {"a": "1"}, {"a": "2", "b": "2"}
     place(volume, old, by="web.1")
     place(volume, old, by="worker.1", in_use=True)
@@ -178,7 +182,7 @@ def test_an_old_task_does_not_take_back_a_new_mode(volume):
     assert details(volume / "run") == (501, 0o755)
 
 
-def test_a_task_that_starts_alone_gets_its_own_files(volume):
+def test_a_task_gets_its_own_version_of_the_files_if_no_other_task_uses_the_volume(volume):
     place(volume, {"a": "1"}, by="web.1")
     place(volume, {"a": "2"}, by="removed.1", in_use=True)
     place(volume, {"a": "1"}, by="web.1")
@@ -210,7 +214,7 @@ def test_a_crash_halfway_is_made_good_by_the_next_start(volume, monkeypatch):
     assert files_in(volume) == {"a": "2", "b": "2"}
 
 
-def test_a_single_file_shares_its_record_with_its_folder_and_returns_if_it_is_deleted(volume):
+def test_a_file_placed_alone_is_updated_with_its_folder_and_restored_if_it_is_deleted(volume):
     place(volume, "1", at="conf/a")
     assert not place(volume, {"conf": {"a": "2"}}, by="other.1")
     assert files_in(volume) == {"conf": {"a": "2"}}
@@ -219,7 +223,7 @@ def test_a_single_file_shares_its_record_with_its_folder_and_returns_if_it_is_de
     assert files_in(volume) == {"conf": {"a": "1"}}
 
 
-def test_the_largest_folder_fits_its_record_beside_that_of_many_services(volume):
+def test_a_folder_with_the_most_files_allowed_can_be_placed_by_many_replicas(volume):
     files = {str(number): "" for number in range(MAX_PLACED)}
     for number in range(40):
         place(volume, files, by=f"web.{number}")

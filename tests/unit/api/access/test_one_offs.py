@@ -52,12 +52,16 @@ async def test_a_service_beyond_the_grants_has_neither_one_offs_nor_forwarded_po
 
 
 @pytest.mark.parametrize("body", [{"Image": "bank_web:1"}, {"Image": "a", "Privileged": True}])
-async def test_tools_have_neither_a_foreign_image_nor_privileges(api, ids, offered, body):
+async def test_a_deployers_debug_container_gets_neither_a_foreign_image_nor_privileges(
+    api, ids, offered, body
+):
     assert (await post(api, tools(ids), body)).status == 403
     assert offered() == []
 
 
-async def test_no_tools_run_beside_a_task_beyond_the_grants(api, backend, ids, offered):
+async def test_a_deployer_gets_no_debug_container_beside_a_task_that_exceeds_its_grants(
+    api, backend, ids, offered
+):
     task = backend.store.task(tools(ids).split("/")[-2])
     mounts = (Mount(type="bind", source="/srv", target="/srv"),)
     spec = replace(task.spec, container_spec=replace(task.spec.container, mounts=mounts))
@@ -107,11 +111,11 @@ async def test_a_deployers_one_off_runs_on_a_manager_only_beside_its_service(
     assert (await post(api, RUN, {"Slot": on_manager}, LOCAL_ADMIN)).message == "it is lost"
 
 
-async def test_the_start_of_a_services_id_names_no_service(api, ids):
+async def test_a_prefix_of_a_services_id_is_not_accepted_for_a_one_off(api, ids):
     assert (await post(api, f"/swarmlet/services/{ids['shop_web'][:-1]}/run", {})).status == 404
 
 
-async def test_a_client_that_only_deploys_runs_nothing(api, ids):
+async def test_a_deploy_only_client_cannot_run_one_offs(api, ids):
     reply = await post(api, RUN, {}, replace(DEPLOYER, deploy_only=True))
     assert (reply.status, "may only deploy" in reply.message) == (403, True)
 
@@ -155,7 +159,7 @@ async def test_a_one_off_with_another_template_changes_no_service(api, backend, 
         ),
     ],
 )
-async def test_another_template_is_refused_as_in_an_update(
+async def test_the_task_template_of_a_one_off_is_refused_for_the_same_reasons_as_an_update(
     api, ids, offered, *, caller, container, status
 ):
     body = {"TaskTemplate": {"ContainerSpec": {"Image": "busybox"} | container}}

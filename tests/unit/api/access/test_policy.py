@@ -500,7 +500,7 @@ async def test_a_deployer_needs_no_grant_for_its_volumes_in_the_clusters_backups
 
 
 @pytest.mark.parametrize("body", [{}, {"Name": "shop_old"}])
-async def test_the_clusters_backups_give_a_deployer_no_volume_that_was_saved_with_its_own(
+async def test_a_deployer_cannot_restore_a_foreign_volume_that_shares_a_backup_with_its_own(
     shop, cluster_backups, volumes, body, monkeypatch
 ):
     monkeypatch.setattr(f"{OPERATIONS}._locate", vacant)

@@ -121,7 +121,9 @@ async def test_no_stack_can_share_names_of_volumes_or_images_with_a_pattern(prev
     assert "overlaps" in (await create(api, "deployer", "qa-*", name="new")).message
 
 
-async def test_a_pattern_gets_an_admins_existing_stack_only_if_that_is_named(previews, api):
+async def test_a_pattern_that_matches_an_admins_stack_is_refused_unless_that_stack_is_named_too(
+    previews, api
+):
     await previews.deploy("qa-db", by=LOCAL_ADMIN)
     assert "stack qa-db" in (await create(api, "deployer", "qa-*", name="new")).message
     assert (await create(api, "deployer", "qa-*", "qa-db", name="new")).status == 201
@@ -208,7 +210,7 @@ async def test_a_removed_branch_keeps_its_place_for_backups(previews):
     assert not Owners(previews.store).is_contested("pr-1", BACKUP, "/srv/one")
 
 
-async def test_a_branch_gets_no_name_that_an_outside_stack_had_or_another_was_granted(previews):
+async def test_a_branch_cannot_take_a_host_name_that_another_stack_had_or_was_granted(previews):
     await previews.grant("pr-*", host="*.pv.test")
     await previews.grant("pr-main", host="main.pv.test")
     await previews.deploy("blog", route("blog.pv.test"), by=LOCAL_ADMIN)
@@ -226,7 +228,7 @@ async def test_a_stack_keeps_its_name_below_a_later_wildcard_route(previews, gra
     assert "another stack has" in await previews.refused("shop", route("new.a.pv.test"), by=SHOP)
 
 
-async def test_only_a_wildcard_route_of_another_grantee_shuts_out_new_branches(previews):
+async def test_another_stacks_wildcard_route_blocks_new_branches_only_if_it_was_granted(previews):
     await previews.grant("pr-*", host="*.pv.test")
     await previews.deploy("blog", route("*.pv.test"), by=LOCAL_ADMIN)
     await previews.deploy("pr-1", route("pr-1.pv.test"))
@@ -311,7 +313,9 @@ async def test_scaling_autoscaling_and_one_offs_count_all_branches(previews):
     assert any(quota.one_off_denials(StackScope(previews.store, "pr-1")))
 
 
-async def test_a_client_of_one_branch_sees_how_much_all_use_of_the_quota(previews):
+async def test_a_client_of_one_branch_sees_how_much_of_the_quota_all_branches_use_together(
+    previews,
+):
     await previews.grant("pr-*", cpus="3")
     await previews.grant("pr-2", port="80")
     await previews.grant("qa-*", port="80")

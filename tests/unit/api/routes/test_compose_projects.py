@@ -105,7 +105,9 @@ async def test_dockers_client_is_refused_too_and_creates_nothing(api, node):
         (container() | {"Labels": {PROJECT_LABEL: "shop"}}, False),
     ],
 )
-async def test_only_containers_that_the_project_still_uses_count(api, node, other, is_refused):
+async def test_only_containers_that_the_compose_project_still_uses_block_a_service(
+    api, node, other, is_refused
+):
     node["containers"] = [other]
     assert bool(await refusal(api, service("shop", volume("shop")))) == is_refused
 
@@ -125,7 +127,7 @@ async def test_a_port_of_a_running_project_is_not_taken_under_any_name(api, node
         assert not await refusal(api, service("trial", port=5432, labels=labels))
 
 
-async def test_only_an_ordinary_stack_takes_the_volumes_that_compose_down_has_left(api, node):
+async def test_volumes_left_by_compose_down_are_refused_to_a_stack_deployed_as_compose(api, node):
     node["containers"] = []
     node["volumes"] = [{"Name": "shop_data", "Labels": {PROJECT_LABEL: "shop"}}]
     as_compose = service("shop", volume("shop"), labels={AS_COMPOSE_LABEL: "true"})

@@ -242,7 +242,9 @@ async def test_a_network_name_cannot_be_used_twice(api, engine):
     )
 
 
-async def test_a_local_network_of_compose_or_of_an_import_does_not_hold_its_name(api, engine):
+async def test_an_overlay_may_have_the_name_of_a_local_network_of_compose_or_of_an_import(
+    api, engine
+):
     of_compose = engine_network("shop_default") | {"Labels": {"com.docker.compose.project": "shop"}}
     has(engine, of_compose, engine_network("proxy"))
     for name, query in (("shop_default", ""), ("proxy", "?besideLocal=1")):

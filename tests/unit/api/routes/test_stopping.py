@@ -29,7 +29,7 @@ async def test_a_stop_is_shown_and_changes_neither_version_nor_history(api):
     assert await get(api, "/swarmlet/services/web/history") == history
 
 
-async def test_a_change_warns_and_lets_dockers_client_return(api):
+async def test_updating_a_stopped_service_warns_and_shows_the_update_as_completed(api):
     await create(api)
     await post(api, "stop")
     reply = await update(api, "web", spec(TaskTemplate=template(Image="two")))

@@ -790,7 +790,9 @@ async def test_insert_defaults_fills_in_unset_fields(api):
     assert full["Spec"]["EndpointSpec"] == {"Mode": "vip"}
 
 
-async def test_defaults_that_a_client_sends_back_set_no_monitor(api, backend):
+async def test_a_default_monitor_period_that_a_client_sends_back_does_not_count_as_set(
+    api, backend
+):
     await create(api)
     for _ in range(2):
         shown = (await get(api, "/services/web?insertDefaults=true"))["Spec"]
@@ -801,7 +803,9 @@ async def test_defaults_that_a_client_sends_back_set_no_monitor(api, backend):
     assert not trial.applies_to(service(backend).spec)
 
 
-async def test_own_update_settings_beside_sent_back_defaults_set_no_monitor(api, backend):
+async def test_changing_other_update_settings_does_not_make_the_default_monitor_count_as_set(
+    api, backend
+):
     await create(api)
     for own in ({"UpdateConfig": {"FailureAction": "rollback"}}, {}):
         shown = (await get(api, "/services/web?insertDefaults=true"))["Spec"]

@@ -139,7 +139,7 @@ def test_an_upgrade_stops_for_new_problems_and_for_failed_essential_checks():
     assert [problem.check for problem in problems] == ["firewall", "engine"]
 
 
-def test_the_start_of_an_id_names_the_node_to_replace_only_if_no_other_id_starts_so():
+def test_an_id_prefix_selects_the_node_to_replace_only_if_it_is_unique():
     lost = [ClusterNode(f"id-{name}-0", name, is_ready=False) for name in ("w1", "w2")]
     assert plan.find_replaced("id-w2", NodeFacts(), lost) == lost[1]
     with pytest.raises(NotFound, match="2 nodes have the name id-w"):

@@ -18,7 +18,7 @@ def test_two_workers_behind_nat_are_not_expected_to_reach_each_other():
     assert _routes(nodes, "abc") == {"aa", "ab", "ac", "ba", "bb", "ca", "cc"}
 
 
-def test_each_node_of_a_large_cluster_is_an_entry_and_a_target_of_a_few_others():
+def test_in_a_large_cluster_each_node_is_checked_against_only_a_few_others_in_both_directions():
     nodes = [ClusterNode(str(number), "") for number in range(100)]
     paths = traffic.choose_paths(nodes, {node.id for node in nodes})
     across = [path for path in paths if path.entry != path.target]

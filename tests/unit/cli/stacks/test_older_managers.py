@@ -92,7 +92,7 @@ services:
 """
 
 
-def test_of_warnings_without_a_cause_only_the_copy_of_the_files_own_is_skipped(api, cli):
+def test_an_older_managers_warning_is_skipped_only_if_the_file_has_already_caused_it(api, cli):
     line = (
         "warning: stdin:5:67: services.web.deploy.restart_policy.window: "
         "the limit of 3 restarts is never reached: "

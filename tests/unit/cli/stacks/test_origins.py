@@ -44,7 +44,7 @@ def test_service_depends_on_the_variables_that_make_a_difference_to_it(tmp_path)
         ("a.yml a.swarmlet.yml", "b.yaml b.swarmlet.yaml", ""),
     ],
 )
-def test_renamed_file_is_not_missing_but_an_override_replaces_no_other_kind_of_file(
+def test_a_renamed_file_is_not_reported_missing_but_one_replaced_by_an_override_is(
     earlier, now, missing
 ):
     choice = FileChoice(now.split(), is_default=False, at_hand=earlier.split())
@@ -52,7 +52,7 @@ def test_renamed_file_is_not_missing_but_an_override_replaces_no_other_kind_of_f
 
 
 @pytest.mark.parametrize("at_hand", [[], ["production.yml"]])
-def test_without_the_option_f_an_unread_file_is_missing_only_if_the_folder_has_it(at_hand):
+def test_with_default_files_an_earlier_file_is_reported_missing_only_if_it_still_exists(at_hand):
     choice = FileChoice(["compose.yml"], is_default=True, at_hand=at_hand)
     assert missing_files(Origin(files=("production.yml",)), choice) == at_hand
 

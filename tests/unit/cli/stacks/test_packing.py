@@ -13,7 +13,7 @@ def packed(path, *without: str, is_placed: bool = False) -> bytes:
     return pack_path(str(path), without, is_placed=is_placed)
 
 
-def test_a_folder_travels_with_modes_links_and_what_is_empty(tmp_path):
+def test_a_packed_folder_keeps_modes_links_and_empty_files_and_folders(tmp_path):
     (tmp_path / "empty").mkdir(0o700)
     (tmp_path / "nothing").touch(0o600)
     (tmp_path / "run").write_bytes(b"\x7fELF\0\xff")

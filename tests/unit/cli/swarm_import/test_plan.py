@@ -291,7 +291,7 @@ def test_a_disk_without_room_for_an_undo_is_reported(free):
         ({1: "a", 3: "b"}, "bbb", True, "abb"),
     ],
 )
-def test_a_slot_returns_to_where_its_data_came_from_or_with_old_data_to_where_it_ran(
+def test_an_undo_puts_a_slot_on_the_node_its_data_came_from_or_with_old_data_where_it_ran(
     ran_on, taken_from, old_data, expected
 ):
     source = "d1" if len(taken_from) == 1 else "d{{.Task.Slot}}"

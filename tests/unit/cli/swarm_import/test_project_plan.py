@@ -99,7 +99,7 @@ def test_a_container_that_differs_from_the_files_is_refused_and_no_value_is_show
     assert not refusals(plan(db, container(runs=False, **actual)))
 
 
-def test_what_the_image_and_the_engine_add_is_no_difference():
+def test_settings_added_by_the_image_or_the_engine_do_not_count_as_differing_from_the_files():
     db = spec(Command=["sh"], Env=["KEY=1", "UNSET"], Labels={"swarmlet.ready.optional": "true"})
     actual = {"Entrypoint": ["sh"], "Cmd": None, "Env": ["VERSION=1", "KEY=1", "HTTP_PROXY=x"]}
     assert not plan(db, container(**actual)).findings
@@ -152,7 +152,7 @@ def test_a_node_without_room_is_refused():
     assert "it needs 100B, and has 99B free" in refusals(result)
 
 
-def test_a_writer_that_stays_behind_is_refused():
+def test_the_import_is_refused_if_a_container_that_is_not_imported_writes_to_the_data():
     given = (spec(VOLUME), container("db", VOLUME))
     foreign = {"Id": "f", "Names": ["/backup"], "Mounts": [{"Name": "data", "RW": True}]}
     result = plan(*given, old=HAS_DATA | {"containers": [foreign]})
@@ -208,7 +208,7 @@ def test_a_container_is_known_by_its_own_name_and_its_state_before_the_import():
     assert (parsed.name, parsed.before.runs, parsed.runs_now) == ("shop-db-1", True, False)
 
 
-def test_the_files_are_those_of_the_up_that_had_most():
+def test_the_compose_files_are_taken_from_the_container_that_names_most_of_them():
     folder = {"project.working_dir": "/srv/shop"}
     origin = origin_of(
         container(labels=folder | {"project.config_files": files})

@@ -49,7 +49,7 @@ def test_uninstall_takes_away_what_install_has_made(cli, machine):
     assert list(places.unit.parent.iterdir()) == []
 
 
-def test_the_program_is_on_disk_before_the_unit_and_all_else_before_the_start(
+def test_install_syncs_the_program_before_writing_the_unit_and_everything_before_the_start(
     cli, machine, monkeypatch
 ):
     def sync():

@@ -43,7 +43,7 @@ def test_output_errors_and_exit_status_are_those_of_the_command(commands, tmp_pa
     assert commands.config["Tty"] is False
 
 
-def test_a_program_that_is_missing_leads_to_another_image(commands, tmp_path):
+def test_exec_suggests_another_image_if_the_task_lacks_the_program(commands, tmp_path):
     status, _, errors = _run(tmp_path, "web", "sh", "-c", "no-such-program")
     assert status == 127
     assert b"swarmlet exec --image busybox web" in errors

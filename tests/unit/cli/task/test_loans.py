@@ -100,7 +100,7 @@ def test_no_link_or_name_from_a_container_removes_files_or_leaves_the_folder(len
     assert not list(here.parent.glob("**/escaped"))
 
 
-def test_a_container_writes_no_marks(lent):
+def test_files_that_come_back_from_a_container_cannot_overwrite_the_data_marks(lent):
     loan, here, _ = lent
     loan.take_back(headers(f"backup/{DATA_MARKS}>.."))
     assert not (here / DATA_MARKS).exists()

@@ -49,14 +49,14 @@ def test_the_first_backup_is_due_at_once_and_the_next_on_the_schedule(world):
     assert waits(world) == DAY - world.now % DAY
 
 
-def test_a_change_is_saved_soon_but_not_at_each_moment(world):
+def test_a_change_is_backed_up_soon_but_with_a_minimum_gap_between_backups(world):
     note(world, saved_at=world.now)
     assert 0 < waits(world, has_changed=True) <= timing.MIN_GAP
     world.pass_time(30)
     assert waits(world, has_changed=True) == 0
 
 
-def test_failures_are_retried_ever_later_but_a_user_does_not_wait(world):
+def test_failed_backups_are_retried_with_backoff_but_a_users_request_runs_at_once(world):
     note(world, failures=99, failed_at=world.now, error="no route")
     assert timing.MAX_RETRY - SECOND <= waits(world, has_changed=True) <= timing.MAX_RETRY
     world.ok(RequestClusterBackup(number=1))
@@ -112,7 +112,7 @@ def expired_states(settings, times, by_hand=()):
     return [int(ident) for ident in timing.expired(settings, states, times[-1])]
 
 
-def test_by_default_the_states_of_48_hours_stay_and_one_by_hand_for_a_week():
+def test_by_default_state_backups_are_kept_for_48_hours_and_manual_ones_for_a_week():
     hours = [hour * DAY // 24 for hour in range(24 * 10)]
     kept = set(range(len(hours))) - set(expired_states(BACKUPS, hours, by_hand={60, 80}))
     assert kept >= {80, *range(192, 240)}
@@ -120,7 +120,7 @@ def test_by_default_the_states_of_48_hours_stay_and_one_by_hand_for_a_week():
     assert 200 in expired_states(replace(BACKUPS, is_keep_set=True), hours, by_hand={200})
 
 
-def test_secrets_and_services_are_changes_but_autoscaling_is_none(world):
+def test_changes_of_secrets_and_services_call_for_a_backup_but_autoscaling_does_not(world):
     digests = [contents.digest(world.store)]
     world.secrets(a_secret())
     digests.append(contents.digest(world.store))

@@ -59,7 +59,7 @@ def test_a_node_gets_the_key_of_the_volumes_and_never_the_admins_password(world)
     assert (request.secret, request.repository_id) == (BACKUPS.volumes_secret, "v")
 
 
-def test_the_key_goes_to_no_other_place(world):
+def test_the_clusters_backup_password_is_never_used_for_another_repository(world):
     deploy(world)
     spec = settings.backup_spec(world.store, world.group(), {})
     assert node_requests.secret_of(world.store, replace(spec, repository="/elsewhere")) == b""
@@ -73,7 +73,7 @@ def test_the_view_of_a_deployer_or_a_viewer_has_neither_password(world, role):
     assert (shown.place, shown.secret, shown.volumes_secret) == ("/place", b"", b"")
 
 
-def test_a_place_of_its_own_replaces_all_the_clusters_settings(world):
+def test_a_service_with_its_own_repository_inherits_none_of_the_clusters_backup_settings(world):
     world.secrets(a_secret("key"))
     deploy(world, backup_to="/own", backup_secret="key")
     wait(world, HOUR)
@@ -183,7 +183,7 @@ def test_a_series_of_backups_begins_anew_with_the_clusters_repository(world):
         ({"volumes_policy": "none", "volumes_copies": "2"}, False),
     ],
 )
-def test_opting_out_goes_with_every_setting_that_asks_for_no_backup(labels, is_valid):
+def test_opting_out_of_backups_is_valid_only_with_settings_that_ask_for_no_backup(labels, is_valid):
     spec = with_volumes("web", "data", backup_to="none", **labels).spec
     assert (not list(service_labels.problems(spec))) == is_valid
 

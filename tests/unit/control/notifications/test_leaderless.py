@@ -30,11 +30,11 @@ def problem_of(world, voters=ALONE):
     return leaderless.problem_of(world.store, world.store.node("m1"), voters, world.now)
 
 
-def test_no_advice_splits_a_cluster_from_which_the_manager_is_only_cut_off(world):
+def test_a_manager_that_may_only_be_cut_off_does_not_advise_forcing_a_new_cluster(world):
     assert "force" not in problem_of(world).advice
 
 
-def test_managers_that_answer_are_not_to_be_started(world):
+def test_a_leaderless_manager_that_reaches_a_majority_advises_running_doctor(world):
     problem = problem_of(world, ALONE | {"m2": True})
     assert problem.reason.startswith("it reaches 2 of 3 managers, but follows none")
     assert "doctor" in problem.advice
@@ -52,7 +52,7 @@ def test_work_on_one_manager_does_not_hide_the_failure_of_another(world, targets
     assert leaderless.is_planned(world.store, problem_of(world), ALONE, world.now) is is_planned
 
 
-def test_managers_that_all_answer_are_no_planned_work(world):
+def test_a_missing_leader_does_not_count_as_planned_work_if_all_managers_answer(world):
     voters = dict.fromkeys(ALONE, True)
     assert not leaderless.is_planned(world.store, problem_of(world, voters), voters, world.now)
 
@@ -63,6 +63,6 @@ def test_the_leader_learns_of_the_problem_once_and_without_a_second_message(worl
     assert leaderless.hand_over(world.store, problem_of(world)) is None
 
 
-def test_a_manager_that_does_not_know_the_kind_never_gets_it(world):
+def test_the_leaderless_problem_is_not_stored_while_an_older_manager_could_not_read_it(world):
     world.store.format = formats.V0_3
     assert leaderless.hand_over(world.store, problem_of(world)) is None

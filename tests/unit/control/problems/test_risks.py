@@ -126,7 +126,7 @@ def test_backups_count_once_they_are_made_and_until_they_are_disabled():
     assert risk.advice == "swarmlet backup enable PLACE"
 
 
-def test_backups_of_volumes_do_not_pass_for_one_of_the_secrets():
+def test_secrets_and_stacks_are_reported_without_backup_although_volumes_have_backups():
     world = cluster()
     world.nodes(a_node("m1", role=Role.MANAGER))
     world.secrets(a_secret())
@@ -188,7 +188,7 @@ def test_the_advised_copies_end_the_risk_and_keep_the_policy():
     )
 
 
-def test_the_risk_of_one_disk_names_the_setting_for_a_postgres():
+def test_the_single_disk_risk_of_a_postgres_advises_the_database_setting():
     world = cluster()
     made = service("db")
     template = made.spec.task_template
@@ -234,7 +234,7 @@ def test_a_service_is_not_advised_away_from_the_folders_of_its_node(node, mount)
     ],
     ids=["one copy is chosen", "cache", "member of clustered software"],
 )
-def test_a_services_own_choice_is_no_risk_of_its_disk(labels):
+def test_no_disk_risk_is_reported_for_a_service_whose_labels_have_accepted_it(labels):
     world = cluster()
     deploy(world, labelled(service("db"), labels))
     assert not {"one-disk", "unmanaged-data"} & risks(world).keys()
@@ -356,7 +356,7 @@ def with_receivers(*forms, url="https://monitor.test/"):
         (("slack", "heartbeat"), []),
     ],
 )
-def test_only_a_heartbeat_tells_of_a_dead_cluster(forms, kinds):
+def test_only_a_heartbeat_counts_as_protection_against_an_unnoticed_dead_cluster(forms, kinds):
     assert list(risks(with_receivers(*forms)))[1:] == kinds
 
 

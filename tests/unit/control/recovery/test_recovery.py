@@ -77,7 +77,7 @@ def test_a_stack_waits_for_its_own_data_and_for_no_other():
     assert (world.runs(), problems(world)) == ({"blog", "db", "web"}, {})
 
 
-def test_what_a_user_had_stopped_stays_so_but_gets_its_data():
+def test_a_service_that_a_user_had_stopped_stays_stopped_but_gets_its_data_back():
     world = backed_up()
     world.ok(commands.SetStopped(id="db", is_stopped=True))
     world.recover()
@@ -340,7 +340,7 @@ def test_a_second_run_replaces_no_data_not_even_that_of_a_node_that_was_lost_sin
     assert world.data() == {"x": (0, 1)}
 
 
-def test_a_second_loss_takes_over_what_the_first_recovery_has_left():
+def test_a_second_recovery_restores_the_volumes_that_the_first_has_not_restored():
     world = backed_up(changed(with_volumes("db", "data"), constraints=("node.id==n2",)))
     world.recover()
     assert not world.runs()

@@ -153,7 +153,7 @@ def test_no_copy_is_used_while_the_repository_cannot_say_whether_it_has_a_later_
     assert not world.runs()
 
 
-def test_what_an_operation_has_left_on_a_survivor_is_no_copy():
+def test_a_snapshot_left_on_a_survivor_by_an_operation_is_not_used_as_a_copy():
     world = written_since_backup()
     world.disks["n2"].snapshots["data", 1] = ("a fetched backup of last year",)
     world.copied_at = world.now + 1
@@ -162,7 +162,7 @@ def test_what_an_operation_has_left_on_a_survivor_is_no_copy():
     assert world.data() == {"n2+": (0,)}
 
 
-def test_a_databases_copy_is_used_though_the_saved_state_and_an_old_volume_speak_against_it():
+def test_a_survivors_database_copy_is_used_although_it_is_unrecorded_and_beside_an_old_volume():
     world = written_since_backup()
     world.disks["n2"].snapshots["data", 1] = (0, 1)
     world.disks["n2"].volumes["data"] = ("of long ago",)
@@ -183,7 +183,7 @@ def test_a_person_chooses_if_a_machine_with_the_data_was_in_no_cluster():
     assert "swarmlet volume move data host-n1 --from host-n1" in chore
 
 
-def test_a_rehearsal_tries_the_backup_whatever_its_machine_has():
+def test_a_rehearsal_restores_the_backup_even_if_its_machine_has_newer_data():
     world = written_since_backup()
     world.ok(rehearse(world.store))
     world.save_state()
@@ -258,7 +258,9 @@ def test_a_service_stays_stopped_if_one_of_its_replicas_had_its_data_on_a_lost_m
 
 
 @pytest.mark.parametrize(("later", "primary"), [(1, "n2+"), (0, None)])
-def test_of_two_survivors_with_the_volume_the_higher_stamp_wins_or_else_a_person(later, primary):
+def test_of_two_survivors_the_one_with_the_higher_stamp_wins_and_a_tie_needs_a_person(
+    later, primary
+):
     """It has failed over from n1 to n2 since the state was saved."""
     world = written_since_backup()
     world.disks["n2"].volumes["data"] = (0, 1, "after the failover")

@@ -242,7 +242,7 @@ def test_update_of_a_sidecar_does_not_wait_for_a_group_on_a_down_node(world):
     ]
 
 
-def test_a_group_in_which_a_sidecars_update_fails_does_not_take_the_turns_of_the_others(world):
+def test_a_sidecar_update_that_fails_in_one_group_still_reaches_the_other_groups(world):
     update = UpdateConfig(parallelism=1, failure_action="continue")
     options = {"update": update, "restart": RestartPolicy(delay=0)}
     start(world, sidecar(**options), a_service())

@@ -38,7 +38,7 @@ def test_a_service_goes_back_only_when_its_dependency_has(first_labels):
     assert (world.images(), world.states()[-1]) == (FIRST, "succeeded")
 
 
-def test_a_dependency_that_fails_leaves_no_mix_and_no_advice_to_undo_the_rollback():
+def test_a_rollback_restores_all_services_although_a_dependency_fails():
     world = rolling_back(TaskState.FAILED)
     assert (world.images(), world.states()[-1]) == (FIRST, "failed")
     advice = _way_out_of_pause(world.store, world.named("shop_db"))
@@ -123,7 +123,7 @@ def test_scaling_does_not_take_a_service_out_of_a_rollback():
     assert (world.images()["shop_mail"], world.states()[2:]) == ("app:1", ["succeeded"])
 
 
-def test_dockers_deployment_wins_whole_over_a_rollback_also_with_unchanged_services():
+def test_a_deployment_by_dockers_client_replaces_a_running_rollback_for_all_its_services():
     world = waiting_for_db()
     file = {"shop_app": "app:2", "shop_db": "db:2", "shop_mail": "app:3", "shop_cache": "app:1"}
     for name, image in file.items():

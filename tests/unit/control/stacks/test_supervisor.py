@@ -182,7 +182,7 @@ def test_a_rollback_also_undoes_the_deployment_that_the_failed_one_interrupted(w
         (True, {}, "app:1"),
     ],
 )
-def test_a_rollback_undoes_an_old_unfinished_deployment_only_if_atomic_without_steps(
+def test_a_rollback_also_undoes_an_old_unfinished_deployment_only_if_atomic_and_not_in_steps(
     world, atomic, labels, worker
 ):
     world.fates["hangs"] = TaskState.STARTING

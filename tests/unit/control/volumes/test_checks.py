@@ -70,7 +70,7 @@ def saved(world, name="data"):
 # --- checks ---------------------------------------------------------------------------------------
 
 
-def test_a_shared_repository_is_checked_once_a_day_and_each_check_reads_the_next_share(world):
+def test_a_shared_repository_is_checked_daily_and_each_check_reads_another_part_of_the_data(world):
     wait(world, DAY - HOUR)
     assert world.orders == []
     for _ in range(3):
@@ -122,7 +122,7 @@ def test_a_backup_that_is_damaged_from_the_start_is_named_before_the_next_check(
     assert check.is_lost("new")
 
 
-def test_a_repository_is_still_one_after_a_volume_without_a_record_is_restored_from_it(world):
+def test_restoring_a_volume_without_a_backup_record_does_not_list_its_repository_twice(world):
     before = health.repositories(world.store)
     world.ok(operations.write(replace(world.group(), backups=())))
     backup = usual_backup_spec(world.store, world.group())
@@ -235,7 +235,7 @@ def test_a_backup_that_has_vanished_is_a_problem_for_a_day(world):
     assert checks.usual_check(world.store, world.group()).given_up == ("gone",)
 
 
-def test_a_check_gives_way_to_a_users_request_and_is_made_up(world):
+def test_a_check_gives_way_to_a_users_request_and_runs_again_later(world):
     world.hanging = {Kind.CHECK}
     wait(world, DAY)
     ask(world, Kind.BACKUP)
@@ -327,7 +327,7 @@ def test_the_locks_of_a_node_count_as_abandoned_for_an_hour_after_it_is_down_or_
 # --- what is made up ------------------------------------------------------------------------------
 
 
-def test_a_failed_backup_by_hand_stays_a_problem_and_is_made_up_as_one_by_hand(world):
+def test_a_failed_manual_backup_is_a_problem_and_is_retried_as_a_manual_backup(world):
     world.failing = {Kind.BACKUP}
     ask(world, Kind.BACKUP)
     wait(world, 2 * HOUR)
@@ -338,7 +338,7 @@ def test_a_failed_backup_by_hand_stays_a_problem_and_is_made_up_as_one_by_hand(w
     assert (listed_reasons(world), world.group().owed_since) == ([], 0)
 
 
-def test_a_failed_backup_to_another_place_is_not_made_up(world):
+def test_a_failed_backup_to_another_repository_is_not_retried(world):
     world.failing = {Kind.BACKUP}
     ask(world, Kind.BACKUP, repository="/elsewhere.tar", secret_id="")
     world.failing = set()
@@ -346,7 +346,7 @@ def test_a_failed_backup_to_another_place_is_not_made_up(world):
     assert len(saved(world)) == 1
 
 
-def test_a_user_can_cancel_the_backup_that_a_volume_owes(world):
+def test_a_user_can_cancel_the_pending_backup_of_a_volume(world):
     world.failing = {Kind.BACKUP}
     ask(world, Kind.BACKUP)
     world.ok(operations.write(user_requests.cancel(world.group(), world.now)))

@@ -126,7 +126,7 @@ def test_a_copy_that_is_not_known_to_be_complete_never_takes_over_by_itself():
     assert "it is not known to have all commits" in problems(world)
 
 
-def test_a_lost_receiver_gets_a_new_term_which_a_late_report_cannot_complete():
+def test_a_late_report_cannot_mark_a_copy_complete_after_its_receiver_was_lost():
     world = protected()
     old, sent = copy(world).term, order(world)
     report(world, required=[old], lost=[old])
@@ -149,7 +149,7 @@ def test_a_new_snapshot_keeps_a_copy_complete():
     assert (copy(world).term, copy(world).is_complete) == (before.term, True)
 
 
-def test_a_receiver_that_keeps_failing_gets_a_new_snapshot_but_not_one_after_the_other():
+def test_a_copy_whose_receiver_keeps_failing_gets_a_new_snapshot_after_a_delay():
     world = deployed()
     report(world)
     before = copy(world)
@@ -163,7 +163,7 @@ def test_a_receiver_that_keeps_failing_gets_a_new_snapshot_but_not_one_after_the
 
 
 @pytest.mark.parametrize("how", ["down", "drained"])
-def test_another_node_takes_the_copy_of_one_that_cannot_have_it(how):
+def test_the_copy_moves_to_another_node_if_its_node_is_down_or_drained(how):
     world = protected()
     if how == "down":
         world.node_state("n2", NodeState.DOWN)
@@ -210,7 +210,9 @@ def test_a_drain_moves_a_database_whose_other_copy_then_needs_a_new_term():
         (("n2", "n3"), (), False),
     ],
 )
-def test_the_managers_decide_only_if_they_outlast_either_node(managers, down, expected):
+def test_automatic_failover_needs_managers_that_keep_a_majority_if_either_node_is_lost(
+    managers, down, expected
+):
     world = VolumeWorld()
     make_manager(world, *managers)
     for node_id in down:
@@ -223,7 +225,7 @@ def test_the_copy_avoids_the_only_manager():
     assert (copy(world).node_id, copy(world).may_take_over) == ("n3", True)
 
 
-def test_without_a_referee_a_complete_copy_waits_for_a_person_and_is_advised_first():
+def test_if_the_managers_could_not_decide_a_failover_it_is_left_to_a_person_and_advised_first():
     world = protected(managers=("n1",), **BACKUPS)
     assert problems(world) == ""
     assert "only by your command" in " ".join(notes.group_lines(world.store, world.group()))
@@ -236,7 +238,7 @@ def test_without_a_referee_a_complete_copy_waits_for_a_person_and_is_advised_fir
     assert kinds == [SourceKind.COPY, SourceKind.BACKUP]
 
 
-def test_the_loss_of_the_referee_begins_a_term_that_the_node_may_end():
+def test_a_copy_may_no_longer_take_over_once_the_managers_could_not_decide_a_failover():
     world = protected()
     old = copy(world).term
     world.node_state("n3", NodeState.DOWN)
@@ -284,7 +286,7 @@ def test_a_database_that_cannot_be_protected_is_copied_like_files_and_is_a_probl
     [{"finding": DatabaseFinding("data/18/docker")}, {"has_gone_back": True}],
     ids=["another folder", "an older disk"],
 )
-def test_other_data_begins_a_new_history(news):
+def test_a_database_whose_data_was_replaced_begins_a_new_history_of_its_log(news):
     world = protected()
     before = world.group()
     world.pass_time(1)
@@ -303,7 +305,7 @@ def test_the_first_backup_does_not_wait_for_the_schedule_since_the_log_needs_it(
     assert len(world.backups) == 1
 
 
-def test_a_backup_without_a_pause_is_one_that_the_log_can_follow():
+def test_a_database_with_backup_pause_false_is_backed_up_in_backup_mode():
     world = protected(backup_pause="false", **BACKUPS)
     (request,) = world.backup_requests
     assert request.is_live

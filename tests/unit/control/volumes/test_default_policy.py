@@ -244,7 +244,7 @@ def test_a_service_waits_for_the_reboot_of_its_node_and_does_not_move():
         ({}, {}, True),
     ],
 )
-def test_the_policy_that_as_compose_writes_out_moves_nothing_for_a_reboot(labels, more, moves):
+def test_the_move_policy_implied_by_as_compose_moves_no_volume_for_a_reboot(labels, more, moves):
     world = cluster("none")
     made = service("db", volumes_policy="move", **more)
     deploy(world, replace(made, spec=replace(made.spec, labels=made.spec.labels | labels)))
@@ -303,7 +303,7 @@ def test_the_volume_of_a_service_at_zero_can_be_removed_without_force():
 
 
 @pytest.mark.parametrize("home", NODES)
-def test_replicas_spread_and_the_one_with_the_first_data_is_left_in_the_end(home):
+def test_scaling_up_and_down_again_keeps_the_replica_with_the_original_data(home):
     world = cluster()
     world.disks[home].volumes["data"] = ("first",)
     deploy(world, service("db"))
@@ -475,7 +475,7 @@ def test_volumes_on_two_nodes_are_brought_together_for_a_service_that_reads_both
     assert nodes_of(world, "db") == nodes_of(world, "web") == nodes_of(world, "backup")
 
 
-def test_a_reader_of_two_volumes_that_cannot_meet_gets_one_of_them():
+def test_a_service_that_reads_two_volumes_pinned_to_different_nodes_runs_beside_one_of_them():
     world = cluster()
     deploy(world, service("db", on="n1"), service("web", "files", on="n2"))
     deploy(world, service("backup", "data", "files", reads=True))
@@ -484,7 +484,7 @@ def test_a_reader_of_two_volumes_that_cannot_meet_gets_one_of_them():
 
 
 @pytest.mark.parametrize("is_at_once", [True, False])
-def test_constraints_that_part_two_services_give_each_its_own_volume(is_at_once):
+def test_two_services_that_constraints_keep_apart_each_get_their_own_volume(is_at_once):
     world = cluster()
     services = (service("db", on="n1"), service("web", on="n2"))
     for batch in [services] if is_at_once else [[each] for each in services]:
@@ -507,7 +507,7 @@ def test_parted_services_keep_their_own_data_whichever_is_deployed_again_first()
     assert (data_of(world, "db"), data_of(world, "web")) == before
 
 
-def test_data_on_two_nodes_needs_a_choice_unless_constraints_have_made_it():
+def test_a_volume_with_data_on_two_nodes_needs_a_users_choice_unless_constraints_decide():
     world = cluster()
     for name in ("data", "files"):
         world.disks["n1"].volumes[name] = ("one",)
@@ -560,7 +560,7 @@ def test_a_label_that_leaves_a_node_does_not_part_a_service_from_its_data():
     assert not world.running("db")
 
 
-def test_replicas_that_need_several_nodes_run_beside_a_service_that_is_kept():
+def test_replicas_that_need_several_nodes_spread_while_the_database_stays_with_the_volume():
     world, home = with_database()
     deploy(world, service("web", replicas=2, per_node=1))
     assert len(set(nodes_of(world, "web"))) == 2
@@ -636,7 +636,7 @@ def test_an_upgraded_cluster_names_the_services_at_risk_until_its_admin_chooses(
     assert default_policy.services_at_risk(world.store) == []
 
 
-def test_the_setting_restarts_nothing_even_where_services_have_drifted_apart():
+def test_turning_the_default_policy_on_restarts_nothing_even_if_sharers_run_on_different_nodes():
     world = cluster("none")
     deploy(world, service("db"), service("web"), service("many", replicas=3), service("own", "x"))
     assert nodes_of(world, "db") != nodes_of(world, "web")

@@ -43,7 +43,7 @@ OWN = ListedBackup("own", 20, ("data",))
         "one of two was made anew",
     ],
 )
-def test_only_a_backup_from_before_a_new_volume_is_an_earlier_ones(
+def test_only_a_backup_older_than_a_new_volume_is_attributed_to_an_earlier_volume(
     backups, new_since, last_at, found
 ):
     last = last_at and BackupRecord(repository="/b", data_at=last_at)

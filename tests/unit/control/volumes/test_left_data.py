@@ -95,7 +95,7 @@ def stranded(**settings):
     return world, nodes_by_slot(world)[1]
 
 
-def test_the_way_back_leads_to_the_newest_data_that_was_left():
+def test_the_advice_names_the_node_with_the_newest_data_that_was_left_behind():
     world = crowded(database())
     drain(world, "n1")
     second = nodes_by_slot(world)[1]
@@ -288,7 +288,7 @@ def test_a_task_from_before_the_upgrade_counts_when_its_node_is_lost():
     assert left_on(world) == ["n1"]
 
 
-def test_who_has_written_policy_none_has_asked_for_it():
+def test_data_left_behind_is_no_problem_for_a_service_with_policy_none():
     none = {"swarmlet.volumes.policy": "none"}
     world, _ = stranded(labels=none)
     assert not world.store.volume_uses
@@ -410,7 +410,7 @@ def test_a_policy_for_a_service_without_tasks_waits_for_a_choice_even_if_a_node_
     ("sizes", "primary"),
     [({"n1": 0, "n2": None}, "n2"), ({"n1": 0, "n2": 0}, ""), ({"n1": 0}, "n1")],
 )
-def test_an_empty_volume_is_no_candidate(sizes, primary):
+def test_an_empty_volume_is_ignored_when_the_node_with_the_data_is_chosen(sizes, primary):
     listings = {node: [NodeVolume(name="data", size=size)] for node, size in sizes.items()}
     group = grouping.locate(VolumeWorld().store, "data", listings)
     assert (group.primary, group.candidates) == (primary, ())

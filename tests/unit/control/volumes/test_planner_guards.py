@@ -491,7 +491,7 @@ def test_a_stopped_task_gets_no_successor_if_its_slot_has_another_task():
         assert any(isinstance(command, CreateTasks) for command in commands) == is_replaced
 
 
-def test_the_keep_of_the_labels_does_not_apply_to_a_backup_to_another_place():
+def test_the_retention_in_the_labels_does_not_apply_to_a_backup_to_another_repository():
     world = deployed(backup_to="/b", backup_secret="key", backup_keep="2")
     world.secrets(a_secret("key"))
     assert settings.backup_spec(world.store, world.group(), {}).keep == 2

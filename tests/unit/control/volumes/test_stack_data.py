@@ -61,7 +61,7 @@ def kinds(world, volume):
         ("bank_data", {}, None),
     ],
 )
-def test_only_a_declared_volume_that_a_restore_has_made_counts_like_one_with_the_label(
+def test_an_unlabelled_volume_belongs_to_a_stack_only_if_it_is_declared_and_was_restored(
     world, name, fields, kind
 ):
     assert kinds(world, NodeVolume(name=name, **fields)) == ([kind] if kind else [])

@@ -185,7 +185,7 @@ async def test_the_admins_password_opens_both_repositories_and_that_of_nodes_onl
     assert [await opens(each, settings.volumes_secret) for each in locations] == [False, True]
 
 
-async def test_a_check_misses_the_admins_key_of_the_volumes_and_enable_adds_it_again(cluster):
+async def test_a_check_reports_the_lost_admin_key_of_the_volumes_and_enable_adds_it_again(cluster):
     await cluster.enable()
     cluster.lead()
     await cluster.wait(lambda progress: progress.answered)
@@ -250,7 +250,7 @@ async def test_a_password_that_plain_restic_would_not_get_is_refused(cluster, pa
 @pytest.mark.parametrize(
     ("ending", "doubt", "message"), [(" ", "", "ends in a space"), ("", "line 1 is odd", "line 1")]
 )
-async def test_a_likely_mistake_creates_nothing_but_opens_what_exists(
+async def test_a_doubtful_place_or_password_opens_an_existing_repository_but_creates_none(
     cluster, ending, doubt, message
 ):
     cluster.place += ending

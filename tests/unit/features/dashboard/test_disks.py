@@ -167,7 +167,9 @@ async def test_owners_are_on_their_own_disks_and_no_file_server_is_read(machine)
     assert paths == ["/", str(machine.root), str(database)]
 
 
-async def test_an_engine_that_has_a_whole_disk_is_not_counted_again_as_other(machine):
+async def test_a_disk_that_only_the_engine_uses_is_not_counted_a_second_time_as_other_files(
+    machine,
+):
     machine.mount(machine.docker, "8:16", "xfs /dev/sdb")
     fill(machine.docker / "buildkit/cache", 2)
     await machine.measure(others=True)
@@ -195,7 +197,9 @@ async def test_an_engine_that_is_slow_to_measure_containers_is_not_awaited(machi
     assert "they count as images" in machine.report.warnings[0]
 
 
-def test_at_the_deadline_small_folders_are_whole_and_a_huge_one_is_marked(tmp_path, monkeypatch):
+def test_at_the_deadline_small_folders_are_fully_counted_and_a_huge_one_is_marked_partial(
+    tmp_path, monkeypatch
+):
     for number in range(50):
         (tmp_path / "huge" / str(number)).mkdir(parents=True)
     fill(tmp_path / "small/deep/file", 1)

@@ -188,7 +188,7 @@ async def test_the_files_hold_two_days_and_then_stop_growing(start, tmp_path):
     assert await start().memory(since=START, until=START + 70 * HOUR) == {}
 
 
-def test_a_file_has_a_largest_size(tmp_path):
+def test_a_file_of_peaks_does_not_grow_beyond_its_size_limit(tmp_path):
     for _ in range(5):
         peak_files.append_line(tmp_path, 1, b"\n" + bytes(peak_files.MAX_FILE_BYTES // 3))
     [file] = tmp_path.iterdir()
@@ -223,7 +223,7 @@ def test_a_file_of_format_1_is_read(tmp_path):
     ],
     ids=["torn", "changed", "newer-format", "zeros"],
 )
-async def test_damage_costs_only_what_it_hits(start, tmp_path, damage, left):
+async def test_a_damaged_file_of_peaks_loses_only_the_damaged_lines(start, tmp_path, damage, left):
     async with start().running() as node:
         node.add(step(START, host=11))
         node.add(step(START + PEAK_WINDOW, host=22))

@@ -349,7 +349,7 @@ async def test_a_node_can_request_image_caching_only_for_its_own_tasks(rig):
     assert (await rig.nodes["w2"].call_catalog(request)).problem
 
 
-async def test_a_node_can_request_image_caching_for_a_plan_only_if_it_is_to_pull(rig):
+async def test_only_a_node_that_pulls_an_image_for_a_plan_may_request_its_caching(rig):
     registry = rig.nodes["w3"].address
     name = f"{registry}/{IMAGE.id}"
     job = a_service(replicas=1, image=name, placement=Placement(constraints=("node.id==w1",))).spec

@@ -241,7 +241,9 @@ async def test_the_leader_copies_a_services_image_and_reports_a_login_that_fails
 
 
 @pytest.mark.parametrize("way", ["blob", "manifest", "index"])
-async def test_the_store_asks_before_each_way_to_read_a_manifest(cluster, server, way):
+async def test_the_store_checks_permission_on_every_request_that_can_read_a_manifest(
+    cluster, server, way
+):
     image = await copy(cluster, name_of(server, "private", AMD[-1]), PASSWORD)
     method, path, body = {
         "blob": ("GET", f"own/blobs/{image.digest}", None),

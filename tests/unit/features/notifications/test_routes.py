@@ -37,7 +37,7 @@ async def test_a_bad_receiver_is_refused(api, backend, body):
     )
 
 
-async def test_a_receiver_uses_a_name_that_the_cluster_gets_later_and_keeps(api):
+async def test_a_receiver_uses_a_cluster_name_that_is_set_later_and_an_empty_name_keeps_it(api):
     assert (await ask(api, "POST", ADD, {"URL": URL})).json["ClusterName"].startswith("swarmlet ")
     for name in ("prod", ""):  # docker-py sends no name
         swarm = (await ask(api, "GET", "/swarm")).json

@@ -170,7 +170,7 @@ async def test_the_password_that_release_0_5_took_from_the_file_is_tried_and_kep
     assert (await begin(api, backend, body)).cluster_backups.password == "admin"
 
 
-async def test_a_repository_that_is_named_for_its_place_gets_the_place_as_advice(api, place):
+async def test_naming_a_repository_as_the_source_gets_the_advice_to_name_its_parent(api, place):
     body = place.body(Source=f"{place.folder}/cluster")
     reply = await ask(api, "POST", "/swarmlet/recovery/survey", body)
     assert f"name the place: {place.folder}" in str(reply.json)

@@ -313,7 +313,9 @@ async def test_the_service_can_write_to_uploaded_files(cluster, present, entries
 
 
 @needs("root", "rsync")
-async def test_files_of_several_users_keep_them_and_the_top_stays_as_it_was(cluster):
+async def test_an_upload_with_several_owners_keeps_them_and_the_volumes_top_folder_is_unchanged(
+    cluster,
+):
     present = cluster.engines["n1"].folder()
     os.chown(present, 33, 33)
     present.chmod(0o700)

@@ -147,7 +147,7 @@ async def ship_after_a_check(rig, monkeypatch):
         await rig.shipper.ship_now()
 
 
-async def test_a_check_that_finds_nothing_begins_no_further_piece(rig, monkeypatch):
+async def test_a_check_that_finds_no_damage_does_not_start_a_new_piece_of_the_log(rig, monkeypatch):
     for _ in range(2):  # the first check also removes what has expired
         await rig.shipper.ship_now()
     for number in (3, 4):

@@ -81,14 +81,16 @@ async def test_the_other_volume_gets_the_backup_on_its_own_node(cluster, place, 
     assert world.group() == before
 
 
-async def test_a_new_volume_brings_no_other_over_one_that_exists(cluster, place):
+async def test_a_restore_under_a_new_name_does_not_overwrite_an_existing_companion_volume(
+    cluster, place
+):
     await cluster.create("new-logs", "n2")
     reply = await cluster.post("data/restore", Repository=place, Name="new", Replace=True)
     assert "new-logs exists already" in reply.message
 
 
 @pytest.mark.parametrize("body", [{"Replace": True}, {"Discard": True}])
-async def test_a_restore_into_no_volume_is_not_one_of_the_volume_itself(cluster, place, body):
+async def test_a_restore_with_replace_but_without_a_name_is_refused(cluster, place, body):
     assert (
         "Replace needs a Name"
         in (await cluster.post("data/restore", Repository=place, **body)).message

@@ -90,7 +90,7 @@ async def test_the_last_update_writes_only_what_differs_and_also_new_holes(copy)
     assert (pwrite.call_count, (copy.target / "large").read_bytes()) == (1, large.read_bytes())
 
 
-async def test_a_placeholder_whose_second_name_moves_with_its_folder_gets_its_content(copy):
+async def test_a_hard_linked_placeholder_gets_its_content_after_its_folder_is_renamed(copy):
     (copy.source / "a").mkdir()
     (copy.source / "a/link").hardlink_to(copy.source / "file")
     await add_placeholders(copy)

@@ -84,7 +84,7 @@ def test_a_password_that_can_mean_nothing_else_needs_no_quotes(password):
         ('""', "is empty"),
     ],
 )
-def test_a_doubtful_password_opens_as_before_but_creates_nothing(text, reason):
+def test_an_ambiguous_password_is_read_as_before_but_is_flagged_for_new_repositories(text, reason):
     data = f"\nRESTIC_PASSWORD={text}".encode()
     assert password_in(data) == text
     doubt = doubt_about(data)

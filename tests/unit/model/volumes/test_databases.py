@@ -72,7 +72,7 @@ def test_usual_settings_get_no_warning():
     )
 
 
-def test_replicas_on_one_volume_are_no_database():
+def test_the_database_label_is_refused_for_several_replicas_on_one_volume():
     assert [label for label, _ in labels.GROUP.problems(spec_with(2))] == [labels.DATABASE.name]
 
 
@@ -90,7 +90,7 @@ def test_postgres_is_known_by_the_name_of_its_image(image, is_postgres):
 
 
 @pytest.mark.parametrize("own", ["", "# header\nwal_keep_size = '64MB'\n", "a = 'swarmlet_1'\n"])
-def test_swarmlets_settings_come_and_go_without_a_change_to_the_users(own):
+def test_adding_and_removing_swarmlets_settings_leaves_the_users_own_lines_unchanged(own):
     text = postgres_settings.with_settings(own, [12, 7], keeps_log=True)
     assert text.endswith("synchronous_standby_names = 'FIRST 2 (swarmlet_7, swarmlet_12)'\n")
     assert postgres_settings.required_terms(text) == {7, 12}

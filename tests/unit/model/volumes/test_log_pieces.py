@@ -29,7 +29,7 @@ def test_a_chain_has_only_the_latest_of_the_pieces_that_replace_each_other():
     assert times(log_pieces.chain_from(base(3, 10), pieces)) == [30, 50]
 
 
-def test_a_piece_that_begins_behind_the_last_segment_is_behind_a_gap():
+def test_the_log_has_a_gap_if_a_piece_does_not_overlap_the_last_segment_of_the_one_before():
     """The last segment of a piece is not full, so even the very next one is too late."""
     pieces = [piece(3, 4, 20), piece(5, 6, 40), piece(6, 7, 50)]
     first, second = base(3, 10), base(6, 35, "second")
@@ -44,7 +44,7 @@ def test_the_log_of_another_history_is_never_used():
     assert log_pieces.chain_from(base(3, 10), [piece(3, 4, 20, series="restored")]) == []
 
 
-def test_the_spans_of_backups_with_an_unbroken_log_are_one():
+def test_backups_with_an_unbroken_log_between_them_form_one_restorable_period():
     pieces = [piece(3, 4, 20), piece(4, 7, 50)]
     assert log_pieces.spans([base(3, 10), base(6, 35, "second")], pieces) == [LogSpan(10, 50)]
 
@@ -101,7 +101,7 @@ def test_a_replaced_piece_stays_while_a_restore_may_be_reading_it():
     assert log_pieces.expired([base(3, 10)], pieces, DAY) == {"20"}
 
 
-def test_a_history_ends_with_the_first_backup_of_another_one():
+def test_a_history_of_the_log_ends_at_the_first_backup_of_another_history():
     """The lost machine has booted at 60, and saved the log of its old data."""
     lost, recovered = base(3, 10), base(3, 30, "second", series="t")
     pieces = [piece(3, 4, 60), piece(3, 4, 40, series="t")]

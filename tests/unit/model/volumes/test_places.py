@@ -52,7 +52,7 @@ def test_a_place_that_restic_reads_as_it_is_meant_is_taken_unchanged(place):
         f"{ACCOUNT}.r2.cloudflarestorage.com",
     ],
 )
-def test_a_bucket_in_the_servers_name_is_moved_behind_it(start, server):
+def test_a_bucket_in_the_host_name_gets_the_advice_to_write_it_in_the_path(start, server):
     right = f"s3:https://{server}/my.prod/a"
     assert complaint(f"{start}my.prod.{server}/a/").endswith(right)
     assert complaint(right) == ""
@@ -107,7 +107,7 @@ def test_a_flawed_place_that_a_release_could_use_keeps_its_spelling(place):
 
 
 @pytest.mark.parametrize("place", ["s3:https://s3.test//prod", "s3:arn:aws:s3:::prod", f"{PROD} "])
-def test_a_place_that_restic_cannot_open_is_refused_without_a_look(place):
+def test_a_place_that_restic_cannot_open_is_refused_by_its_form_alone(place):
     assert not can_have_backups(parse_repository(place))
     with pytest.raises(ValueError, match="write s3:https://"):
         parse_place(place)

@@ -139,7 +139,7 @@ UPGRADE = (
     [("pass", []), (MANY_FILES, ["nft", "nft"]), (UPGRADE, ["nft", "nft"])],
     ids=["as usual", "with many open files", "after an upgrade of nftables"],
 )
-def test_the_program_takes_the_place_of_a_library_that_could_crash(prepare, programs, tmp_path):
+def test_the_nft_program_is_used_where_libnftables_could_crash(prepare, programs, tmp_path):
     library = shutil.copy(nft._load_library().path, tmp_path / nft.LIBRARY)
     script = PROGRAMS_SCRIPT.format(prepare=prepare)
     command = ["unshare", "--net", sys.executable, "-c", script, library]

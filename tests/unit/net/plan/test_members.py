@@ -122,7 +122,9 @@ def test_tasks_with_optional_readiness_are_reached_only_while_none_serves(reache
 
 
 @pytest.mark.parametrize(("in_gap", "backends"), [(False, [OLD]), (True, [])])
-def test_a_published_port_reaches_such_a_task_unless_its_clients_can_wait(in_gap, backends):
+def test_a_published_port_reaches_an_unready_optional_task_unless_its_clients_can_wait(
+    in_gap, backends
+):
     service = named(ports=(PublishedPort("tcp", 80, 80),), in_gap=in_gap)
     balanced = plan(service, optional(OLD, fills_in=True)).balanced["tcp . 80"]
     assert [backend.address for backend in balanced] == backends
@@ -134,7 +136,7 @@ def resolved_by(address, name, *records):
 
 
 @pytest.mark.parametrize("name", ["n2", "s_n2", "n2.net"])
-def test_such_a_task_resolves_the_names_of_its_service_to_its_own_address(name):
+def test_a_task_with_optional_readiness_resolves_its_services_names_to_its_own_address(name):
     records = (named(), optional(OLD), member(NEW, 2))
     assert resolved_by(OLD, name, *records) == {OLD}
     assert resolved_by(NEW, name, *records) == {VIP}

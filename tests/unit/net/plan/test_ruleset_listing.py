@@ -62,7 +62,7 @@ def test_a_parsed_listing_equals_the_planned_table_except_for_dynamic_sets():
     assert parse_listing(msgspec.json.encode(LISTING), TABLE) == expected_listing(TABLE)
 
 
-def test_a_table_with_a_flag_counts_as_empty_also_if_nft_breaks_off_at_it():
+def test_a_dormant_table_counts_as_empty_even_if_nft_cuts_its_listing_off_at_the_flag():
     dormant = {"table": {"family": "ip", "name": "swarmlet", "flags": ["dormant"]}}
     whole = msgspec.json.encode({"nftables": [dormant, *LISTING["nftables"]]})
     for listing in (whole, whole.partition(b'["dormant"]')[0]):

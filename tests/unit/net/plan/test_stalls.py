@@ -34,7 +34,7 @@ def backends(*records) -> set[str]:
     [[], [replace(OTHER_TASK, serving=False)], [replace(OTHER_TASK, weight=0)]],
     ids=["alone", "a successor starts", "the other gets no clients"],
 )
-def test_an_only_task_keeps_its_connections_and_gets_the_new_ones(node, others):
+def test_the_only_task_of_a_service_keeps_old_and_new_connections_during_a_stall(node, others):
     planned = plan(SERVICE, node, SILENT_TASK, *others)
     assert OLD in planned.live
     assert planned.links.routes[OLD] == plan(SERVICE, SILENT_TASK).links.routes[OLD]
@@ -43,7 +43,7 @@ def test_an_only_task_keeps_its_connections_and_gets_the_new_ones(node, others):
 
 @pytest.mark.parametrize("node", [SUSPECT, AWAITED])
 @pytest.mark.parametrize("name", ["n2", "tasks.n2", "silent"])
-def test_an_only_task_keeps_its_names(node, name):
+def test_the_only_task_of_a_service_keeps_its_dns_names_during_a_stall(node, name):
     assert addresses(NETWORK, ASKER, named(""), node, SILENT_TASK, name=name) == {OLD}
 
 

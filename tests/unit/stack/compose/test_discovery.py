@@ -54,7 +54,7 @@ def test_files_that_are_named_get_no_override():
     assert find(disk, COMPOSE_FILE="compose.yml").files == ("/srv/shop/compose.yml",)
 
 
-def test_the_env_file_names_the_files_whose_folder_adds_its_own_variables():
+def test_compose_file_in_dotenv_selects_files_and_the_dotenv_beside_them_is_read_too():
     disk = {
         "/srv/shop/.env": "COMPOSE_FILE=app/a.yml,b.yml COMPOSE_PATH_SEPARATOR=, A=near B=near",
         "/srv/shop/app/.env": "B=far C=far COMPOSE_PROFILES=tools,debug",

@@ -40,7 +40,9 @@ def test_all_services_share_a_volume_and_the_constraints_of_the_watcher(tmp_path
         (SOCKET, "deploy: {x-swarmlet: {volumes: {policy: none}}}"),
     ],
 )
-def test_a_service_stays_free_if_nobody_watches_or_a_second_file_says_so(tmp_path, proxy, web):
+def test_a_service_is_not_tied_to_a_node_without_a_socket_watcher_or_if_it_opts_out(
+    tmp_path, proxy, web
+):
     assert not is_gathered(project(tmp_path, proxy, web), "web")
 
 
@@ -50,7 +52,7 @@ def test_a_service_with_a_place_of_its_own_is_left_there_with_a_warning(tmp_path
     assert any("proxy will not see web" in warning for warning in result.warnings)
 
 
-def test_no_compose_project_can_have_the_name_in_the_labels(tmp_path):
+def test_the_project_label_has_a_value_that_no_real_compose_project_can_have(tmp_path):
     labels = project(tmp_path).spec("web")["TaskTemplate"]["ContainerSpec"]["Labels"]
     ours = {name: text for name, text in labels.items() if name.startswith("com.docker.compose.")}
     assert ours.pop("com.docker.compose.service") == "web"

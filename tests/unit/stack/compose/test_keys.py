@@ -61,7 +61,9 @@ def _effect(result):
 
 
 @pytest.mark.parametrize(("steps", "value", "advice"), _cases(WORKS))
-def test_a_key_works(tmp_path, steps, value, advice):
+def test_a_supported_compose_key_changes_the_result_without_a_warning(
+    tmp_path, steps, value, advice
+):
     assert not advice
     result = rewritten(tmp_path, _file(tmp_path, steps, value))
     assert result.warnings == []

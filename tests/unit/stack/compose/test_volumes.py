@@ -95,7 +95,7 @@ def test_a_changed_mount_stays_with_the_folder(tmp_path, later):
     assert anchors(first, "db") <= anchors(second, "db")
 
 
-def test_paths_of_the_system_pin_nobody(tmp_path):
+def test_mounts_of_system_paths_do_not_tie_a_service_to_a_node(tmp_path):
     paths = ["/etc/localtime", "/dev/dri", "/run/dbus", "/srv/app.sock", "/"]
     mounts = [f"{path}:/host/{index}" for index, path in enumerate(paths)]
     result = rewritten(tmp_path, compose(a=mounts, b=[*mounts, "/srv/data:/data"]))
@@ -109,7 +109,7 @@ def test_services_that_meet_in_a_folder_in_memory_run_together(tmp_path):
     assert anchors(result, "c") == set()
 
 
-def test_the_policy_is_written_out_unless_the_file_has_one_or_cannot(tmp_path):
+def test_the_volume_policy_is_written_out_unless_the_file_sets_one_or_none_can_apply(tmp_path):
     text = """
         services:
           db: {image: app, volumes: ["data:/d"]}

@@ -47,7 +47,7 @@ def test_a_small_screen_leads_to_the_keys_that_its_footer_lacks(user):
     assert {"E", "F", "f", "x", "X"} <= {line.split()[0] for line in user.lines if line.strip()}
 
 
-def test_a_key_takes_a_log_through_periods_and_keeps_its_filter(user):
+def test_the_since_key_cycles_a_log_through_its_periods_and_keeps_the_filter(user):
     assert "since 5m ago" in go(user, "5 l s s")
     assert "s since" in user.lines[-1]
     go(user, "/timeout enter s s s s s")
@@ -91,7 +91,7 @@ def test_the_header_counts_the_risks():
 
 
 @pytest.mark.parametrize("keys", ["1", "1 down", "0 G", "3 enter", "5", "V G", "V enter"])
-def test_a_deadline_is_whole_and_in_the_readers_zone_also_away_from_the_cursor(user, keys):
+def test_a_deadline_is_shown_uncut_and_in_local_time_even_in_a_row_that_is_not_selected(user, keys):
     text = go(user, keys)
     assert "takes over at 10:07:08 (in 5 minutes), and the writes since 10:00:35 are lost" in text
     assert "UTC" not in text
@@ -108,7 +108,7 @@ def test_healthy_services_give_way_to_the_reason_of_a_failing_one(keys):
     assert "run 41 failed: exit 1" in text
 
 
-def test_why_wraps_and_has_local_times(user):
+def test_the_output_of_service_why_is_wrapped_and_shows_local_times(user):
     go(user, "3 W")
     reason = trouble.board().problems.found[1].reason
     user.send(LinesReceived(1, (PagerLine(reason),), "end"))
@@ -260,7 +260,7 @@ def test_the_times_of_a_log_are_local_and_its_text_stays_as_written(user):
 @pytest.mark.parametrize(
     ("query", "text"), [("timeout", "timeout"), ("web.1 err !health", "err"), ("~err|warn", "")]
 )
-def test_a_filter_requests_the_log_again_and_so_does_its_end(user, query, text):
+def test_setting_or_clearing_a_filter_requests_the_log_again(user, query, text):
     go(user, "5 l")
     user.send(LinesReceived(1, (PagerLine("a line", "shop_web.1.q3x0f8c"),)))
     user.press(f"/{query}")

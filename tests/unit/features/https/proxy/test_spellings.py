@@ -31,7 +31,7 @@ UNCLEAR_SPELLINGS = (
         ({"maintenance": "true"}, 503, "a.test"),
     ],
 )
-async def test_file_names_pass_beside_a_limit_but_no_spelling_of_its_path(
+async def test_no_spelling_of_a_limited_path_evades_the_limit_and_odd_file_names_still_pass(
     rig, option, status, other
 ):
     await rig.add_service("web", rig.route(other), rig.route("a.test", path="/admin/open"))
@@ -95,7 +95,7 @@ def readings_of(target):
     return found
 
 
-async def test_no_order_of_decoding_and_tidying_makes_a_guarded_path_of_an_admitted_one(rig):
+async def test_no_admitted_path_can_be_decoded_or_normalized_into_a_guarded_path(rig):
     await rig.add_service("web", rig.route("a.test"), rig.route("a.test", path="/g/h", allow="::1"))
     await rig.settle()
     noise = ("/", "/", ".", "..", ";", ";x", "\\", "\t", "\n", "?", "%", "x", "/x/..", "/.")

@@ -116,7 +116,9 @@ def test_load_balancers_get_the_whole_notice_after_a_change_of_health(world, a, 
         ((CDN,), None),
     ],
 )
-def test_a_site_is_as_down_as_the_addresses_of_its_name(world, addresses, severity):
+def test_the_severity_of_a_sites_outage_depends_on_how_many_of_its_addresses_are_down(
+    world, addresses, severity
+):
     down = NodeStatus(state=NodeState.DOWN, addr=B)
     world.ok(ChangeNodes(changes=(NodeChange(id="b", status=down),)))
     problem = route_problem(world.store, world.found(), routes(world, addresses, b="no answer"))
