@@ -10,7 +10,7 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.publish_addresses import ANY_IPV4, ANY_IPV6
 from swarmlet.model.specs import Mount, ServiceSpec
 from swarmlet.model.system_paths import is_system_path
-from swarmlet.model.volumes.rivals import program_of
+from swarmlet.model.volumes.rivals import is_same_software, writes_at
 
 #: Label of a project's containers, networks and volumes: its name.
 PROJECT_LABEL: Final = "com.docker.compose.project"
@@ -86,7 +86,6 @@ def takes_data(spec: ServiceSpec, mount: Mount, container: Json) -> bool:
         return True
     if mount.type == "volume" and not is_declared(mount):
         return False  # its owner has asked for that volume; the task waits while the other runs
-    if program_of(container["Image"]) != program_of(spec.task_template.container.image):
+    if not is_same_software(container["Image"], spec.task_template.container.image):
         return False
-    target = posixpath.normpath(mount.target)
-    return any(m["RW"] and posixpath.normpath(m["Destination"]) == target for m in shared)
+    return writes_at(shared, mount.target)

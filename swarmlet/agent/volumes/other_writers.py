@@ -15,7 +15,7 @@ from swarmlet.errors import VolumeInUse
 from swarmlet.model.json_types import Json
 from swarmlet.model.specs import Mount
 from swarmlet.model.volumes.labels import POLICY, has_volume_label, is_opted_out
-from swarmlet.model.volumes.rivals import is_same_program, program_of
+from swarmlet.model.volumes.rivals import is_same_program, is_same_software, writes_at
 from swarmlet.rpc.core.messages import Assignment
 
 
@@ -102,11 +102,10 @@ def _is_rival(container: Json, task: Assignment, mount: Mount, containers: list[
     """Whether a container probably does with a volume's files what the task would do."""
     if is_opted_out(task.service_labels):
         return False  # its owner has asked for Swarm's behaviour
-    own = (m for m in container["Mounts"] if m.get("Name") == mount.source and m.get("RW"))
-    paths = {posixpath.normpath(m.get("Destination") or "") for m in own}
-    if posixpath.normpath(mount.target) not in paths:
+    own = (m for m in container["Mounts"] if m.get("Name") == mount.source)
+    if not writes_at(own, mount.target):
         return False
-    if program_of(container.get("Image") or "") == program_of(task.spec.container.image):
+    if is_same_software(container.get("Image") or "", task.spec.container.image):
         return True
     # With --volumes-from, a backup has the same path too. But it comes after the service, whereas
     # the database that a service is to replace was there before it.

@@ -19,11 +19,13 @@ def former_writers(
     old_specs = [spec for name, spec in current.items() if name not in desired]
     former = set()
     for old in old_specs:
+        old_image = old.task_template.container.image
         for new in new_specs:
+            new_image = new.task_template.container.image
             volume = rivals.volume_of_both(old, new)
             if volume and prune:
                 former.add(old.name)
-            elif volume and old.replicas and _has_same_image_name(old, new):
+            elif volume and old.replicas and rivals.is_same_software(old_image, new_image):
                 raise InvalidSpec(
                     f"{new.name} would write to volume {volume} beside {old.name}, "
                     "which is not in the file, but still runs",
@@ -32,8 +34,3 @@ def former_writers(
                     f"if both shall run, put {old.name} back into the file",
                 )
     return former
-
-
-def _has_same_image_name(first: ServiceSpec, second: ServiceSpec) -> bool:
-    one, other = first.task_template.container, second.task_template.container
-    return rivals.program_of(one.image) == rivals.program_of(other.image)
