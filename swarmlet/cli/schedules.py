@@ -23,6 +23,7 @@ from swarmlet.model.api.grants import Changes
 from swarmlet.model.api.jobs import JobHistory, JobReport, LoggedRun
 from swarmlet.model.api_routes import Nothing, TypedRoute
 from swarmlet.model.cron import parse_zone
+from swarmlet.runtime.clock import format_moment
 from swarmlet.runtime.plain_text import one_line
 
 _JOB_COLUMNS: Final = (
@@ -214,4 +215,4 @@ def _has_only_exit_code(record: LoggedRun) -> bool:
 
 def _format_time(stamp: str, zone: dt.tzinfo | None) -> str:
     moment = ago.parse_timestamp(stamp)
-    return f"{moment.astimezone(zone):%Y-%m-%d %H:%M:%S %Z}" if moment else ""
+    return format_moment(moment.astimezone(zone)) if moment else ""

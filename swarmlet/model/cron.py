@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from swarmlet.model.quantities import NANOS, parse_duration, quote_input
+from swarmlet.runtime.clock import format_time
 
 #: The next due time if there is none, because summer time skips them all: the year 2200.
 NEVER: Final = 7_258_118_400 * NANOS
@@ -71,7 +72,7 @@ class CronSchedule(NamedTuple):
 
     def format_time(self, instant: int) -> str:
         """Format a time in the schedule's zone, as in ``2026-03-29 03:00:00 CEST``."""
-        return f"{dt.datetime.fromtimestamp(instant // NANOS, self.zone):%Y-%m-%d %H:%M:%S %Z}"
+        return format_time(instant, self.zone)
 
 
 def parse_zone(text: str) -> dt.tzinfo:

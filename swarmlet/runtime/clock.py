@@ -66,9 +66,14 @@ class SteadyClock:
         return now
 
 
-def format_time(instant: int) -> str:
-    """Format a time for a message, in UTC and to the second."""
-    return f"{dt.datetime.fromtimestamp(instant // SECOND, dt.UTC):%Y-%m-%d %H:%M:%S} UTC"
+def format_moment(moment: dt.datetime) -> str:
+    """Format a time to the second, with the name of its zone."""
+    return f"{moment:%Y-%m-%d %H:%M:%S %Z}"
+
+
+def format_time(instant: int, zone: dt.tzinfo = dt.UTC) -> str:
+    """Format a time for a message. Commands show one in UTC in their reader's zone."""
+    return format_moment(dt.datetime.fromtimestamp(instant // SECOND, zone))
 
 
 _FORMATTED_TIME: Final = re.compile(r"\b(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC\b")
@@ -80,7 +85,7 @@ def in_local_zone(text: str) -> str:
     def convert(match: re.Match[str]) -> str:
         try:
             moment = dt.datetime.fromisoformat(match[1]).replace(tzinfo=dt.UTC)
-            return f"{moment.astimezone():%Y-%m-%d %H:%M:%S %Z}"
+            return format_moment(moment.astimezone())
         except (ValueError, OverflowError):  # a task has written it, and it is no time
             return match[0]
 
