@@ -1,10 +1,10 @@
 """``network_mode: service:NAME``: its labels, its checks, and the order in which groups deploy."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from swarmlet.model import sidecars
-from swarmlet.model.dependencies import Dependency, DependencyCondition
+from swarmlet.model.dependencies import Dependency, DependencyCondition, reachable
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.stack.extensions import label_locations
@@ -116,13 +116,10 @@ def _reaches(
     graph: Dependencies, waits: Sequence[Dependency], main: str, mains: Mapping[str, str]
 ) -> bool:
     """Whether any of these dependencies waits, directly or not, for a member of a group."""
-    seen, queue = set[str](), [dependency.service for dependency in waits]
-    while queue:
-        name = queue.pop()
-        if name == main:
-            return True
-        if name not in seen:
-            seen.add(name)
-            queue += (dependency.service for dependency in graph.get(name, ()))
-            queue += [mains[name]] if name in mains else []
-    return False
+
+    def awaited_by(name: str) -> Iterator[str]:
+        yield from (dependency.service for dependency in graph.get(name, ()))
+        if name in mains:
+            yield mains[name]  # a sidecar starts only with its main service
+
+    return main in reachable((dependency.service for dependency in waits), awaited_by)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from graphlib import CycleError
 from typing import NamedTuple
 
-from swarmlet.model.dependencies import Dependency, deployment_stages
+from swarmlet.model.dependencies import Dependency, deployment_stages, reachable
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.load import YamlNode
@@ -86,12 +86,7 @@ def with_dependents(outline: Outline, names: Iterable[str], *, restarting: bool)
 
 def _closure(edges: Mapping[str, Collection[str]], names: Iterable[str]) -> list[str]:
     """The names with all that they lead to, in the order of the file."""
-    reached = set[str]()
-    pending = list(names)
-    while pending:
-        if (name := pending.pop()) not in reached:
-            reached.add(name)
-            pending += edges.get(name, ())
+    reached = set(reachable(names, lambda name: edges.get(name, ())))
     return [name for name in edges if name in reached]
 
 
