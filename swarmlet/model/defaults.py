@@ -3,6 +3,7 @@
 Sources for the defaults of specs: swarmkit's api/defaults, Engine API v1.41.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -29,6 +30,7 @@ HISTORY_LIMIT: Final = 5
 HEARTBEAT: Final = Nanos(1 * SECOND)
 CERT_EXPIRY: Final = Nanos(90 * 24 * 3600 * SECOND)
 RESTART_DELAY: Final = Nanos(5 * SECOND)
+#: New tasks must keep running this long, unless their service sets its own ``monitor``.
 MONITOR: Final = Nanos(5 * SECOND)
 #: A program that has run this long was meant to stay, unless it is known to run once.
 LONG_RUN: Final = Nanos(3_600 * SECOND)
@@ -233,3 +235,9 @@ def _full_port(port: PortConfig) -> PortConfig:
     return msgspec.structs.replace(
         port, protocol=port.protocol or "tcp", publish_mode=port.publish_mode or "ingress"
     )
+
+
+def longest_monitor(specs: Iterable[ServiceSpec]) -> Nanos:
+    """The longest ``monitor`` that these services set for their updates, or else the default."""
+    configs = filter(None, (spec.update_config for spec in specs))
+    return Nanos(max((config.monitor for config in configs if config.monitor), default=MONITOR))

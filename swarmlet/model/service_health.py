@@ -53,6 +53,10 @@ class SlotProblemCause(enum.StrEnum):
     UNREADY = "unready"
 
 
+#: The causes of a slot whose task has exited and is started again. They count for a crash loop.
+RESTART_CAUSES: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING})
+
+
 class SlotReport(msgspec.Struct, frozen=True, rename="pascal"):
     """Why a slot does not run. ``cause`` is a :class:`SlotProblemCause`, or a newer manager's."""
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.dependencies import Dependency
+from swarmlet.model.dependencies import Dependency, DependencyCondition
 from swarmlet.model.objects import Author
 from swarmlet.runtime.clock import Instant
 
@@ -111,6 +111,16 @@ class PlanStep(_Record, frozen=True, kw_only=True):
     #: The service keeps its version whatever the files say, as with ``up --no-recreate``.
     keeps_settings: bool = False
 
+    @property
+    def changes_service(self) -> bool:
+        """Whether the step creates, updates or removes its service."""
+        return self.writes or self.action is StepAction.REMOVE
+
+    def awaited_completions(self) -> set[str]:
+        """The names of the services that must have completed before this step."""
+        completed = DependencyCondition.COMPLETED
+        return {need.service for need in self.after if need.condition is completed}
+
 
 class TakenStep(_Record, frozen=True):
     service: str
@@ -190,14 +200,17 @@ class Plan(_Record, frozen=True, kw_only=True):
         taken = {each.service for each in self.taken if each.effect is not StepEffect.HELD}
         return (step for step in self.steps if step.service not in taken)
 
+    def reached(self) -> set[str]:
+        """The services whose steps have been taken."""
+        # An idle service only gets a one-off, and keeps its version.
+        acted_on = {step.service for step in self.steps if step.action is not StepAction.IDLE}
+        return acted_on - {step.service for step in self.pending()}
+
     def deployed(self) -> set[str]:
         """The services that match the files after this plan, whether it changed them or not."""
         if self.kind is not PlanKind.DEPLOYMENT:
             return set()
-        # An idle service only gets a one-off, and keeps its version.
-        steps = (step for step in self.steps if step.action is not StepAction.IDLE)
-        from_files = {step.service for step in steps if not step.keeps_settings}
-        return from_files - {step.service for step in self.pending()}
+        return self.reached() - {step.service for step in self.steps if step.keeps_settings}
 
     def without_specs(self) -> "Plan":
         """The plan without what is large or secret."""

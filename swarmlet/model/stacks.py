@@ -116,8 +116,12 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
         return any(change.before != change.after for change in self.changes.values())
 
     @property
+    def is_rollback(self) -> bool:
+        return self.returns_to is not None
+
+    @property
     def kind(self) -> str:
-        return "deployment" if self.returns_to is None else "rollback"
+        return "rollback" if self.is_rollback else "deployment"
 
     @property
     def began_at(self) -> Instant:

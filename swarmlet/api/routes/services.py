@@ -236,7 +236,7 @@ def _rolled_back(call: ApiCall, service: Service, to: str) -> tuple[str, Service
     reason = f"{MANUAL_ROLLBACK} to version {to}"
     spec = service_history.spec_at_version(call.backend.view(), service, int(to))
     changed = with_previous_spec(service, call.backend.now(), spec, reason)
-    if not _may_keep_login(call, service.spec, spec):
+    if not logins.keeps_login(service.spec, spec, by_deployer=not call.caller.is_admin):
         changed = replace(changed, registry_auth="")
     return reason, changed
 
@@ -322,11 +322,6 @@ def _rollback(call: ApiCall) -> str:
     return value
 
 
-def _may_keep_login(call: ApiCall, old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether a stored login stays. A deployer must not have it sent to another registry."""
-    return call.caller.is_admin or logins.is_same_registry(old, new)
-
-
 def _auth_of_update(call: ApiCall, service: Service, spec: ServiceSpec) -> str:
     """The registry login after an update: from the request, or by ``registryAuthFrom``."""
     source = call.query.get("registryAuthFrom", "")
@@ -336,6 +331,9 @@ def _auth_of_update(call: ApiCall, service: Service, spec: ServiceSpec) -> str:
     if auth:
         return auth
     if source != "previous-spec":
-        return service.registry_auth if _may_keep_login(call, service.spec, spec) else ""
-    previous = previous_spec(service)  # refuses a service that has none
-    return service.previous_registry_auth if _may_keep_login(call, previous, spec) else ""
+        old = service.spec
+        stored = service.registry_auth
+    else:
+        old = previous_spec(service)  # refuses a service that has none
+        stored = service.previous_registry_auth
+    return stored if logins.keeps_login(old, spec, by_deployer=not call.caller.is_admin) else ""

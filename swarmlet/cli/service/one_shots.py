@@ -6,11 +6,8 @@ from typing import Final
 
 from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.service_health import SlotProblemCause
+from swarmlet.model.service_health import CRASH_LOOP, SlotProblemCause
 from swarmlet.model.specs import ServiceSpec
-
-#: So many runs without a successful wait show that no run lasts long enough for one.
-_RUNS: Final = 3
 
 ADVICE: Final = (
     "if it should run once, deploy with --as-compose, or give it deploy.mode: replicated-job; "
@@ -39,4 +36,4 @@ class RepeatedRuns:
             return ""
         for slot, task_id in exits.items():
             self._runs[slot].add(task_id)
-        return next((name for (name, _), ids in self._runs.items() if len(ids) >= _RUNS), "")
+        return next((name for (name, _), ids in self._runs.items() if len(ids) >= CRASH_LOOP), "")

@@ -48,6 +48,11 @@ def login_for(service: Service, spec: ServiceSpec, old: str) -> str:
     return service.registry_auth if is_renewal else old
 
 
+def keeps_login(old: ServiceSpec, new: ServiceSpec, *, by_deployer: bool) -> bool:
+    """Whether a login outlasts an update. A deployer must not send it to another registry."""
+    return not by_deployer or is_same_registry(old, new)
+
+
 def is_same_registry(spec: ServiceSpec, other: ServiceSpec) -> bool:
     return _image_of(spec).registry == _image_of(other).registry
 

@@ -41,7 +41,7 @@ from swarmlet.model.paths import name_some
 from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind, Severity
 from swarmlet.model.quantities import format_age
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
-from swarmlet.model.service_health import ServiceState, SlotProblemCause
+from swarmlet.model.service_health import RESTART_CAUSES, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
 from swarmlet.model.stacks import Deployment
@@ -71,7 +71,6 @@ ROLLBACK_SHOWN_AT_LEAST: Final = 120 * SECOND
 #: A task that begins to wait this long after the loss of a node has another cause.
 EFFECTS_WITHIN: Final = 600 * SECOND
 
-_EXITS: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING})
 _UNDONE: Final = frozenset({RunState.SKIPPED, RunState.MISSED, RunState.STOPPED})
 
 
@@ -235,7 +234,7 @@ def _state_in_words(task: Task) -> str:
 def _is_fault(view: StoreView, service: Service, reason: SlotProblem, now: Instant) -> bool:
     """Whether a slot's reason is a present fault, not an old failure or a planned move."""
     task = reason.task
-    if reason.cause in _EXITS:
+    if reason.cause in RESTART_CAUSES:
         # The failure that caused a rollback is listed as that rollback.
         is_of_other_version = task.spec_version != service.spec_version
         is_undone = is_of_other_version and updater.is_automatic_rollback(service)
@@ -643,7 +642,9 @@ def _job_failure(
         yield service_problem(kind, service, last.summary, last.ended_at)
         return
     for reason in health.reasons:
-        is_first_retry = reason.cause in _EXITS and reason.times == 1 and health.counts.running
+        is_first_retry = (
+            reason.cause in RESTART_CAUSES and reason.times == 1 and health.counts.running
+        )
         if not is_first_retry:
             task = reason.task
             problem = service_problem(
@@ -743,7 +744,7 @@ def _service_rollbacks(
 
 def _covers_rollback(deployment: Deployment, at: Instant, now: Instant) -> bool:
     """Whether a service's rollback at this time is part of its stack's rollback, or led to one."""
-    if deployment.returns_to is not None:
+    if deployment.is_rollback:
         return deployment.started_at <= at <= (deployment.ended_at or now)
     return deployment.atomic and deployment.started_at <= at <= deployment.ended_at
 
@@ -752,7 +753,7 @@ def stack_rollbacks(view: StoreView, stack: str, now: Instant) -> Iterator[Clust
     """The recent rollbacks of a stack after failed atomic deployments."""
     history = view.deployments.get(stack, ())
     for failed, rollback in pairwise(history):
-        is_automatic = rollback.author == THE_CLUSTER and rollback.returns_to is not None
+        is_automatic = rollback.author == THE_CLUSTER and rollback.is_rollback
         if is_automatic and _is_shown(now - rollback.started_at, is_latest=rollback is history[-1]):
             why = failed.plain_message or failure_texts.of_older_text(view, failed.message)
             reason = f"version {failed.number} failed: {why}"

@@ -121,7 +121,7 @@ def is_broken(view: StoreView, sidecar: Service) -> bool:
 def _came_with_undone(view: StoreView, sidecar: Service, main: Service) -> bool:
     """Whether a broken sidecar came with a version of its main service that was since undone."""
     last = latest(view, stack_of(sidecar.spec))
-    if last is None or last.state is DeploymentState.SUCCEEDED or last.returns_to is not None:
+    if last is None or last.state is DeploymentState.SUCCEEDED or last.is_rollback:
         return False
     own = last.changes.get(sidecar.spec.name)
     mains = last.changes.get(main.spec.name)

@@ -120,14 +120,14 @@ def running_migrations(view: StoreView, stack: str) -> list[str]:
     awaited = {job for step in steps for job in step.stops_for}
     if not awaited:
         return jobs  # the plan that would tell is forgotten
-    needs = (need for step in steps for need in step.after)
-    awaited.update(n.service for n in needs if n.condition is DependencyCondition.COMPLETED)
+    for step in steps:
+        awaited |= step.awaited_completions()
     return [job for job in jobs if job in awaited]
 
 
 def abandoned_migrations(view: StoreView, stack: str, services: Container[str]) -> set[str]:
     """The jobs behind which failed deployments have left these services on their old version."""
-    rollbacks = (d for d in view.deployments.get(stack, ()) if d.returns_to is not None)
+    rollbacks = (d for d in view.deployments.get(stack, ()) if d.is_rollback)
     undone_at = max((rollback.started_at for rollback in rollbacks), default=0)
     jobs: dict[str, set[str]] = {}
     for plan in view.plans.get(stack, ()):

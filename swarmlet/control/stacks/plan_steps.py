@@ -96,14 +96,9 @@ def _update(view: StoreView, plan: Plan, step: PlanStep, old: Service, now: Inst
     new = replace(updater.with_new_spec(old, spec, view, now), scaling=scaling)
     if step.registry_auth:
         new = logins.with_login(new, step.registry_auth)
-    elif not keeps_login(plan, old, spec):
+    elif not logins.keeps_login(old.spec, spec, by_deployer=plan.by_deployer):
         new = replace(new, registry_auth="")
     return StepWrites(StepEffect.UPDATED, (_put(view, plan, new, old),))
-
-
-def keeps_login(plan: Plan, old: Service, spec: ServiceSpec) -> bool:
-    """Whether the stored login stays. A deployer must not have it sent to another registry."""
-    return not plan.by_deployer or logins.is_same_registry(old.spec, spec)
 
 
 def _next_spec(view: StoreView, plan: Plan, step: PlanStep, old: Service) -> ServiceSpec | None:

@@ -5,7 +5,8 @@ from typing import Final
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.health import ServiceHealth, SlotProblem
 from swarmlet.control.stacks import conditions, verdict
-from swarmlet.control.stacks.verdict import MONITOR, Readiness, Verdict
+from swarmlet.control.stacks.verdict import Readiness, Verdict
+from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.service_health import CRASH_LOOP, ServiceState, SlotProblemCause
@@ -164,8 +165,7 @@ class PlanJudge:
     def monitor_period(self) -> int:
         """For how long the services must keep running; 0 if all have done so before the plan."""
         services = self.services()
-        configs = filter(None, (service.spec.update_config for service in services))
-        period = max((config.monitor for config in configs if config.monitor), default=MONITOR)
+        period = longest_monitor(service.spec for service in services)
         for service in services:
             is_written = self.steps[service.spec.name].writes
             has_tasks = self.health(service).counts.wanted and not service.spec.is_job

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control import one_offs
-from swarmlet.control.stacks.plan_steps import keeps_login
+from swarmlet.control.images.logins import keeps_login
 from swarmlet.control.stacks.suitable_nodes import why_no_node_suits
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import FailedPrecondition
@@ -93,7 +93,9 @@ def _with_new_image(view: StoreView, plan: Plan, step: PlanStep) -> Service | No
         return Service(id="", spec=spec, registry_auth=step.registry_auth)
     if old.spec.task_template.container.image == spec.task_template.container.image:
         return None
-    login = step.registry_auth or (old.registry_auth if keeps_login(plan, old, spec) else "")
+    login = step.registry_auth
+    if not login and keeps_login(old.spec, spec, by_deployer=plan.by_deployer):
+        login = old.registry_auth
     return replace(one_offs.with_spec(view, old, spec), registry_auth=login)
 
 

@@ -43,7 +43,7 @@ def default_target(view: StoreView, stack: str) -> int:
     undecided = [
         d.number
         for d in superseded
-        if d.returns_to is None and not _has_unwritten_changes(view, stack, d)
+        if not d.is_rollback and not _has_unwritten_changes(view, stack, d)
     ]
     halfway = halfway_versions(view, stack)
     candidates = [number for number in worked + undecided if number not in halfway]
@@ -96,7 +96,7 @@ def _with_steps_left(view: StoreView, stack: str, history: Sequence[Deployment])
             deployed = plan.deployed() if plan else {*version.services, *released_in(version)}
             tried = deployed | unwritten
             yield from (number for number, names in left_at.items() if names & tried)
-            left = left - deployed if version.returns_to is None else set()
+            left = left - deployed if not version.is_rollback else set()
         if unwritten and _changed_programs(version):
             left = left | unwritten
         left_at[version.number] = left

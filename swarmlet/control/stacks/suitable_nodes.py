@@ -5,7 +5,7 @@ from swarmlet.control.nodeset import NodeInfo
 from swarmlet.model.objects import Node
 from swarmlet.model.placement import placement_policy
 from swarmlet.model.specs import Availability, ServiceSpec, decode_spec
-from swarmlet.model.stack_plans import Plan, PlanStep, StepAction
+from swarmlet.model.stack_plans import Plan, PlanStep
 from swarmlet.state.store import StoreView
 
 
@@ -34,11 +34,7 @@ def _lasting_load(view: StoreView, plan: Plan, node: Node, newcomer: ServiceSpec
     def priority_of(spec: ServiceSpec) -> int:
         return placement_policy(spec.labels, view.cluster_labels).priority
 
-    changed = {
-        step.service_id
-        for step in plan.steps
-        if step.writes or step.stops_for or step.action is StepAction.REMOVE
-    }
+    changed = {step.service_id for step in plan.steps if step.changes_service or step.stops_for}
     load = NodeInfo(node)
     for task in view.tasks_on_node(node.id):
         service = view.service(task.service_id)

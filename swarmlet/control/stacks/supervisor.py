@@ -15,7 +15,8 @@ from swarmlet.control.stacks import rollback, verdict
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_order import RollbackOrder
 from swarmlet.control.stacks.rollback_target import history_as_reported
-from swarmlet.control.stacks.verdict import MONITOR, Readiness, Verdict
+from swarmlet.control.stacks.verdict import Readiness, Verdict
+from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import format_duration
@@ -194,7 +195,7 @@ class _OpenDeployment:
             return self._watch_services() if is_written and self._deployment.atomic else []
         if is_written:
             return self._watch_services()
-        if self._deployment.returns_to is None:
+        if not self._deployment.is_rollback:
             return self._watch_client()
         return self._roll_back()
 
@@ -232,7 +233,7 @@ class _OpenDeployment:
         # promotion, and a service for its start, for any time. And nobody has chosen the time limit
         # of a rollback or an inferred deployment, so a slow update that meets no obstacle must not
         # fail by it.
-        has_default_limit = self._deployment.inferred or self._deployment.returns_to is not None
+        has_default_limit = self._deployment.inferred or self._deployment.is_rollback
         is_only_slow = has_default_limit and progress is Readiness.STARTING
         if progress in {Readiness.IN_RELEASE, Readiness.STOPPED} or is_only_slow:
             timers.started = now
@@ -292,8 +293,7 @@ class _OpenDeployment:
 
     def _monitor_period(self) -> int:
         services = filter(None, map(self._view.service_by_name, self._deployment.changes))
-        configs = (service.spec.update_config for service in services)
-        return max([MONITOR, *(config.monitor or 0 for config in configs if config)])
+        return max(MONITOR, longest_monitor(service.spec for service in services))
 
     def _time_out(self, awaited: Verdict) -> list[AnyCommand]:
         limit = self._deployment.timeout
@@ -408,8 +408,7 @@ def _late_failures(
     for deployment in reversed(history):
         if not deployment.state.is_open and abs(now - deployment.ended_at) >= FINAL_AFTER:
             return
-        is_rollback = deployment.returns_to is not None
-        if deployment.state is DeploymentState.SUCCEEDED and not is_rollback:
+        if deployment.state is DeploymentState.SUCCEEDED and not deployment.is_rollback:
             if failure := verdict.late_failure(view, deployment, changed_later):
                 yield _fail_command(stack, deployment, failure)
         if view.format < formats.V0_5:

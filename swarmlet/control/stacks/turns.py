@@ -45,7 +45,7 @@ def unfinished_version(view: StoreView, stack: str) -> Deployment | None:
     last = current(view, stack)
     if last is None or last.needs_rollback or last.state is DeploymentState.APPLYING:
         return last
-    if not last.state.is_open or not (last.atomic or last.returns_to is not None):
+    if not last.state.is_open or not (last.atomic or last.is_rollback):
         return None
     worst = verdict.judge(view, stack, last)
     if worst.progress in {Readiness.IN_RELEASE, Readiness.STOPPED}:
@@ -74,12 +74,12 @@ def later_deployment(
     for other in view.plans.get(stack, ()):
         is_version = other.kind in {PlanKind.DEPLOYMENT, PlanKind.REMOVAL}
         if is_later(other.asked_at) and is_version and other.state is PlanState.SUCCEEDED:
-            steps = (s for s in other.steps if s.writes or s.action is StepAction.REMOVE)
+            steps = (s for s in other.steps if s.changes_service)
             if any(step.service in changed for step in steps):
                 return other
     for version in view.deployments.get(stack, ()):
         # The cluster's own rollback is nobody's wish, and the next deployment may be the cure.
-        is_rollback = version.returns_to is not None and version.author != THE_CLUSTER
+        is_rollback = version.is_rollback and version.author != THE_CLUSTER
         if is_rollback and is_later(version.started_at) and changed & version.changes.keys():
             return version
     return None
@@ -97,7 +97,7 @@ def awaited_jobs(view: StoreView, stack: str, plan: Plan) -> list[str]:
     if plan.kind in {PlanKind.STOP, PlanKind.REMOVAL}:
         return []  # that is what they are asked for
     pending = {step.service: step for step in plan.pending()}
-    disturbed = {name for name, s in pending.items() if s.writes or s.action is StepAction.REMOVE}
+    disturbed = {name for name, s in pending.items() if s.changes_service}
     taken = {step.service for step in plan.steps} - pending.keys()
     names = []
     for job in stack_services(view, stack) if disturbed else ():

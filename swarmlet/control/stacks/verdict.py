@@ -10,11 +10,17 @@ from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import older_texts
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.service_health import CRASH_LOOP, NOT_UPDATED, ServiceState, SlotProblemCause
+from swarmlet.model.service_health import (
+    CRASH_LOOP,
+    NOT_UPDATED,
+    RESTART_CAUSES,
+    ServiceState,
+    SlotProblemCause,
+)
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange
-from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.stacks.deployments import (
     changed_since,
     is_same_version,
@@ -23,10 +29,8 @@ from swarmlet.state.stacks.deployments import (
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
-#: Services must keep running this long, or for a longer ``monitor`` of their update.
-MONITOR: Final = 5 * SECOND
-
-_RESTARTS: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING})
+#: The problems of a slot that more time alone does not mend.
+_STUCK_CAUSES: Final = RESTART_CAUSES | {SlotProblemCause.NO_PLACE}
 
 
 class Readiness(enum.IntEnum):
@@ -240,7 +244,7 @@ def judge_service(
         return Verdict(Readiness.RUNNING)
     progress = _unconverged_readiness(service, health)
     if problem := health.main_reason:
-        is_stuck = any(r.cause in {*_RESTARTS, SlotProblemCause.NO_PLACE} for r in health.reasons)
+        is_stuck = any(r.cause in _STUCK_CAUSES for r in health.reasons)
         return Verdict(progress, problem.message, problem.plain_message, is_stuck=is_stuck)
     return Verdict(progress, _describe_wait(service, health))
 
@@ -249,7 +253,7 @@ def _unconverged_readiness(service: Service, health: ServiceHealth) -> Readiness
     """Classify a service that has not converged: failed, crash loop, hindered or starting."""
     if health.state is ServiceState.FAILED:
         return Readiness.FAILED
-    is_looping = any(r.cause in _RESTARTS and r.times >= CRASH_LOOP for r in health.reasons)
+    is_looping = any(r.cause in RESTART_CAUSES and r.times >= CRASH_LOOP for r in health.reasons)
     is_busy = service.spec.is_job and health.counts.running  # this attempt may be the good one
     if is_looping and not is_busy:
         return Readiness.CRASH_LOOP

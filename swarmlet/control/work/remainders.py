@@ -60,7 +60,7 @@ def _candidates(view: StoreView, stack: str) -> Iterator[Remainder]:
             continue
         if len(plans) >= KEPT and version.started_at < min(plan.began_at for plan in plans):
             break  # the plan that has mended it may be forgotten
-        if version.returns_to is not None:
+        if version.is_rollback:
             yield from _of_rollback(view, stack, version)
         elif not _is_taken_back(history, version):
             yield from _of_deployment(view, stack, version, by_id.get(version.id))
@@ -70,12 +70,6 @@ def _candidates(view: StoreView, stack: str) -> Iterator[Remainder]:
             yield _of_lifecycle(view, stack, plan)
     if plans and plans[-1].failure:
         yield from _of_cleanup(view, stack, plans[-1])
-
-
-def _services_reached(plan: Plan) -> set[str]:
-    # An idle service only gets a one-off, and keeps its version.
-    acted_on = {step.service for step in plan.steps if step.action is not StepAction.IDLE}
-    return acted_on - {step.service for step in plan.pending()}
 
 
 # --- deployments and rollbacks --------------------------------------------------------------------
@@ -97,7 +91,7 @@ def _of_deployment(
 ) -> Iterator[Remainder]:
     if plan is not None:
         pending = plan.pending() if plan.failure else ()
-        steps = [step for step in pending if step.writes or step.action is StepAction.REMOVE]
+        steps = [step for step in pending if step.changes_service]
     elif version.state is DeploymentState.FAILED and not verdict.failed_service(version):
         # Its client has left. Had a service failed, that service's problem would tell.
         names = (name for name in version.services if name not in version.changes)
@@ -135,7 +129,7 @@ def _deployed_since(view: StoreView, stack: str, version: Deployment) -> tuple[s
             if not any(plan.pending()):
                 completed |= plan.deployed()
     for later in view.deployments[stack]:
-        if later.number > version.number and later.id not in plans and later.returns_to is None:
+        if later.number > version.number and later.id not in plans and not later.is_rollback:
             reached.update(released_in(later) if later.inferred else later.changes)
             if later.state is DeploymentState.SUCCEEDED:
                 completed.update(later.services)
@@ -200,13 +194,10 @@ def _with_other_image(history: Sequence[Deployment], since: Deployment) -> Itera
 def _of_lifecycle(view: StoreView, stack: str, plan: Plan) -> Remainder:
     later = (each for each in view.plans[stack] if each.began_index > plan.began_index)
     decided = {
-        name
-        for each in later
-        if each.kind is not PlanKind.RESTART
-        for name in _services_reached(each)
+        name for each in later if each.kind is not PlanKind.RESTART for name in each.reached()
     }
     steps = [step for step in plan.steps if step.service not in decided]
-    reached = _services_reached(plan)
+    reached = plan.reached()
     taken = [step for step in steps if step.service in reached]
     pending = [step for step in steps if step not in taken and view.service(step.service_id)]
 

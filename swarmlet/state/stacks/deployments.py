@@ -116,14 +116,14 @@ def _begin_deployment(store: Store, command: BeginDeployment, now: Instant) -> O
         if new.author == THE_CLUSTER:
             return STALE  # it would leave a stop or a restart half done
         # A rollback replaces a plan, but must not start services on volumes that are being removed.
-        if plan.cleanup or (new.returns_to is None and any(plan.pending())):
+        if plan.cleanup or (not new.is_rollback and any(plan.pending())):
             message = (
                 f"a {plan.kind} of stack {command.stack} by {plan.author.name} is under way; "
                 "repeat the command after its end"
             )
             return Refusal(FailedPrecondition.code, message)
-        noun = "deployment" if new.returns_to is None else "rollback"
-        failure = PlanFailure(FailureCause.OVERTAKEN, f"a {noun} by {new.author.name} replaced it")
+        reason = f"a {new.kind} by {new.author.name} replaced it"
+        failure = PlanFailure(FailureCause.OVERTAKEN, reason)
         close_plan(store, command.stack, plan, failure)
     existed = any(stack_services(store, command.stack))
     _append_deployment(store, command.stack, command.deployment, now, existed=existed)
@@ -162,7 +162,7 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
 def _rollback_under_way(store: Store, stack: str) -> Deployment | None:
     """A rollback that may have services left to write or remove, and so outlasts other writes."""
     version = current(store, stack)
-    if version is None or version.returns_to is None or store.effective_format < formats.V0_6:
+    if version is None or not version.is_rollback or store.effective_format < formats.V0_6:
         return None
     has_steps = version.state in {DeploymentState.APPLYING, DeploymentState.CONVERGING}
     return version if has_steps else None
@@ -294,7 +294,7 @@ def write_refusal(store: Store, command: PutService | DeleteService) -> Refusal 
             plan = running_plan(store, stack)
             if plan is not None and plan.id == own.id and not own.needs_rollback:
                 return None  # the leader spares what others have written since
-            is_exclusive = any(d.atomic or d.returns_to is not None for d in history[index:])
+            is_exclusive = any(d.atomic or d.is_rollback for d in history[index:])
             if is_exclusive or _is_taken_over(store, command, history[index + 1 :]):
                 reason = own.message or f"version {history[-1].number} has begun"
                 message = f"version {own.number} of stack {stack} has ended already: {reason}"
