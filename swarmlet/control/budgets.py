@@ -175,7 +175,7 @@ class Gate:
         return ""
 
     def obstacle_to_move(self, *tasks: Task) -> str:
-        """What the move of these tasks' volumes must wait for. As a drain, it spares a job."""
+        """What the move of these tasks' volumes must wait for: a running job, or a budget."""
         for task in tasks:
             if job := self.awaited_job(member_of(self._view, task)):
                 return f"the end of {job}"

@@ -17,9 +17,9 @@ from swarmlet.state.store import StoreView
 def begin_change(
     view: StoreView, goal: Encryption, author: Author, now: Instant
 ) -> PutEncryptionChange | None:
-    """Set a goal; None if it is being worked on. The other goal turns a change around.
+    """The command that starts turning encryption on or off; None if that is under way.
 
-    Raises FailedPrecondition.
+    A change in the other direction is reversed. Raises FailedPrecondition.
     """
     last = latest_change(view)
     is_under_way = last is not None and last.is_open
@@ -63,7 +63,10 @@ def give_up(
 
 
 def _is_overtaken(view: StoreView, change: EncryptionChange) -> bool:
-    """A command before 0.6 sets the stages itself. If both went on, stages would be skipped."""
+    """Whether somebody else has moved the cluster's stage away from this change's goal.
+
+    A command before 0.6 sets the stages itself. If both went on, stages would be skipped.
+    """
     return abs(change.goal - cluster_encryption(view)) > abs(change.goal - change.stage)
 
 

@@ -174,7 +174,10 @@ def kept_by_moves(view: StoreView, service: Service) -> Service | None:
 
 
 def version_after_move(service: Service, kept: Service | None, task: Task) -> int:
-    """The spec version of the successor of a task that moves. ``kept``: :func:`kept_by_moves`."""
+    """The spec version that a moving task's successor gets.
+
+    ``kept`` is the result of :func:`kept_by_moves`.
+    """
     if kept is not None and task.spec_version <= kept.spec_version:
         # Otherwise a drain would spread the version of a failed or untried update.
         return kept.spec_version

@@ -13,7 +13,10 @@ from swarmlet.state.store import StoreView
 def loosened_in(
     view: StoreView, before: Sequence[ServiceSpec], after: Sequence[ServiceSpec]
 ) -> list[Loosening]:
-    """``view`` is the caller's own, or the answer would show the paths of other stacks."""
+    """The guards that are loosened when the specs ``before`` are replaced by those ``after``.
+
+    ``view`` must be the caller's own, or the answer would show the paths of other stacks.
+    """
     around = neighbours(view, [*before, *after])
     return loosened_guards(before, after, (service.spec for service in around))
 

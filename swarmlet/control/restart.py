@@ -105,7 +105,7 @@ def should_restart(policy: EffectiveRestartPolicy, last: Task) -> bool:
 
 
 def _fails_after_first_run(policy: EffectiveRestartPolicy, history: list[Task], last: Task) -> bool:
-    """Whether a failure is restarted because it cannot be that of a one-time task.
+    """Whether to restart a failed task, because its history shows that it is no one-time task.
 
     Nothing in the spec tells such a task from a server. But a server that was rebooted or moved,
     was healthy, or has run for long, may have failed only because the cluster took its database

@@ -506,7 +506,10 @@ class SlotEvaluator:
 
     @cached_property
     def _needs_same_numbers(self) -> bool:
-        """Whether slots name their volumes, and may have gaps. Managed volumes allow no gaps."""
+        """Whether slots must keep their numbers, because unmanaged volumes are named after them.
+
+        Managed volumes are exempt, since they allow no gaps in the numbers.
+        """
         spec = self._service.spec
         mounts = spec.task_template.container.mounts
         return any("Task.Slot" in mount.source for mount in mounts) and not is_managed(spec)

@@ -48,7 +48,7 @@ def owner_size(owner: DiskOwner) -> str:
 
 
 def describe_owner(owner: DiskOwner) -> str:
-    """Such as ``log of shop_web``, or ``copy of volume shop_data of shop_db``."""
+    """Describe something that takes disk space, such as ``log of shop_web``."""
     noun, _ = _KINDS.get(owner.kind, (owner.kind, ""))
     if owner.kind == OwnerKind.OTHER and not owner.name:
         return "everything else"

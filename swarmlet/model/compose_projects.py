@@ -68,12 +68,12 @@ def _written_mounts(spec: ServiceSpec) -> Iterator[Mount]:
 
 
 def is_declared(mount: Mount) -> bool:
-    """Whether a mount has a volume that its stack takes for its own, and not an external one."""
+    """Whether a mount's volume is declared by its stack, as opposed to an external volume."""
     return mount.volume_options is not None and STACK_LABEL in mount.volume_options.labels
 
 
 def takes_data(spec: ServiceSpec, mount: Mount, container: Json) -> bool:
-    """Whether a stack's service would treat a container's data as its own, by one of its mounts.
+    """Whether this mount of a service would take over the data of a Compose container.
 
     Two programs may share a folder on purpose. So outside a stack of the project's name, only the
     same program at the same path counts.

@@ -192,7 +192,10 @@ def failure_timeouts(cluster: ClusterSpec, nodes: int = 0) -> tuple[Nanos, Nanos
 
 
 def longest_stall(cluster: ClusterSpec) -> Nanos:
-    """Silence for which a node is awaited; 0 if a user has set when its tasks are replaced."""
+    """How long a silent node may only be stalled, so that the cluster waits for its return.
+
+    It is 0 if a user has set after which time a node counts as down.
+    """
     is_set = basic_labels.DOWN_AFTER.read(cluster.labels) is not None
     return Nanos(0) if is_set else LONGEST_STALL
 

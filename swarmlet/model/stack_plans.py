@@ -1,4 +1,4 @@
-"""A plan: what a command has handed over for the leader to do to a stack, and how far that is.
+"""A plan: the steps that a command asks the leader to apply to a stack, and their progress.
 
 A stack has at most one running plan. A command that finds one takes a place in line, as a plan
 without steps. It works out its steps only when its turn has come, so they never rest on a state
@@ -157,7 +157,11 @@ class Cleanup(_Record, frozen=True, kw_only=True, rename="pascal"):
 
 
 class Plan(_Record, frozen=True, kw_only=True):
-    """If it makes a version of its stack, that :class:`.stacks.Deployment` has the same ``id``."""
+    """The steps that the leader applies to a stack for one command, and their progress.
+
+    If the plan creates a version of its stack, that :class:`.stacks.Deployment` has the same
+    ``id``.
+    """
 
     id: str
     kind: PlanKind
@@ -213,6 +217,6 @@ class Plan(_Record, frozen=True, kw_only=True):
         return self.reached() - {step.service for step in self.steps if step.keeps_settings}
 
     def without_specs(self) -> "Plan":
-        """The plan without what is large or secret."""
+        """The plan without its specs and registry logins, which are large or secret."""
         steps = tuple(replace(step, spec=b"", registry_auth="") for step in self.steps)
         return replace(self, steps=steps)

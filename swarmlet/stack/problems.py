@@ -108,7 +108,10 @@ class Diagnostic:
 
 @dataclass(frozen=True, slots=True)
 class VariableUse:
-    """The variables of a text whose values make a difference, and those that are unset or empty."""
+    """The variables that a text refers to.
+
+    The ``given`` ones change its value, and the ``lacking`` ones are unset or empty.
+    """
 
     given: Sequence[str] = ()
     lacking: Sequence[str] = ()

@@ -52,7 +52,10 @@ async def check_other_writers(engine: Engine, task: Assignment) -> str:
 
 
 def _require_no_owner(one_off: Json, mounts: list[Mount]) -> None:
-    """Raise VolumeInUse for a one-off that may run the database itself. Others are no rivals."""
+    """Raise VolumeInUse if a one-off that owns its data can write to one of these mounts.
+
+    Such a one-off may run the database itself. Other one-offs do not hold a task back.
+    """
     if one_off["Labels"][convert.ONE_OFF_LABEL] != convert.OWNS_DATA:
         return
     for mount in mounts:
@@ -99,7 +102,7 @@ def _is_twin(task: Assignment, other: Assignment) -> bool:
 
 
 def _is_rival(container: Json, task: Assignment, mount: Mount, containers: list[Json]) -> bool:
-    """Whether a container probably does with a volume's files what the task would do."""
+    """Whether a container probably runs the same program on a volume as the task would."""
     if is_opted_out(task.service_labels):
         return False  # its owner has asked for Swarm's behaviour
     own = (m for m in container["Mounts"] if m.get("Name") == mount.source)
@@ -113,7 +116,7 @@ def _is_rival(container: Json, task: Assignment, mount: Mount, containers: list[
 
 
 def _has_served_tasks(task: Assignment, name: str, containers: list[Json]) -> bool:
-    """Whether a task has run on a volume: it has a stamp, or that task's container is here."""
+    """Whether any task has used a volume, judged by its stamp or by a task's container here."""
     if task.volumes.get(name):
         return True
     of_tasks = (container for container in containers if convert.task_id_of(container))

@@ -99,7 +99,7 @@ class Quota(NamedTuple):
         return stack_patterns.matches(self.selector, stack_of(service.spec))
 
     def denial(self, users: str, total: int, remark: str = "") -> Denial:
-        """The denial of a ``total`` that ``users``, such as "tasks", could need."""
+        """Build the denial for a ``total`` above this quota. ``users`` is a word like "tasks"."""
         _, field, _, show = _RESOURCES[self.kind]
         need = f"could need {self.kind.name} {show(total)} at once{remark}"
         remedy = grant_remedy(self.selector, self.kind, show(total))
@@ -135,7 +135,7 @@ def limit_denials(scope: StackScope) -> Denials:
 
 
 def quota_denials(scope: StackScope, services: Sequence[Service]) -> Denials:
-    """Writing these services, in any order, must not exceed a quota of the scope's stack."""
+    """Yield a denial for each quota that writing these services could exceed, in any order."""
     view = scope.view
     names = {service.spec.name for service in services}
     sidecars = [
@@ -156,7 +156,7 @@ def quota_denials(scope: StackScope, services: Sequence[Service]) -> Denials:
 
 
 def one_off_denials(scope: StackScope) -> Denials:
-    """The limits of the recorded one-offs must fit into what services leave of each quota."""
+    """Yield a denial for each quota that a stack's services and one-offs exceed together."""
     for quota in quotas_of(scope.view, scope.stack):
         amount = _RESOURCES[quota.kind][0]
         limits = total_resources(list(_one_off_limits(scope.view, quota.selector)))
@@ -166,7 +166,10 @@ def one_off_denials(scope: StackScope) -> Denials:
 
 
 def _one_off_limits(view: StoreView, selector: str) -> Iterator[Resources]:
-    """Those on nodes that are down do not count: they have lost their clients."""
+    """Yield the resource limits of the one-offs of a stack or a pattern.
+
+    One-offs on down nodes do not count, since they have lost their clients.
+    """
     services = {service.id for service in selected_services(view, selector)}
     for node in view.nodes():
         for container in () if node.id in view.down_nodes() else view.containers_on_node(node.id):

@@ -147,7 +147,10 @@ def image_denials(scope: StackScope, path: str, image: str) -> Denials:
 
 
 def backup_place_denials(scope: StackScope, place: str, path: str, reason: str) -> Denials:
-    """A place for backups must be granted. No grant covers those of the cluster's own backups."""
+    """Yield a denial unless a place for backups is granted to the stack.
+
+    No grant covers the repositories of the cluster's own backups.
+    """
     cluster = scope.view.cluster_backups
     if cluster and cluster.contains(place):
         remedy = "name no place, and the cluster's backups apply"

@@ -83,7 +83,7 @@ def _has_given_up_latest(view: StoreView, group: VolumeGroup) -> bool:
 
 
 def awaits_backup(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether a group owes a backup that has not failed yet, and that can begin."""
+    """Whether a volume group has a backup due that can begin and has not failed yet."""
     if not group.owed_since or _lacks_data(view, group):
         return False
     last = group.result(OperationKind.BACKUP)

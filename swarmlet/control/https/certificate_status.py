@@ -126,7 +126,7 @@ def service_lines(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def service_times(view: StoreView, service: Service) -> Iterator[tuple[str, Instant]]:
-    """The instants that the status of a service's certificates may name, with their spelling."""
+    """The times that the status of a service's certificates may mention, each with its text."""
     hosts = (host for route in view.routes.of(service.id) for host in route.names)
     issuers = view.certificate_issuers.get(THE_ISSUERS)
     for row in filter(None, map(view.certificates.get, hosts)):

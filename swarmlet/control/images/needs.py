@@ -25,7 +25,10 @@ class ImageUse(NamedTuple):
     is_recent: bool
 
     def needs(self, *, has_other_source: bool) -> bool:
-        """Whether a copy must stay. That of an old version may go if it can be fetched again."""
+        """Whether a copy of the image must stay.
+
+        An old version's copy may go if it can be fetched again.
+        """
         return self.is_recent or not has_other_source
 
 

@@ -1,4 +1,4 @@
-"""What a tag stands for: whether it carries releases, and which build a stack gets by it."""
+"""Decides whether a tag is expected to move to new releases, and which build it gives a stack."""
 
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.objects import Service, StoredImage

@@ -38,7 +38,7 @@ class Entrance(NamedTuple):
 
 
 class EntryPlace(NamedTuple):
-    """Where a client connects. Without a ``node`` or an ``address``, any will do."""
+    """The node and the address to which a client connects. An empty field stands for any."""
 
     node: Node | None = None
     address: str = ""

@@ -176,7 +176,7 @@ def _missing_tasks(
 
 
 def _has_lasted(view: StoreView, ident: str) -> bool:
-    """Whether a problem was reported, and has not been gone since."""
+    """Whether a problem was reported, and has existed without a break since then."""
     return bool(open_problem(view, ident)) and not view.reported_problems[ident].gone_at
 
 
@@ -369,7 +369,10 @@ def _with_absent_nodes(
 
 
 def _with_network_faults(task: Task, problem: ClusterProblem) -> ClusterProblem:
-    """Add the faults of a task's node for which it may wait. Only the listed ones stay."""
+    """Add the possible network faults of a waiting task's node to a problem's causes.
+
+    Causes that are not listed as problems are dropped later.
+    """
     if task.is_up or not task.is_placed:
         return problem
     causes = (fault_id(ProblemKind.NETWORK_BROKEN, task.node_id, fault) for fault in DELAY_TASKS)
@@ -472,7 +475,11 @@ def _other_volumes(
 
 
 def _unapplied_files(service: Service, health: ServiceHealth) -> Iterator[ClusterProblem]:
-    """It may last for months. As a volume's problem, it would hide the day when backups fail."""
+    """Yield a problem if sent files could not be applied to a task's volume.
+
+    It is the service's problem, because it may last for months: as the volume's, it would hide the
+    day when backups fail.
+    """
     for task in health.remarks:
         if reason := task.status.unapplied:
             yield service_problem(ProblemKind.FILES_UNAPPLIED, service, reason, task.running_at)

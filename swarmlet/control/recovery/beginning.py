@@ -76,7 +76,10 @@ def _must_hold(view: StoreView, service: Service) -> bool:
 
 
 def _at_rest(view: StoreView, group: VolumeGroup, backups: ClusterBackups | None) -> VolumeGroup:
-    """A group without the work of its lost nodes, which would fail and raise alarms."""
+    """A volume group without its pending operations and failures from the lost cluster.
+
+    These would fail on the lost nodes, and raise alarms.
+    """
     records = group.backups
     if backups and view.cluster_backups:
         # A copy of the bucket has the same backups. They would count as those of another volume.

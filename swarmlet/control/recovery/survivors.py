@@ -1,4 +1,4 @@
-"""Finds the data that machines of the lost cluster still have. It goes before older backups.
+"""Finds data that surviving machines of a lost cluster still have, to prefer it to older backups.
 
 A survivor joins as a new node, and is known by its host name.
 """
@@ -41,7 +41,7 @@ def describe(view: StoreView, hostnames: Mapping[str, str]) -> tuple[Survivor, .
 
 
 def _places_of(view: StoreView, service: Service) -> set[str]:
-    """The nodes of a service's tasks; if it has none now, as a job or a sleeper, of all earlier."""
+    """The nodes of a service's active tasks, or of its ended tasks if none is active."""
     tasks = [task for task in view.tasks_of_service(service.id) if task.node_id]
     active = [task for task in tasks if task.is_active]
     return {task.node_id for task in active or tasks}
@@ -58,7 +58,7 @@ def used_volumes(view: StoreView, recovery: Recovery) -> dict[str, str]:
 
 
 class _Heir(NamedTuple):
-    """A node in the place of a lost one. Unless ``is_survivor``, it only has the host name."""
+    """A node with the host name of a lost one. ``is_survivor`` means it is the same machine."""
 
     node: Node
     former_id: str

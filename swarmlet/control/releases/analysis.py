@@ -424,7 +424,10 @@ class ReleaseAnalysis:
 
 
 def _is_tested_later(service: Service, step: ReleaseStep) -> bool:
-    """Whether a step gives no traffic, and another does. Its lack of clients is then no news."""
+    """Whether this step sends the canaries no traffic while another step does.
+
+    It is then expected that they have no clients.
+    """
     return not step.share and any(other.share for other in release.steps_of(service.spec))
 
 

@@ -31,7 +31,7 @@ def is_due(view: StoreView, plan: Plan) -> bool:
 
 
 def files_of(view: StoreView, stack: str, cleanup: Cleanup) -> list[Secret | Config]:
-    """The secrets and configs that go with a stack, but for :func:`path_records`."""
+    """The secrets and configs to remove with a stack, except for its :func:`path_records`."""
     kept = {*cleanup.kept_configs, *(file.spec.name for file in path_records(view, stack))}
     secrets = sorted(view.secrets.all(), key=lambda file: file.spec.name)
     configs = sorted(view.configs.all(), key=lambda file: file.spec.name)
@@ -40,7 +40,10 @@ def files_of(view: StoreView, stack: str, cleanup: Cleanup) -> list[Secret | Con
 
 
 def path_records(view: StoreView, stack: str) -> list[Config]:
-    """They say which paths are data, and so must last as long as the stack's volumes."""
+    """The configs that record which mounted paths of a stack are data.
+
+    They must last as long as the stack's volumes.
+    """
     labels = {STACK_LABEL: stack, VERSION_LABEL: f"{stack}_{PATH_MEMORY}"}
     return [file for file in view.configs.all() if labels.items() <= file.spec.labels.items()]
 
@@ -66,7 +69,10 @@ def caller_of(view: StoreView, plan: Plan) -> Caller:
 
 
 def require_consent(plan: Plan, generation: int, now: Instant) -> None:
-    """A state from a backup may have a removal that ended long ago, before a new stack began."""
+    """Refuse to remove volumes if the request is too old, or the cluster was restored since.
+
+    A state from a backup may have a removal that ended long ago, before a new stack began.
+    """
     if plan.generation != generation:
         raise FailedPrecondition("the volumes stay, since the cluster was restored meanwhile")
     if now - plan.began_at > CONSENT:
@@ -74,7 +80,10 @@ def require_consent(plan: Plan, generation: int, now: Instant) -> None:
 
 
 def require_unmounted(view: StoreView, stack: str, volume: str) -> None:
-    """An engine protects only the volumes of containers, and a stopped service may have none."""
+    """Raise FailedPrecondition if a service of the stack mounts this volume.
+
+    An engine protects only the volumes of containers, and a stopped service may have none.
+    """
     for service in stack_services(view, stack):
         mounts = (m for m in service.spec.task_template.container.mounts if m.type == "volume")
         patterns = {claims.volume_pattern(service.spec, mount.source) for mount in mounts}

@@ -22,7 +22,10 @@ NO_NODE: Final = 5 * SECOND
 
 
 class PlanJudge:
-    """Answers for one state of the cluster. A verdict's reason does not name its service."""
+    """Judges the steps and services of a plan in one state of the cluster.
+
+    A verdict's reason does not name its service.
+    """
 
     def __init__(self, view: StoreView, stack: str, plan: Plan, now: Instant) -> None:
         self._view = view
@@ -47,7 +50,7 @@ class PlanJudge:
         return list(filter(None, map(self._view.service_by_name, taken)))
 
     def of_dependency(self, need: Dependency) -> Verdict:
-        """RUNNING if a step need not wait for this any more, FAILED if it would wait in vain."""
+        """The verdict on a dependency: RUNNING once it is met, FAILED if it never will be."""
         step = self.steps.get(need.service)
         if step is None or step.action is StepAction.IDLE:
             return Verdict(Readiness.RUNNING)
@@ -119,7 +122,7 @@ class PlanJudge:
         return Verdict(Readiness.FAILED, "the update was rolled back")
 
     def _objection(self, service: Service, health: ServiceHealth) -> Verdict | None:
-        """What a plan holds against a service, beyond what the history of a stack does."""
+        """A verdict from the checks that only plans apply to a service; None if it passes them."""
         if health.state is ServiceState.SCHEDULED:
             return None
         if service.is_stopped and not health.converged and not health.counts.running:

@@ -206,7 +206,10 @@ def stays_sidecar(step: Step) -> bool:
 def _job_step(
     view: StoreView, name: str, job: Service | None, first: ServiceChange, last: ServiceChange
 ) -> Step:
-    """A job does not run, but gets its earlier spec: a start would else run the undone one."""
+    """A rollback's step for a job, which gets its earlier spec but is not run.
+
+    Without that spec, a later start would run the version that was undone.
+    """
     if job is None or not job.spec.is_job:
         return Step(name, Action.SKIP_JOB, job)
     spec = job.spec

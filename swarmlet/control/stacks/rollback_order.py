@@ -24,7 +24,7 @@ _Needs = Mapping[str, Sequence[Dependency]]
 
 
 class RollbackOrder:
-    """Answers for one state of the cluster. ``steps`` are those that have not been taken."""
+    """Says what each remaining step of a rollback waits for, in one state of the cluster."""
 
     def __init__(self, view: StoreView, stack: str, version: Deployment) -> None:
         steps = self.steps = rollback.remaining_steps(view, stack, version)
@@ -104,5 +104,8 @@ def _first_without_cycle(*choices: _Needs) -> _Needs:
 
 
 def _all_needs(needs: _Needs, name: str) -> list[Dependency]:
-    """Also the indirect ones: an application often names only its migration, which is not run."""
+    """The direct and indirect dependencies of a service.
+
+    An application often names only its migration, which a rollback does not run.
+    """
     return reachable(needs.get(name, ()), lambda need: needs.get(need.service, ()))

@@ -356,7 +356,10 @@ class _OpenDeployment:
         return self._now - since < (STUCK_DEPENDENCY if dependency.is_stuck else SLOW_DEPENDENCY)
 
     def _wait_in_order(self) -> list[AnyCommand]:
-        """Begin the timeout anew, or a long migration would use up the time of the services."""
+        """Restart the deployment's timeout while a service waits for its turn.
+
+        Otherwise a long migration would use up the time of the services.
+        """
         self._timers.started = self._now
         return []
 

@@ -46,9 +46,10 @@ def sources_into(
 
 
 def _counterparts(other: str, name: str, into: str) -> list[str]:
-    """The names that ``other`` may have where ``name`` is called ``into``, the likeliest first.
+    """The possible new names of volume ``other`` when ``name`` is restored into ``into``.
 
-    From shop_data to staging_data, shop_wal becomes staging_wal. ``restore --as`` gives the last.
+    The likeliest comes first: from shop_data to staging_data, shop_wal becomes staging_wal. The
+    last is the one that ``restore --as`` gives.
     """
     ending = os.path.commonprefix([name[::-1], into[::-1]])[::-1]  # noqa: RUF071 - no paths
     old_start = name.removesuffix(ending)

@@ -199,7 +199,7 @@ def verify(group: VolumeGroup, backup: BackupSpec, node_id: str, request_id: str
 
 
 def restorable_with(view: StoreView, saved: Iterable[str]) -> list[str]:
-    """The volumes in a backup that are safe to restore too. Nobody has asked to replace data."""
+    """The volumes of a backup that have no data now, so that restoring them overwrites nothing."""
     names = []
     for name in sorted(saved):
         group = view.volumes.get(name)
@@ -297,7 +297,10 @@ def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeG
 
 
 def _require_no_job(view: StoreView, group: VolumeGroup) -> None:
-    """A migration would write its second half into the other data, and report success."""
+    """Refuse to replace a group's data while a job is working on it.
+
+    A migration would write its second half into the other data, and report success.
+    """
     gate = Gate(view, Instant(0))
     for task in tasks_of(view, *group.names):
         if job := gate.awaited_job(task):
@@ -400,7 +403,10 @@ def forget(view: StoreView, name: str, new_id: Callable[[], str]) -> list[AnyCom
 
 
 def _require_idle(group: VolumeGroup, replaces: Kind | None = None) -> None:
-    """Refuse a new request while another one must end first. One of kind ``replaces`` gives way."""
+    """Refuse a new request while another operation must end first.
+
+    A request of the kind ``replaces`` is no obstacle, since the new one replaces it.
+    """
     if group.shared:
         raise FailedPrecondition(
             f"{group.title} has a driver or mount options, so swarmlet leaves its data alone",

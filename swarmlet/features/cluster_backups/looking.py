@@ -1,4 +1,4 @@
-"""Looks whether a place that may be a mistake has backups, and writes nothing there."""
+"""Checks, without writing there, whether a place that may be mistyped already has backups."""
 
 import enum
 from pathlib import Path

@@ -35,7 +35,10 @@ class WrongBackupPassword(FailedPrecondition):
 
 
 class ClusterRepository(Repository):
-    """``PLACE/cluster``. Methods raise SwarmletError or OSError."""
+    """The restic repository ``PLACE/cluster``, which holds saved states and images.
+
+    Methods raise SwarmletError or OSError.
+    """
 
     def __init__(self, place: str, secret: bytes, cache: Path) -> None:
         secret = exact(secret)  # else a stored password would end at its " #"

@@ -40,7 +40,7 @@ def describe(exc: Exception) -> str:
 
 
 def digest(view: StoreView, generation: int) -> str:
-    """What a saved state is compared by, to see whether another one is needed."""
+    """A digest of the state that changes whenever a new backup is needed."""
     # A forced cluster saves at once, since only that stops the managers that it has left out.
     return f"{contents.digest(view)}/{generation}"
 
@@ -81,7 +81,7 @@ class StateBackup:
             self.progress = replace(self.progress, error="", failures=0)
 
     async def _back_up(self) -> str:
-        """Returns what the saved state lacks; "" for nothing."""
+        """Save and check the state. Returns what is wrong with the backup, or ""."""
         leader = self._leader
         settings = self._settings
         repository = self._repository = self._place.repository(settings.place, settings.secret)

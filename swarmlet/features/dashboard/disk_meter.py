@@ -84,7 +84,10 @@ class DiskMeter(NodePart):
         return NodeDisks(disks=tuple(disks), warnings=tuple(inventory.warnings))
 
     async def _ask_engine(self, inventory: _Inventory) -> None:
-        """Add what the engine tells. A full disk may well have stopped it."""
+        """Add the engine's data to the inventory, or a warning if the engine does not answer.
+
+        A full disk may well have stopped it.
+        """
         engine = self._context.engine
         storage = VolumeStorage(engine, self._context.agent.volume_ledger)
         try:
@@ -129,7 +132,7 @@ class _DiskSurvey:
         return mount.device
 
     def count(self, places: Iterable[DiskPlace]) -> None:
-        """Count places. Of two that are the same folder, the first one has it."""
+        """Measure these places. A folder that is listed twice counts only for the first."""
         sizes = []
         for place in places:
             checkpoints.checkpoint()

@@ -14,7 +14,7 @@ _BLOCK: Final = 512
 
 
 class FolderSize:
-    """The space of a file or folder as far as it is counted. ``status`` is its own."""
+    """The disk space of a file or folder, as far as it has been counted."""
 
     def __init__(self, path: str, status: os.stat_result) -> None:
         self.size = _space_of(status)
@@ -28,7 +28,10 @@ class FolderSize:
 
 
 class FolderCounter:
-    """Counts each file once: a folder does not count what was added by itself, nor other mounts."""
+    """Measures files and folders until a deadline, and counts each file once.
+
+    A folder's size leaves out other mounts, and the paths in it that were added separately.
+    """
 
     def __init__(self, mount_points: Collection[str], deadline: float) -> None:
         self._mount_points = mount_points
@@ -47,7 +50,10 @@ class FolderCounter:
         return FolderSize(path, status)
 
     def count(self, sizes: Iterable[FolderSize]) -> None:
-        """Complete the sizes. They take turns, so a huge one leaves no small one uncounted."""
+        """Read the folders of these sizes until all are counted or the deadline has passed.
+
+        They take turns, so that a huge folder leaves no small one uncounted.
+        """
         turns = deque(size for size in sizes if size.unread)
         while turns and not self._is_late():
             size = turns.popleft()

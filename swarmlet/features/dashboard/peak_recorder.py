@@ -54,7 +54,10 @@ class PeakQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PeakPage(msgspec.Struct, frozen=True, kw_only=True):
-    """Windows, each once. ``continues_at`` is the ``since`` of the next page; 0 for none."""
+    """One page of a node's peak windows.
+
+    ``continues_at`` is the ``since`` of the next page, or 0 on the last one.
+    """
 
     windows: tuple[PeakWindow, ...] = ()
     continues_at: Instant = Instant(0)

@@ -66,9 +66,9 @@ class Downloads:
             failure.retry.set()
 
     def lasting_failures(self) -> str:
-        """What keeps services without a copy, for the list of problems. It names no image.
+        """Why copies of services' images keep failing, for the list of problems; "" if none do.
 
-        Clients that are limited to a stack read it too.
+        The text names no image, because clients that are limited to a stack read it too.
         """
         view = self._view()
         services = view.services() if self._failures else ()

@@ -113,7 +113,7 @@ class ImageLeader:
         return EmptyResponse()
 
     async def _give_up_copies(self, node_id: str, lost: frozenset[str]) -> None:
-        """Unlist a node's incomplete copies of registries' images, which would pass for good."""
+        """Stop listing a node as a holder of the cached images whose blobs it has ``lost``."""
         copies = (image for image in self._held_by(node_id) if image.cached)
         damaged = (image for image in copies if not lost.isdisjoint(image.blobs))
         if changes := tuple(ImageChange(id=i.id, remove_holders=(node_id,)) for i in damaged):
@@ -302,7 +302,10 @@ class ImageLeader:
         return image_holders.next_to_search(self._catalog.view, image, searched)
 
     async def _search(self, image_id: str) -> None:
-        """Make a node the holder of an image if it has all files. To lack them is no failure."""
+        """Ask a node whether it has all files of an image, which makes it a holder.
+
+        A node that lacks them does not count as failed.
+        """
         node_id, scope = self._copying[image_id]
         with scope, suppress(SwarmletError):
             await self._catalog.nodes.call(node_id, messages.HOLDER, messages.CopyImage(image_id))

@@ -78,9 +78,10 @@ class EngineImages(ImageMessage, frozen=True, tag="EngineImages"):
 
 
 class ImageNeeds(ImageMessage, frozen=True, tag="ImageNeeds"):
-    """The names that are ``needed``, and those that another version may have ``replaced``.
+    """The managers' answer on which images an engine must keep.
 
-    ``keep`` is the seconds for which any other image stays unused.
+    The ``needed`` names stay, and the ``replaced`` ones may have been superseded by another
+    version. Any other image may stay unused for ``keep`` seconds.
     """
 
     needed: frozenset[str]

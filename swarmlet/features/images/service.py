@@ -426,7 +426,10 @@ class ImageService:
 async def _declared_volumes(
     digest: str, read: Callable[[str, str], Awaitable[bytes]], is_present: Callable[[str], bool]
 ) -> list[str]:
-    """Of an index, those of its first image for Linux: all are built from one Dockerfile."""
+    """Read the ``VOLUME`` paths of an image.
+
+    For an index, its first Linux image is read, since all are built from one Dockerfile.
+    """
     manifest = manifests.parse_manifest(await read(digest, "manifests"))
     for child in manifest.manifests or ():
         if child.platform and child.platform.os == "linux" and is_present(child.digest):

@@ -29,7 +29,10 @@ TRY_EVERY: Final = 10.0
 
 
 class LeaderlessAlarm(NodePart):
-    """It has no timer while there is a leader."""
+    """Notifies the receivers when this manager has had no leader for too long.
+
+    No timer runs while there is a leader.
+    """
 
     def __init__(self, context: FeatureContext) -> None:
         self._now = context.now
@@ -91,7 +94,10 @@ class LeaderlessAlarm(NodePart):
                 return
 
     async def _hand_over(self, manager: "Manager", problem: ClusterProblem) -> None:
-        """Let the leader report the end. Receivers would otherwise keep the problem open."""
+        """Store the reported problem, so that the new leader reports its end.
+
+        Receivers would otherwise keep it open.
+        """
         with suppress(SwarmletError):
             await manager.proposer.barrier()
             if command := leaderless.hand_over(manager.replica.view, problem):

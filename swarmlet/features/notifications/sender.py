@@ -176,7 +176,11 @@ _NO_SUCH_CHECK: Final = b"OK (not found)"
 
 
 async def send_request(secret_url: str, request: ReceiverRequest) -> DeliveryResult:
-    """Send a request. A status from 200 to 299 is a success, unless a monitor denies that."""
+    """Send a notification to a receiver.
+
+    A status from 200 to 299 is a success, unless the body says that the monitor knows no such
+    check.
+    """
     url = parse_receiver_url(secret_url)
     address = f"{url.parts.scheme}://{url.authority}{url.target}"
     headers = dict(request.headers)

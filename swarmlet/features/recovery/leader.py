@@ -88,7 +88,7 @@ class RecoveryLeader(LeaderTask):
         return not commands or await self._propose(*commands)
 
     def _start_prefetches(self, nursery: trio.Nursery) -> None:
-        """Have nodes pull the images of services while they load the volumes of these."""
+        """Have nodes pull the images of the services whose volumes they are restoring."""
         view = self._replica.view
         for service, node_id in progress.services_with_loading_volumes(view):
             task = service_assignment(view, service, 1, node_id)
@@ -113,7 +113,10 @@ class RecoveryLeader(LeaderTask):
             await trio.sleep(_PAUSE)
 
     async def _request_restores(self) -> bool:
-        """Read the repositories of the volumes that are due, and decide. False asks for more."""
+        """List the backups of the volumes that are due, and request their restores.
+
+        Returns False if this must be repeated.
+        """
         view = self._replica.view
         places = volumes.needed_lists(view, volumes.due_groups(view))
         lists = await read_lists(view, places)

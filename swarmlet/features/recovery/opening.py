@@ -208,7 +208,10 @@ async def describe(opened: OpenedBackup) -> FoundBackup:
 
 
 def _require_volumes(repository: str, lists: volumes.BackupLists) -> None:
-    """Refuse a place whose volumes cannot be read, as half a copy or keys for only one folder."""
+    """Refuse a backup place whose repository of volumes cannot be read.
+
+    That happens if only half of the place was copied, or the keys open only one folder.
+    """
     for (location, _), listed in lists.items():
         if location == repository and isinstance(listed, str):
             raise FailedPrecondition(

@@ -128,7 +128,10 @@ class _Sweep:
         self._changed = changed
 
     async def run(self, wanted: Cleanup) -> PlanFailure | None:
-        """Return why the plan fails, if it does. Raises SwarmletError if that is not known."""
+        """Remove the stack's leftovers, and return a failure if the cluster refuses that.
+
+        Other errors leave the outcome open, and are raised as SwarmletError.
+        """
         try:
             return await self._remove_all(wanted)
         except SwarmletError as error:
@@ -160,7 +163,7 @@ class _Sweep:
     async def _commit(
         self, leftover: Leftover | None = None, *, cleaned: str = "", begun_volume: str = ""
     ) -> None:
-        """Raises OutOfSequence if the plan has ended."""
+        """Commit one step of the clean-up. Raises OutOfSequence if the plan has ended."""
         view = self._cluster.view()
         caller = cleanup.caller_of(view, self._plan)
         if leftover is not None and not caller.is_admin:
@@ -203,7 +206,7 @@ class _Sweep:
     # --- volumes ----------------------------------------------------------------------------------
 
     async def _remove_volumes(self, wanted: Cleanup) -> list[VolumeRemoval]:
-        """Return the removals that have failed."""
+        """Remove the stack's volumes, and return the removals that have failed."""
         cleanup.require_consent(self._plan, self._leader.generation, self._leader.now())
         volumes = removal.StackVolumes(
             self._stack,

@@ -28,7 +28,10 @@ _RECHECK: Final = 1.0
 
 
 class PlanPuller(LeaderTask):
-    """A new leader asks again, and a node that has the image answers at once."""
+    """Asks nodes to pull the images that plans wait for, and keeps the results in memory.
+
+    A new leader asks again, and a node that has the image answers at once.
+    """
 
     def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
         self.results: dict[tuple[str, str], str] = {}

@@ -80,14 +80,17 @@ _Message = bytes | UploadReport | DamageReport | ErrorResponse
 
 
 class ArchiveStream:
-    """The pieces of an archive. An empty one is its end, which a lost connection cannot feign."""
+    """A stream that carries an archive in pieces.
+
+    An empty piece marks the end, so that a lost connection cannot be mistaken for it.
+    """
 
     def __init__(self, stream: TlsStream, peer: str) -> None:
         stream.allow_stalls()  # the reader may wait for its disk, or for a user's pager
         self._channel = Channel[_Message](stream, _Message, peer=peer)
 
     async def send(self, message: _Message, seconds: float = math.inf) -> None:
-        """Raises ConnectionLost."""
+        """Send one message on the archive's stream. Raises ConnectionLost."""
         with stream_errors(self._channel.peer), trio.fail_after(seconds):
             await self._channel.stream.send_all(encode_frame(msgspec.msgpack.encode(message)))
 
@@ -95,13 +98,13 @@ class ArchiveStream:
         await self.send(ErrorResponse(code=error.code, message=error.message, advice=error.advice))
 
     async def receive_piece(self) -> bytes:
-        """Raises the other side's error, or ConnectionLost."""
+        """Receive the next piece of the archive. Raises the peer's error, or ConnectionLost."""
         piece = await self._receive()
         assert isinstance(piece, bytes)
         return piece
 
     async def receive_report(self) -> UploadReport:
-        """Raises the other side's error, or ConnectionLost."""
+        """Receive the report that ends an upload. Raises the peer's error, or ConnectionLost."""
         report = await self._receive()
         assert isinstance(report, UploadReport)
         return report

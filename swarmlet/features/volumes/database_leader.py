@@ -79,7 +79,10 @@ class DatabaseController(LeaderTask):
     async def _ask(
         self, ident: str, known: DatabaseReport | None
     ) -> tuple[str, DatabaseOrder, DatabaseReport] | None:
-        """The primary, its order and its report; or None, after a pause."""
+        """Send a database's node its order, and return the node, the order and its report.
+
+        If that is not possible now, this pauses and returns None.
+        """
         addrs = await self._client.addresses()
         view = self._replica.view
         group = self._group(view, ident)
@@ -107,7 +110,11 @@ class DatabaseController(LeaderTask):
     async def _conclude(
         self, ident: str, node_id: str, order: DatabaseOrder, report: DatabaseReport
     ) -> DatabaseReport | None:
-        """Commit what follows from a report. Returns it if nothing does, so that it is no news."""
+        """Commit the changes that follow from a node's report.
+
+        If there are none, the report is returned, so that the next request can wait for a different
+        one.
+        """
         view = self._replica.view
         group = self._group(view, ident)
         if group is None or group.primary != node_id:

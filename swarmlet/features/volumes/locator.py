@@ -59,7 +59,10 @@ class VolumeLocator(NodePart):
 
 
 async def locate(call: ApiCall, name: str) -> Whereabouts | None:
-    """None for a volume that is not the cluster's. Raises Unavailable if that is unknown."""
+    """Ask the managers where a volume's data is; None if the cluster does not know it.
+
+    Raises Unavailable if they cannot be asked.
+    """
     if call.backend.local_state().state == "inactive" or not re.fullmatch(VOLUME_NAME, name):
         return None
     return await call.backend.part(VolumeLocator).locate(name)

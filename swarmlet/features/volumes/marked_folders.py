@@ -19,7 +19,7 @@ class _Mark(msgspec.Struct):
 
 
 def volumes_behind(folder: str) -> list[str]:
-    """The volumes that have a folder's data, while the folder has none or an outdated copy."""
+    """The volumes that hold the real data of a folder which is empty or only an old copy."""
     real = Path(os.path.realpath(folder))
     volumes = []
     for above in real.parents:

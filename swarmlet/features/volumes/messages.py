@@ -47,7 +47,10 @@ class TransferStep(msgspec.Struct, frozen=True):
 
 
 class GuardDatabase(msgspec.Struct, frozen=True):
-    """An order for a database's node. Its reply waits a little for news beyond ``known``."""
+    """The leader's order for a database's node.
+
+    The node delays its reply for a moment while its report equals ``known``.
+    """
 
     order: DatabaseOrder
     known: DatabaseReport | None = None

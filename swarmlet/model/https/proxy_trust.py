@@ -11,7 +11,7 @@ from swarmlet.model.paths import name_some
 
 
 class AddressGuard(NamedTuple):
-    """A route's list of clients, or its rate limit, which has no ``allowed`` ranges."""
+    """A guard that goes by the client's address: ``allowed`` ranges, or a rate limit."""
 
     route: str
     allowed: Sequence[str] = ()

@@ -40,7 +40,10 @@ def volume_of_both(first: ServiceSpec, second: ServiceSpec) -> str:
 
 
 def _written_places(spec: ServiceSpec) -> set[tuple[str, str]]:
-    """The volumes that a service writes, each with its path. A template names another for each."""
+    """The name and the target path of each local volume that a service writes.
+
+    Names with a ``{{.Service.…}}`` template are left out, since they differ for each service.
+    """
     return {
         (mount.source, posixpath.normpath(mount.target))
         for mount in filter(labels.is_local_volume, spec.task_template.container.mounts)

@@ -61,7 +61,7 @@ def long_form(node: YamlNode) -> YamlNode:
 def volume_item(
     cause: MountItem, key: str, target: str, *, subpath: str = "", nocopy: bool = True
 ) -> YamlNode:
-    """A mount of a volume that is read-only if ``cause`` is, and shown at its line."""
+    """Build a volume mount with the read-only flag and the line number of ``cause``."""
     item: dict[str, NodeValue] = {"type": "volume", "source": key, "target": target}
     if cause.is_read_only:
         item["read_only"] = True

@@ -138,7 +138,7 @@ def _own_stack_first(root: YamlNode, stack: str, client: YamlNode) -> dict[str, 
 
 
 def _with_dependency(service: YamlNode, target: str) -> YamlNode:
-    """A link also means ``depends_on``, unless that names the service itself."""
+    """Add the ``depends_on`` that a link to ``target`` implies, unless it is there."""
     depends_on = names_to_mapping(node_at(service, "depends_on"), "depends_on")
     if target in depends_on.fields:
         return service

@@ -16,7 +16,10 @@ from swarmlet.stack.project import EVERY, string_list
 
 
 class ServiceOutline(NamedTuple):
-    """``restarts_with`` are those of its ``needs`` that it names with ``restart: true``."""
+    """What the Compose commands need to know of one service.
+
+    ``restarts_with`` are those of its ``needs`` that it names with ``restart: true``.
+    """
 
     profiles: frozenset[str] = frozenset()
     needs: frozenset[str] = frozenset()
@@ -75,7 +78,10 @@ def with_dependencies(outline: Outline, names: Iterable[str]) -> list[str]:
 
 
 def with_dependents(outline: Outline, names: Iterable[str], *, restarting: bool) -> list[str]:
-    """Add the services that need these; with ``restarting``, only those that restart with them."""
+    """The named services and all that depend on them.
+
+    With ``restarting``, only dependencies with ``restart: true`` count.
+    """
     dependents: dict[str, set[str]] = {name: set() for name in outline}
     for name, service in outline.items():
         for other in service.needs:
@@ -85,7 +91,7 @@ def with_dependents(outline: Outline, names: Iterable[str], *, restarting: bool)
 
 
 def _closure(edges: Mapping[str, Collection[str]], names: Iterable[str]) -> list[str]:
-    """The names with all that they lead to, in the order of the file."""
+    """The given names and all that ``edges`` lead to from them, in the order of the file."""
     reached = set(reachable(names, lambda name: edges.get(name, ())))
     return [name for name in edges if name in reached]
 

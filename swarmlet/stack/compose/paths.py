@@ -186,7 +186,11 @@ def absolute_mounts(project: Project) -> dict[str, AbsoluteMount]:
 
 
 def _mounted_sources(project: Project) -> Iterator[tuple[str, str, YamlNode, bool, str]]:
-    """Each mounted path as written, its subpath, its node, whether it is only read, its use."""
+    """Yield the paths that the project's services mount.
+
+    Each item has the path as written, its subpath, its YAML node, whether it is read-only, and
+    ``SERVICE:TARGET``.
+    """
     root = project.as_written or project.root
     for name, service in node_at(root, "services").fields.items():
         for mount in mounts_of(service):

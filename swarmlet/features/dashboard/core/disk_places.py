@@ -1,4 +1,4 @@
-"""Says whose the files and folders of a node are, and on which file system. Pure."""
+"""Assigns a node's files and folders to their owners and to their file systems. Pure."""
 
 import re
 from collections import defaultdict
@@ -16,7 +16,7 @@ from swarmlet.model.volumes.requests import ASIDE_LABEL, SNAPSHOTS, VERIFY_LABEL
 
 
 class DiskPlace(NamedTuple):
-    """A file or folder. Its owner has all that is in it, except the other places."""
+    """A file or folder whose size counts for one owner, except for other places inside it."""
 
     path: Path
     owner: DiskOwner
@@ -117,7 +117,7 @@ def mount_of(path: Path, mounts: Mapping[Path, MountPoint]) -> MountPoint:
 
 
 def sum_owners(space: DiskSpace, parts: Iterable[DiskOwner]) -> NodeDisk:
-    """Add up the parts of each owner. What else is in use becomes an owner without a name."""
+    """Add up the sizes of each owner. Used space that nobody owns is listed as "other"."""
     sums: dict[tuple[str, str, tuple[str, ...]], DiskOwner] = {}
     for part in parts:
         key = (part.kind, part.name, part.services)
@@ -136,7 +136,7 @@ def sum_owners(space: DiskSpace, parts: Iterable[DiskOwner]) -> NodeDisk:
 def split_off_container_files(
     parts: Iterable[DiskOwner], files: Iterable[DiskOwner]
 ) -> list[DiskOwner]:
-    """Give containers the ``files`` that they have written, which lie among the images."""
+    """Move the sizes of containers' own ``files`` out of the images' total, to their owners."""
     parts = list(parts)
     images = [part for part in parts if part.kind == OwnerKind.IMAGES]
     others = [part for part in parts if part.kind != OwnerKind.IMAGES]

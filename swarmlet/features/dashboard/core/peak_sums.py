@@ -19,7 +19,7 @@ class PeakSums:
         self._services = defaultdict[tuple[str, str], dict[int, list[ServicePeak]]](dict)
 
     def add_node(self, node_id: str, name: str, resources: Resources) -> None:
-        """Give a node its series, unless it has one."""
+        """Create an empty series of peaks for a node, unless it has one."""
         series = PeakSeries(
             id=node_id,
             name=name,
@@ -31,7 +31,7 @@ class PeakSums:
         self._nodes.setdefault(node_id, series)
 
     def add(self, node_id: str, window: PeakWindow) -> None:
-        """Add a window of a node that has its series."""
+        """Add one window of a node's peaks. :meth:`add_node` must have been called first."""
         number = (window.start - self._start) // PEAK_WINDOW
         if not 0 <= number < self._count:
             return
@@ -89,7 +89,10 @@ def _fill_window(series: PeakSeries, number: int, parts: Collection[ServicePeak]
 
 
 def _at_the_same_time(parts: Collection[ServicePeak]) -> Iterator[list[ServicePeak]]:
-    """For each sample, the parts that ran then. A task that moves must not count twice."""
+    """For each sample of a window, yield a service's peaks on the nodes where it ran then.
+
+    Only these may be added up, or a task that has moved would count twice.
+    """
     if len(parts) == 1:  # the usual case, in which all samples are alike
         yield from ([part] for part in parts if part.samples)
         return

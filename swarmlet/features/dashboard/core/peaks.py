@@ -23,7 +23,7 @@ _SHARP_MEMORY: Final = 16 << 20
 
 
 def step_peaks(step: UsageStep) -> PeakWindow:
-    """The peaks of a step, as a window with this one sample."""
+    """Turn one sample of usage into a window of peaks."""
     by_service = defaultdict[str, list[TaskStep]](list)
     for task_step in step.tasks:
         by_service[task_step.task.service_id].append(task_step)
@@ -98,7 +98,7 @@ def _merge_services(peaks: Iterable[ServicePeak]) -> tuple[ServicePeak, ...]:
 
 
 def sharp_rises(known: PeakWindow, step: PeakWindow) -> PeakWindow | None:
-    """The part of a step that is far above the known peaks; None if nothing is."""
+    """The peaks of a new sample that are far above the ``known`` ones; None if there are none."""
     known_services = {peak.name: peak for peak in known.services}
     risen = []
     for new in step.services:

@@ -64,7 +64,10 @@ class DnsProvider(Confidential, frozen=True):
 
 
 class LegoResult(NamedTuple):
-    """A run's outcome. ``passed_over`` says why the program before ``image`` was unfit."""
+    """The outcome of a run of lego.
+
+    ``passed_over`` says why the program that was tried before ``image`` could not be used.
+    """
 
     chain: str
     last_words: str
@@ -132,7 +135,7 @@ async def run(
 
 
 def _require_fit(log: str, last_words: str, code: str) -> None:
-    """Raise UnfitLego if lego has ended before an order, where another version might go on."""
+    """Raise UnfitLego if lego has failed before ordering, so that another version may work."""
     if "flag provided but not defined" in log:
         raise UnfitLego("this version lacks an option that swarmlet needs")
     if "unrecognized DNS provider" in log:
@@ -158,7 +161,7 @@ def request_files(host: str, key: str, ca_bundle: str) -> dict[str, str]:
 
 
 def _account_files(account: AcmeAccount) -> dict[str, str]:
-    """An account without its URL, which lego then looks up by the key."""
+    """The files of an ACME account for lego. They lack its URL, which lego finds by the key."""
     home = f"accounts/{urlsplit(account.directory).netloc.replace(':', '_')}/{_ACCOUNT}"
     pem = ca.load_key(account.key.encode()).private_bytes(
         Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()

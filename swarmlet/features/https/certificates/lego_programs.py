@@ -117,7 +117,7 @@ def _read_chains(folder: Path) -> list[str]:
 
 
 class ContainerLego:
-    """An image with a shell, whose entry point is lego.
+    """Runs lego in a container, from an image that has a shell and lego as its entry point.
 
     The shell reads the call from its input, because the engine stores a container's variables
     and arguments on disk, and shows them.

@@ -156,7 +156,10 @@ class ProxyController:
             await self._progress.wait()
 
     async def send_visitors_away(self, notice: float) -> None:
-        """Fail the health path. If it is watched, serve until it has failed for ``notice`` s."""
+        """Make the health path fail, so that load balancers turn away from this node.
+
+        If anything checks that path, this waits until it has failed for ``notice`` seconds.
+        """
         await self.count_health_checks()
         self._is_shutting_down = True
         self.mark_changed()

@@ -58,7 +58,7 @@ class TarFile(NamedTuple):
     async def write(
         self, folders: Collection[Path], allowed: Collection[int], *options: str
     ) -> None:
-        """Write it anew, with volumes' folders. ``allowed`` exit statuses are no failure."""
+        """Create the tar file from volumes' folders. ``allowed`` exit statuses are no failure."""
         argv = ("--create", "--sparse", *options, *files.relative_folders(folders))
         await self._run(*argv, cwd=next(iter(folders)).parents[1], allowed=allowed)
 
@@ -122,7 +122,10 @@ class VolumeCapture:
         *,
         rereads: bool,
     ) -> Captured:
-        """Save a running database. A second snapshot joins its files and the closing ones."""
+        """Back up a running database in PostgreSQL's backup mode.
+
+        A second snapshot combines its files with those that are written when that mode ends.
+        """
         after = earlier[-1].rank if earlier else Instant(0)
         save = partial(repository.save, after=after)
         volumes = {name: await self._storage.folder(name) for name in request.names}
@@ -325,7 +328,10 @@ def _unless_incomplete() -> Generator[None]:
 
 
 async def _scan_and_flush(volumes: Mapping[str, Path]) -> dict[str, FileScan]:
-    """Scan volumes. From then on, each write changes a settled signature, also one by mmap."""
+    """Scan volumes, then flush their file system.
+
+    After the flush, every write changes a settled file's signature, even a write through mmap.
+    """
     scans = {name: await files.scan(folder) for name, folder in volumes.items()}
     await files.flush(next(iter(volumes.values())))
     return scans

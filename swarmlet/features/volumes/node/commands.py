@@ -26,7 +26,7 @@ _PART_FAILED: Final = (
 
 
 class CommandOutcome(NamedTuple):
-    """What there is to say of a command that has ended well."""
+    """The warnings of a backup command that has succeeded, and whether a part of it failed."""
 
     warnings: tuple[str, ...] = ()
     #: That part may be the dump, or one without meaning. So the backup fails, but is saved.

@@ -103,7 +103,10 @@ def _with_altered(findings: CheckFindings | None, packs: frozenset[str]) -> Chec
 
 
 class Inspector:
-    """Examines a repository with an empty cache, which would hide what the store has lost."""
+    """Examines a repository for damage.
+
+    It needs an empty cache, since cached files would hide what the store has lost.
+    """
 
     def __init__(self, repository: Repository) -> None:
         self.repository = repository

@@ -97,7 +97,7 @@ class Snapshot(msgspec.Struct):
 
     @property
     def unconfirmed_volumes(self) -> list[str]:
-        """Its volumes, if it is a backup's first pass, or one that only a note can confirm."""
+        """The volumes in this snapshot, if it is only a first pass or has yet to be checked."""
         return [*self.values("warm-up"), *self.values("unchecked")]
 
 
@@ -445,7 +445,7 @@ class Repository:
         return summary.snapshot_id
 
     def _first_pass_of(self, ident: str) -> str:
-        """The listed snapshot of the volume itself, if a backup was saved from a copy; else ""."""
+        """The ID of the snapshot that was made as the first pass of this backup; "" if none."""
         named = {short for s in self._snapshots if s.id == ident for short in s.values("parent")}
         return next((s.id for s in self._snapshots if s.id[:8] in named), "")
 
@@ -470,7 +470,7 @@ class Repository:
         raise FailedPrecondition(f"the repository does not list the new snapshot {ident[:8]}")
 
     async def add_note(self, tag: str) -> None:
-        """Say something about a snapshot. Unlike a new tag, that needs no exclusive lock."""
+        """Store a note about a snapshot. Unlike adding a tag, that needs no exclusive lock."""
         argv = ("backup", "--quiet", "--stdin", "--stdin-filename=note", f"--tag={tag}")
         await self.run(*argv, stdin=f"{tag}\n".encode())
 

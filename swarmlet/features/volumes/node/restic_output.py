@@ -56,7 +56,7 @@ def _is_refusal(reason: str) -> bool:
 
 
 def _is_absent(reason: str) -> bool:
-    """Whether an answer clearly says that a file is not there. Nothing else is taken for that."""
+    """Whether an answer clearly says that a file does not exist. Unclear errors do not count."""
     # An access key that "does not exist" is a refusal.
     return _NO_FILE in reason or (bool(_NO_OBJECT.search(reason)) and not _is_refusal(reason))
 

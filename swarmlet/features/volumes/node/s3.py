@@ -79,7 +79,7 @@ class S3Folder:
         self._region = credentials.get("AWS_DEFAULT_REGION", "")
 
     async def names(self, start: str) -> list[str]:
-        """The first files whose paths in the folder begin so; none if the bucket does not exist."""
+        """The names of the first files with this prefix; none if the bucket does not exist."""
         prefix = posixpath.join(self._prefix, start)
         query = {"list-type": "2", "max-keys": str(_MAX_NAMES), "prefix": prefix}
         answer = await self._request("GET", "", query)

@@ -319,7 +319,10 @@ class VolumeServer(NodePart):
         return replace(reply, message=f"earlier data was set aside as volume {', '.join(asides)}")
 
     async def _install(self, request: rpc.InstallVolumes) -> tuple[VolumeReply, list[str]]:
-        """Returns the reply, and the volumes that keep the earlier data."""
+        """Replace the data of volumes with a snapshot.
+
+        Returns the reply, and the volumes in which the earlier data was set aside.
+        """
         await self._storage.require_no_writer(request.names)
         replayed = await self._logs.take_over(request)
         await self._guards.dismiss(request.names, request.attempt)
@@ -338,7 +341,10 @@ class VolumeServer(NodePart):
         return replace(replayed, stamp=stamp, warnings=(*replayed.warnings, *warnings)), asides
 
     async def _clean(self, request: rpc.CleanVolumes) -> list[str]:
-        """Returns the volumes that keep data which was set aside, and "" for the others."""
+        """Clean up this node's outdated volumes and snapshots.
+
+        Returns for each volume the name under which its data was set aside, or "".
+        """
         await self._guards.dismiss(request.volumes, request.attempt)
         now = clock.wall_clock()  # one time for all, by which a restore finds them together
         asides = [await self._release(name, request, now) for name in request.volumes]

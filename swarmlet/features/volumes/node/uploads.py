@@ -164,7 +164,10 @@ def _has_only_note(top: Path) -> bool:
 def _volumes_of_backup(
     request: TakeUpload, top: Path, names: list[str]
 ) -> tuple[dict[str, Path], list[str]]:
-    """The same for the archive of ``volume backup``, with a folder ``NAME/_data`` for each."""
+    """Find the volumes in an archive of ``volume backup``, each in a folder ``NAME/_data``.
+
+    Returns their folders by name, and warnings about those that are left out.
+    """
     if len(names) == 1:
         return {request.name: top / names[0] / "_data"}, []
     if request.name not in names:

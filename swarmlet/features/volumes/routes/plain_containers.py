@@ -1,4 +1,4 @@
-"""Keeps ``docker run`` from backing up, or restoring, anything but the data that it names.
+"""Keeps ``docker run`` from using an empty or outdated volume in place of the cluster's data.
 
 An engine creates a volume or a folder that it lacks. The archive would then be empty, or lie on a
 node, and the status would be 0. Docker's client prints no advice, so messages have the way out.
@@ -128,7 +128,10 @@ def _ways_to_data(name: str) -> str:
 
 
 async def _check_folder(call: ApiCall, folder: str, volumes: list[str]) -> list[str]:
-    """Refuse a folder by which the client means its own, and warn of one that may be."""
+    """Check a bind mount's source, which a remote client may take for a folder of its own.
+
+    Raises DataOutOfReach if that is evident, and returns a warning if it is possible.
+    """
     pid = local_user.local_client(call.exchange.connection)
     if pid and await trio.to_thread.run_sync(local_user.sees_same_folder, pid, folder):
         if call.exchange.is_from_script:
@@ -147,7 +150,10 @@ async def _check_folder(call: ApiCall, folder: str, volumes: list[str]) -> list[
 
 
 async def _require_data_in(call: ApiCall, folder: str) -> None:
-    """Even on the node of its volume, a project's ``./data`` is not what its services use."""
+    """Raise DataOutOfReach for a project's folder whose real data is in a volume.
+
+    Even on that volume's node, ``./data`` is not what the services use.
+    """
     for volume in await trio.to_thread.run_sync(volumes_behind, folder):
         if await locate(call, volume):
             raise DataOutOfReach(

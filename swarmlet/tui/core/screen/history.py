@@ -56,7 +56,7 @@ def _owners_read(node_id: str) -> ApiRead:
 
 
 def _absence(result: ReadResult | None, waiting: str) -> Span:
-    """Why the answer of a read has nothing to show."""
+    """The text in place of missing data: ``waiting``, an error, or the silent nodes."""
     if result is None:
         return Span(waiting, "dim")
     silent = getattr(result.value, "missing", ())

@@ -17,7 +17,10 @@ _NO_HEALTHY_NODE: Final = "no other node passes the health path, so even a drain
 
 
 def node_visitors(view: StoreView, survey: RouteSurvey, node: Node) -> NodeVisitors:
-    """The sites that a node's absence interrupts or may interrupt, and the notice that is due."""
+    """The sites that a node's absence would or might interrupt.
+
+    The result also has the time that load balancers still need to turn away.
+    """
     name = node.display_name
     is_only_proxy = survey.running == [name]
     is_last_healthy = [i for i, health in survey.health.items() if not health.fails] == [node.id]

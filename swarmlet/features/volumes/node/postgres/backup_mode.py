@@ -96,7 +96,10 @@ class BackupMode:
         ]
 
     async def close(self, top: Path) -> list[bytes]:
-        """End the mode, and write the closing files below ``top``. Returns their paths."""
+        """End backup mode, and write the files that complete the backup below ``top``.
+
+        Returns their paths.
+        """
         control = await trio.to_thread.run_sync(self._read_control)
         # The byte before: the end's own position may be the first of the next segment.
         select = f"SELECT pg_walfile_name(lsn - 1) AS last, * FROM {self._stop}"  # noqa: S608
@@ -107,7 +110,7 @@ class BackupMode:
             return await files.in_own_thread(partial(self._write, top, control, stopped))
 
     def _read_control(self) -> bytes:
-        """Read it until two reads agree: one beside PostgreSQL's write may be torn."""
+        """Read the control file until two reads agree, since PostgreSQL may be writing it."""
         with self._folder.opened(posixpath.dirname(_CONTROL)) as folder:
             read = partial(folder.read, posixpath.basename(_CONTROL))
             control = read()
@@ -158,7 +161,10 @@ class BackupModes:
 
     @asynccontextmanager
     async def entered(self, database: DatabaseAccess | None) -> AsyncGenerator[BackupMode | None]:
-        """Yield None if the files are to be read like any others. Raises SwarmletError, OSError."""
+        """Keep a running database in backup mode during the block.
+
+        Yields None if its files are to be read like any others. Raises SwarmletError or OSError.
+        """
         server = await self._wait_ready(database) if database and database.is_live else None
         if server is None:
             yield None

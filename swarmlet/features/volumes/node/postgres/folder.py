@@ -122,7 +122,10 @@ class LastSegment(NamedTuple):
     system: int
 
     def series(self, of_group: str) -> str:
-        """The name of this history. With the database's ID, one that is made anew has another."""
+        """The name of the history that this log belongs to.
+
+        It contains the database's system ID, so a database that is created anew gets another name.
+        """
         return f"{of_group}-{self.system:x}"
 
 

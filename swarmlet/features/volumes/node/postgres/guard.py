@@ -90,7 +90,10 @@ class _Examination(msgspec.Struct):
 
 
 class DatabaseGuard:
-    """``on_change`` is called whenever :meth:`report` may have changed."""
+    """Keeps one database connected to its copies' receivers, as the leader has ordered.
+
+    ``on_change`` is called whenever :meth:`report` may have changed.
+    """
 
     def __init__(
         self,
@@ -125,7 +128,7 @@ class DatabaseGuard:
             self._wakeup.set()
 
     def report(self) -> DatabaseReport | None:
-        """None until the database's settings have been read."""
+        """The report for the leader; None until the database's settings have been read."""
         if self._required is None:
             return None
         terms = {receiver.term for receiver in self.order.receivers}
@@ -220,7 +223,10 @@ class DatabaseGuard:
     # --- the settings ---------------------------------------------------------------------------
 
     async def _write_settings(self, folder: DataFolder, *added: int) -> None:
-        """Make commits wait for no receiver that may be released, and for the ``added`` ones."""
+        """Update the list of receivers for which PostgreSQL's commits wait.
+
+        The ``added`` ones join the list, and those that may be released leave it.
+        """
         async with self._settings_lock:
             text = await trio.to_thread.run_sync(folder.read_settings)
             terms = postgres_settings.required_terms(text).union(added) & self._awaitable_terms()

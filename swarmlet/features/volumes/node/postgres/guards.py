@@ -46,7 +46,7 @@ class _OrdersFile(msgspec.Struct):
 
 
 class _Guarded:
-    """One database, with its two kinds of work."""
+    """One database with its guard, which feeds the copies, and its shipper, which saves the log."""
 
     def __init__(self, guard: DatabaseGuard, shipper: LogShipper) -> None:
         self.guard = guard
@@ -66,7 +66,7 @@ class _Guarded:
                     await self._save_rest()
 
     async def stop(self, *, saves_rest: bool = False) -> None:
-        """Return when nothing changes its settings any more.
+        """Stop guarding the database, and return once nothing changes its settings any more.
 
         With ``saves_rest``, its last commits are then saved in the background. Else those of half a
         minute before ``down`` would be in no backup for good.
@@ -99,7 +99,10 @@ class _Guarded:
 
 
 class DatabaseGuards:
-    """Methods raise SwarmletError or OSError."""
+    """Runs a guard and a log shipper for each database whose primary is this node.
+
+    Methods raise SwarmletError or OSError.
+    """
 
     def __init__(self, context: FeatureContext, storage: VolumeStorage) -> None:
         self._engine = context.engine
@@ -217,7 +220,10 @@ class DatabaseGuards:
             return guarded
 
     async def _save_or_warn(self) -> None:
-        """A full disk must not keep the commits waiting for a receiver that is lost."""
+        """Save the orders to disk, and only log a failure.
+
+        A full disk must not keep the commits waiting for a receiver that is lost.
+        """
         try:
             await self._save()
         except OSError as exc:
@@ -237,7 +243,10 @@ class DatabaseGuards:
     # --- the end --------------------------------------------------------------------------------
 
     async def dismiss(self, names: Collection[str], attempt: int) -> None:
-        """Leave ordinary databases in volumes whose tasks have ended, and refuse earlier orders."""
+        """Remove swarmlet's settings from the stopped databases in these volumes.
+
+        Earlier orders for them are refused from now on.
+        """
         async with self._lock:
             await self._load()
             for leaving in filter(None, map(self._leaving.get, names)):
@@ -247,7 +256,10 @@ class DatabaseGuards:
                 await self._dismiss(volume)
 
     async def dismiss_all(self) -> None:
-        """Leave ordinary databases when this node has left, and take no further order."""
+        """Remove swarmlet's settings from all databases, because this node has left the cluster.
+
+        No further order is accepted.
+        """
         self._has_left = True
         async with self._lock:
             await self._load()
@@ -286,7 +298,7 @@ def _fence(volume: str) -> str:
 
 
 def _as_stored(order: DatabaseOrder) -> DatabaseOrder:
-    """Without the secret of the backups, which stays in memory."""
+    """An order as it is written to disk: without the backups' place and its secret."""
     return replace(order, log_place=None)
 
 

@@ -66,7 +66,10 @@ def bases_of(backups: Iterable[Backup], volume: str) -> list[LogBase]:
 
 
 class LogRepository:
-    """Methods raise FailedPrecondition or OSError."""
+    """The restic repository that holds the pieces of one database's write-ahead log.
+
+    Methods raise FailedPrecondition or OSError.
+    """
 
     def __init__(self, repository: Repository) -> None:
         self._repository = repository

@@ -37,7 +37,7 @@ class _UnpackedLog(NamedTuple):
 
 
 def _reach_of(base: LogBase, chain: Sequence[LogPiece]) -> Instant:
-    """The time before which a backup and some pieces have all commits."""
+    """The latest time to which a backup can be restored with this chain of log pieces."""
     return max(base.data_at, chain[-1].at) if chain else base.data_at
 
 
@@ -195,7 +195,7 @@ class LogRestore:
             raise FailedPrecondition(shortfall)
 
     async def _without_asking_for_log(self, base: LogBase, volume: str) -> Recovered:
-        """Say what a user leaves out who has named a backup, perhaps as other advice has told."""
+        """Warn that restoring a named backup leaves out later commits, which ``--at`` would get."""
         with suppress(FailedPrecondition):  # a backup is named when its log cannot be read
             for span in log_pieces.spans([base], (await self._log(volume))[1]):
                 way = f"use --at '{format_time(span.end)}' in place of --backup"

@@ -41,7 +41,10 @@ class ProgramEnd(NamedTuple):
 
     @property
     def complaint(self) -> str:
-        """Its last words, from its last error on."""
+        """The program's output from its first error on, shortened for a message.
+
+        Without an error it is the last line, and without any output the exit status.
+        """
         lines = self.output.strip().splitlines()
         errors = [n for n, line in enumerate(lines) if "FATAL" in line or "error:" in line]
         words = " ".join(lines[min(errors, default=-1) :]).split()
@@ -55,7 +58,7 @@ class RunningProgram:
         self._stream = stream
 
     async def wait(self) -> ProgramEnd:
-        """Raises SwarmletError."""
+        """Wait for the program to exit, and return its status and output. Raises SwarmletError."""
         output = ""
         with suppress(trio.BrokenResourceError):
             output = await read_output(aiter(self._stream), _LAST_BYTES)
@@ -63,7 +66,7 @@ class RunningProgram:
 
 
 class ProgramRunner:
-    """Methods raise SwarmletError."""
+    """Runs PostgreSQL's programs in temporary containers. Methods raise SwarmletError."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -74,7 +77,7 @@ class ProgramRunner:
     async def started(
         self, database: DatabaseAccess, program: Program
     ) -> AsyncGenerator[RunningProgram]:
-        """Run a program during the block. It has ended for certain when the block has."""
+        """Run a program during the block. When the block is left, the program has ended."""
         await self.sweep()
         await self._engine.remove(program.name)
         config = (await self._engine.image(database.image)).get("Config") or {}

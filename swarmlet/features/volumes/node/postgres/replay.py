@@ -195,7 +195,10 @@ class Replay:
 
 
 def _useful_segments(log: Directory, own: Directory) -> list[str]:
-    """The files of a log, except those of which the data folder has more. These would hide it."""
+    """The log's segments, except those of which the data folder has at least as much.
+
+    In a replay, such a file would hide the folder's own.
+    """
     own_names = own.written_segments()
     useful = []
     for name in log.written_segments():

@@ -43,7 +43,11 @@ class _Position(msgspec.Struct):
 
 
 class LogSender:
-    """``require`` makes commits wait for the receiver, and returns when the server was told."""
+    """Relays a database's write-ahead log to one receiver.
+
+    The callback ``require`` makes commits wait for that receiver, and returns when the server was
+    told.
+    """
 
     def __init__(
         self,
@@ -98,7 +102,7 @@ class LogSender:
         raise FailedPrecondition("its node does not answer")
 
     async def _wait_complete(self) -> None:
-        """Wait until commits wait for the receiver, and it has all that did not."""
+        """Wait until the receiver is synchronous, and has all commits from before it became so."""
         while True:
             with suppress(SwarmletError, OSError):  # clients may have taken all connections
                 async with self._server.session() as session:

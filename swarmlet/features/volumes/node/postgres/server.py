@@ -130,7 +130,10 @@ class PostgresServer:
         self.file = file
 
     async def is_running(self) -> bool:
-        """Whether it still takes connections. This needs none: clients may have used them all."""
+        """Whether the server still runs, judged by its PID file and its container.
+
+        No connection is opened, because clients may have used them all.
+        """
         with suppress(OSError):
             if await trio.to_thread.run_sync(self.folder.ready_server) == self.file:
                 return await trio.Path(f"/proc/{self.container.pid}/ns/net").exists()
@@ -149,7 +152,10 @@ class PostgresServer:
         return DatabaseLogin(user, password)
 
     async def reload(self) -> None:
-        """Make it read its settings. By a signal: waiting commits may hold all connections."""
+        """Make the server reload its settings.
+
+        This sends a signal, because waiting commits may hold all connections.
+        """
         uid, _ = await trio.to_thread.run_sync(self.folder.owner)
         await self._run(f"kill -HUP {self.file.pid}", user=str(uid))
 

@@ -72,7 +72,11 @@ class _Spooled(NamedTuple):
 
 
 class LogShipper:
-    """``order`` gives the present order; ``on_change`` is called when an attribute has changed."""
+    """Saves a database's write-ahead log to its backup repository, piece by piece.
+
+    ``order`` gives the leader's present order. ``on_change`` is called when an attribute has
+    changed.
+    """
 
     def __init__(
         self,
