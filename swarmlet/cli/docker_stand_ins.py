@@ -122,7 +122,10 @@ def install(folder: Path, address: Path, outer: Mapping[str, str], cluster: str)
 
 
 def _run_module(module: str, outer: Mapping[str, str]) -> str:
-    """Give swarmlet the outer variables back, because it builds with this machine's engine."""
+    """The shell script that runs a module of swarmlet with the user's original variables.
+
+    They are restored because swarmlet builds with this machine's own engine.
+    """
     lines = [
         f"export {name}={quote(outer[name])}" if name in outer else f"unset {name}"
         for name in ("PATH", "PYTHONPATH", *_ENGINE_VARIABLES)

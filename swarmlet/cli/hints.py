@@ -1,4 +1,4 @@
-"""Leads from a command that does not exist to those that do its job."""
+"""Suggests the right commands when a user types one that does not exist."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -69,7 +69,7 @@ def _find_ways(path: Sequence[str], typed: Sequence[str]) -> list[Way]:
 
 
 def _ways_of_verb(verb: str, noun: str) -> list[Way]:
-    """The ways for a verb that ``noun`` lacks, or that was typed without a noun."""
+    """The commands to suggest for a verb that ``noun`` lacks, or that was typed alone."""
     if not noun:
         nouns = dict.fromkeys(("service", "stack", "node", "volume", *ROOT))
         return _listed(verb) or _in_tree([verb]) or _in_tree(f"{noun} {verb}" for noun in nouns)

@@ -164,7 +164,7 @@ def _print_log(app: App, record: LoggedRun) -> None:
 
 
 def _shown_zone(app: App, job: JobReport) -> dt.tzinfo | None:
-    """Programs get times in the zone of the job's schedule, and people in their own (None)."""
+    """The time zone for a job's times: None (local) in tables, else that of its schedule."""
     return None if app.style == "table" else parse_zone(job.zone)
 
 

@@ -29,7 +29,10 @@ def is_standing_in() -> bool:
 
 
 def failure_status(own: int) -> int:
-    """Compose fails with 1, so its script takes any other status for that of its own program."""
+    """The exit status for a failure: usually 1 under ``as-docker``, and else ``own``.
+
+    Compose fails with 1, so a script takes any other status for that of its own program.
+    """
     return 1 if is_standing_in() and own < _NOT_STARTED else own
 
 

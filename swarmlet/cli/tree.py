@@ -21,7 +21,10 @@ CommandTree = dict[str, "CommandEntry | GroupEntry"]
 
 
 class GroupEntry(NamedTuple):
-    """``options`` is the ``module:attribute`` of a command whose options the group takes."""
+    """A group of commands in the tree.
+
+    ``options`` is the ``module:attribute`` of a command whose options the group takes.
+    """
 
     help: str
     verbs: CommandTree

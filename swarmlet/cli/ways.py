@@ -1,4 +1,4 @@
-"""The words that people bring from Docker, Compose, kubectl and Heroku, and our way for each.
+"""The commands that people know from Docker, Compose, kubectl and Heroku, and our equivalents.
 
 :mod:`swarmlet.cli.hints` looks a command up here if it does not exist.
 """
@@ -56,7 +56,10 @@ SYNONYMS: Final = {
 
 
 class Way(NamedTuple):
-    """A command line, and what it does. ``phrases`` lead to it; commas separate them."""
+    """A command line to suggest, and what it does.
+
+    ``phrases`` are the typed words, separated by commas, for which it is suggested.
+    """
 
     command: str
     purpose: str

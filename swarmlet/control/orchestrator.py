@@ -209,7 +209,7 @@ class _ReplicatedReconciler(ServiceReconciler):
         return -missing <= self.limit
 
     def _kept_data_last(self, order: Iterable[SlotPosition]) -> Iterator[SlotPosition]:
-        """Reorder slots so that a service that was scaled up goes back to the data that it had."""
+        """Put the slots beside the service's kept data last, so scaling down spares them."""
         spared = []
         for position in order:
             task = self.index.at(position).task

@@ -78,7 +78,7 @@ class Work(ApiBody, frozen=True, kw_only=True):
 
     @property
     def title(self) -> str:
-        """Such as ``the deployment of shop``."""
+        """The work's name for use in a sentence, such as ``the deployment of shop``."""
         if self.subject == WorkSubject.CLUSTER:
             return f"the {self.kind}"
         return f"the {self.kind} of {self.name}"

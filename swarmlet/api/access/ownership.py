@@ -161,7 +161,7 @@ def require_own_stack(caller: Caller, stack: str) -> None:
 
 
 def require_may_end(caller: Caller, stack: str, plan: Plan) -> None:
-    """A deployer must not leave an admin's work half done."""
+    """Raise NotAllowed if a deployer would end an admin's plan, and so leave it half done."""
     if not (caller.is_admin or plan.by_deployer):
         raise NotAllowed(
             f"an admin's {plan.kind} of {stack} is under way",
@@ -172,7 +172,10 @@ def require_may_end(caller: Caller, stack: str, plan: Plan) -> None:
 def _require_admins_plan_spared(
     view: StoreView, caller: Caller, command: commands.AnyCommand
 ) -> None:
-    """A rollback, and each other change of a stack's history, can end the running plan."""
+    """Refuse a deployer's change of a stack's history while an admin's plan runs.
+
+    A rollback, like each other such change, can end that plan.
+    """
     match command:
         case (
             commands.BeginDeployment()

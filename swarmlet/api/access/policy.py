@@ -156,7 +156,10 @@ def retention_denials(call: ApiCall, spec: ServiceSpec) -> Iterator[Denial]:
 
 
 def _asked_retention(view: StoreView, spec: ServiceSpec) -> Retention | None:
-    """A spec's retention. If it drops its own, that of the cluster's backups takes its place."""
+    """The backup retention that a spec asks for.
+
+    If it drops its own setting, that of the cluster's backups takes its place.
+    """
     old = view.service_by_name(spec.name)
     drops_own = old is not None and KEEP.name in old.spec.labels and KEEP.name not in spec.labels
     if drops_own and view.cluster_backups and REPOSITORY.name not in spec.labels:

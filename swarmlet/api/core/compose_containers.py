@@ -20,7 +20,10 @@ _MOST_OPERATORS: Final = 2
 
 
 class NamedReplica(NamedTuple):
-    """A slot, which under Compose is one lasting container. ``task`` has its latest one."""
+    """A slot of a service, shown as one lasting Compose container.
+
+    ``task`` is the task that has the slot's latest container.
+    """
 
     service: Service
     number: int
@@ -62,7 +65,10 @@ def has_process(task: Task) -> bool:
 
 
 def replicas_of(view: StoreView, service: Service) -> list[NamedReplica]:
-    """A service without any container has one replica, by whose name it can be started."""
+    """The replicas of a stack's service, one for each slot that has had a container.
+
+    A service without any container still has one replica, by whose name it can be started.
+    """
     if not stack_of(service.spec):
         return []
     tasks = [task for task in view.tasks_of_service(service.id) if task.container_id]
@@ -79,7 +85,10 @@ def replicas_of(view: StoreView, service: Service) -> list[NamedReplica]:
 
 
 def find_by_name(view: StoreView, name: str) -> NamedReplica | None:
-    """Raises FailedPrecondition if several have the name: a restore must not go to a guess."""
+    """The replica with this container name, if any.
+
+    Raises FailedPrecondition if several have the name, since a restore must not go to a guess.
+    """
     found = [
         replica
         for service in view.services()
@@ -97,7 +106,10 @@ def find_by_name(view: StoreView, name: str) -> NamedReplica | None:
 
 
 def find_by_task(view: StoreView, task: Task) -> NamedReplica | None:
-    """An ended task stands for its successor, since a script keeps an ID across a restart."""
+    """The replica that a task belongs to, if any.
+
+    An ended task stands for its successor, since a script keeps a container's ID across a restart.
+    """
     service = view.service(task.service_id)
     for replica in replicas_of(view, service) if service else ():
         if replica.task and replica.task.slot_key == task.slot_key:
@@ -123,7 +135,10 @@ def list_entries(view: StoreView, criteria: Filters, now: Instant) -> Iterator[J
 
 
 def name_filter(criteria: Filters) -> Callable[[str], bool]:
-    """Raises InvalidInput for patterns whose search could hold up the daemon."""
+    """Build the test for the ``name`` filter of a list of containers.
+
+    Raises InvalidInput for patterns whose search could hold up the daemon.
+    """
     pattern = "|".join(criteria.get("name", ()))
     counts = (sum(map(pattern.count, kind)) for kind in ("*+", "?", "("))
     is_long = len(pattern) > 300 or pattern.count("|") > 16

@@ -97,7 +97,10 @@ async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | s
 
 
 def _require_lasting_copy(replica: NamedReplica, folder: str) -> None:
-    """A stopped container never runs again, so only what is copied into its mounts is of use."""
+    """Refuse a copy into a stopped container, unless it goes into one of its mounts.
+
+    That container never runs again, so other files would be lost.
+    """
     if replica.task is None or has_process(replica.task):
         return
     targets = [mount.target for mount in replica.task.spec.container.mounts]
@@ -140,7 +143,10 @@ async def _list_containers(call: ApiCall) -> ApiResponse:
 
 
 async def _change(call: ApiCall, replica: NamedReplica, action: str) -> None:
-    """Stop or start the service. A container alone would be replaced in the middle of a backup."""
+    """Stop, start or restart the whole service of a replica.
+
+    A container that was stopped alone would be replaced, perhaps in the middle of a backup.
+    """
     require_permission(call.caller, Permission.DEPLOY)
     service = replica.service
     view = call.backend.view()

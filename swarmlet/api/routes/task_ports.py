@@ -1,4 +1,4 @@
-"""``forward``: connections from a client to a port of a service, all on one of the client's own."""
+"""``forward``: carries a client's connections to a service's port over one API connection."""
 
 from contextlib import AsyncExitStack
 from typing import Final
@@ -69,7 +69,11 @@ class _PortForwarder:
         )
 
     def choose_task(self, service: Service) -> Task | None:
-        """The same task while it serves, because an application may keep sessions in memory."""
+        """Choose the task for the next connection; None if none runs.
+
+        It is the previous task as long as that serves, because an application may keep sessions in
+        memory.
+        """
         view = self._call.backend.view()
         tasks = one_offs.tasks_in(view, service, self._request.slot)
         running = [task for task in tasks if one_offs.has_process(view, task)]

@@ -23,7 +23,10 @@ STATE: Final = "the state"
 
 
 class BackupWatch:
-    """A part that fails is reported and added to ``failed``, and the others go on."""
+    """Waits for the leader's backups and checks, and prints the result of each.
+
+    One that fails is added to ``failed``, and the others go on.
+    """
 
     def __init__(self, app: App, limit: float | None) -> None:
         self.failed: list[str] = []
@@ -131,7 +134,10 @@ class BackupWatch:
                 self._report_latest_elsewhere(volume)
 
     def _report_latest_elsewhere(self, volume: SavedVolumes) -> None:
-        """A repository that is whole says nothing about a latest backup that was never in it."""
+        """Report a volume whose latest backup is damaged or unchecked in another place.
+
+        A repository that has passed its check says nothing about a backup that was never in it.
+        """
         title = _title(volume)
         if volume.is_damaged and not volume.is_given_up:
             remedy = f"make a new one: swarmlet volume backup {volume.names[0]}"

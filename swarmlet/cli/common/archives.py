@@ -120,7 +120,10 @@ def _file_blocks(path: Path, entry: tarfile.TarInfo) -> Iterator[bytes]:
 
 
 class _ChunkFile:
-    """The chunks of an archive as a file. :mod:`tarfile` would take an early end for the end."""
+    """Presents the chunks of an archive as a file that raises CliError if they end early.
+
+    :mod:`tarfile` would otherwise take a truncated archive for a complete one.
+    """
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._chunks = iter(chunks)
@@ -163,7 +166,10 @@ class Unpacker:
         archive: tarfile.TarFile,
         is_wanted: Callable[[tarfile.TarInfo], bool] = lambda _: True,
     ) -> None:
-        """Raises CliError, also for an entry that would leave the folder."""
+        """Write the wanted entries of an archive.
+
+        Raises CliError, also for an entry that would leave the folder.
+        """
         for entry in archive:
             parts = self._place_of(entry.name)
             if is_wanted(entry) and parts:

@@ -1,4 +1,4 @@
-"""Warns of loosened guards where no one answer of the daemon can: in deployments and removals."""
+"""Warns of guards that a deployment or a removal loosens across several requests."""
 
 from collections.abc import Collection
 

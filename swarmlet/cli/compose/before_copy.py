@@ -58,7 +58,10 @@ def fetch_sources(cluster: str, typed: Sequence[str], run: Callable[[list[str]],
 
 
 def note_removals(cluster: str, typed: Sequence[str]) -> None:
-    """Removing a folder whose data was never here leaves no trace for the next deployment."""
+    """Record in their marks that a script removes these data folders.
+
+    If their data was never on this machine, the next deployment could not tell otherwise.
+    """
     # The shell passes on a * that has matched nothing.
     removed = {os.path.realpath(path.removesuffix("*")) for path in typed if path}
     for file, mark in _marks_near(cluster, removed):
@@ -102,13 +105,19 @@ def _read_list(file: str) -> list[str]:
 
 
 def _run_swarmlet(words: list[str]) -> int:
-    """Standard input and output belong to the copy, which may be a part of a pipe."""
+    """Run a swarmlet command with its output on stderr, and return its exit status.
+
+    Standard input and output belong to the copy, which may be a part of a pipe.
+    """
     command = [sys.executable, "-P", "-m", "swarmlet", *words]
     return subprocess.call(command, stdin=subprocess.DEVNULL, stdout=sys.stderr)  # noqa: S603
 
 
 def main(cluster: str, refusals: str, program: str, *words: str) -> int:
-    """A refusal also goes into the file ``refusals``, since scripts hide errors."""
+    """Prepare or refuse a script's copy or removal, and return the exit status.
+
+    A refusal is also written to the file ``refusals``, since scripts hide errors.
+    """
     sources = sources_of(program, words, _read_list)
     removes = program == "rm"
     notes = read_notes(Path(refusals).parent)

@@ -117,13 +117,16 @@ def _is_pulled(project: ComposeProject, name: str, choice: ImageChoice) -> bool:
 
 
 def _is_never_pulled(project: ComposeProject, name: str, choice: ImageChoice) -> bool:
-    """Whether the nodes must have a service's image already. One with ``build:`` is built."""
+    """Whether a service's image is neither pulled nor built, so the nodes must have it."""
     policy = project.outline[name].pull_policy if choice.pull == "policy" else choice.pull
     return policy == "never" and not project.outline[name].has_build
 
 
 def has_registry_image(project: ComposeProject, loaded: LoadedStack, spec: Json) -> bool:
-    """Whether a service's image may come from a registry. Else a stranger may have its name."""
+    """Whether a service's image may be pulled from a registry.
+
+    If it may not, an image of that name in a registry could be a stranger's.
+    """
     policy = project.outline[project.short_name(spec["Name"])].pull_policy
     return policy not in {"never", "build"} and pulled_images.tag_of(spec) not in loaded.unnamed
 

@@ -46,7 +46,10 @@ def export(app: App, /, service: str, output: str | None, index: int) -> None:
 
 
 def _save(chunks: Iterable[bytes], output: str) -> None:
-    """Only a whole archive gets the name, since tar accepts one that ends between two files."""
+    """Write an archive to a temporary file, and rename it to ``output`` once it is complete.
+
+    tar would accept an archive that was cut off between two files.
+    """
     place = Path(output).resolve()
     if place.exists() and not place.is_file():  # a rename would replace /dev/null
         raise BadValue(f"-o {output}: this is no plain file", advice="leave out -o for stdout")

@@ -38,7 +38,7 @@ _VOLUME_COLUMNS: Final = (Column("DRIVER", "Driver"), Column("VOLUME NAME", "Nam
 
 
 def _print_list(app: App, columns: Sequence[Column], rows: Sequence[TableRow], key: str) -> None:
-    """For these lists, Compose's JSON is one array, in which scripts take ``.[0]``."""
+    """Print a list as a table, or as one JSON array like Compose, whose scripts take ``.[0]``."""
     is_watched = click.get_current_context().params.get("watch")
     if app.style == "json" and not (app.quiet or is_watched):
         app.out_document(json.dumps(rows, separators=(",", ":")))

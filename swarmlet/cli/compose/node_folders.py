@@ -1,4 +1,4 @@
-"""Keeps a script from taking a path such as ``/mnt/photos`` for the same path of another machine.
+"""Keeps a script from mistaking a local path for the same path on a node, which has the data.
 
 Services keep their data in a node's folder, so a local archive of that path would lack it.
 """
@@ -33,7 +33,7 @@ _MOST_SPELLINGS: Final = 10_000
 
 
 class Notes(msgspec.Struct, frozen=True):
-    """The folders of other machines that services had at a script's start, or have got since."""
+    """What ``as-docker`` knows, while a script runs, of services' folders on other machines."""
 
     #: The folder in which the script was started.
     start: str
@@ -98,7 +98,10 @@ def _own_node(app: App) -> str:
 
 
 def _folders(notes: Notes, near: str) -> list[str]:
-    """The folders of the notes. Those that only an anchor has are looked for from ``near``."""
+    """The folders on nodes that the notes know of.
+
+    Those known only by their anchor volume are searched for from the path ``near``.
+    """
     known = {anchor_of(folder).key for folder in notes.places}
     anchored = (_folder_of(key, Path(near)) for key in notes.anchors.keys() - known)
     return [

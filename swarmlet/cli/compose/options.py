@@ -25,11 +25,14 @@ def ignored(*flags: str, takes_value: bool = False) -> Callable[[F], F]:
 
 
 class RefusedOption(click.Option):
-    """Its help is the way to do its job. The reference lists all options of this class."""
+    """An option of Compose that swarmlet refuses.
+
+    Its help says what to do instead, and the reference lists all options of this class.
+    """
 
 
 def refused(*flags: str, way: str, takes_value: bool = False) -> Callable[[F], F]:
-    """An option of Compose that cannot work here, and the ``way`` to do its job."""
+    """Declare an option of Compose that cannot work here. ``way`` says what to do instead."""
 
     def refuse(context: click.Context, _param: click.Parameter, value: object) -> None:
         if value and not context.resilient_parsing:

@@ -24,7 +24,10 @@ def reporting_starts(app: App, project: ComposeProject, names: Collection[str]) 
 
 
 def report_stops(app: App, project: ComposeProject, names: Collection[str]) -> None:
-    """Under ``as-docker``, name the ended containers; as in Compose, also those of earlier."""
+    """Under ``as-docker``, print "Stopped" for each exited container.
+
+    As in Compose, that includes those which had exited before this command.
+    """
     if not is_standing_in():
         return
     for container in _containers(app, project, names):

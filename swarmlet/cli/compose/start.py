@@ -92,7 +92,10 @@ def _is_down(app: App, project: ComposeProject, name: str) -> bool:
 
 
 def _deployed_choice(project: ComposeProject) -> list[str]:
-    """The services that are meant. Raises NoSuchObject if there is none, or a named one lacks."""
+    """The deployed services that the command applies to.
+
+    Raises NoSuchObject if the project or a named service is not deployed.
+    """
     chosen = [name for name in project.named or project.enabled if name in project.deployed]
     missing = [name for name in project.named if name not in chosen]
     # Services of other profiles are left alone, and that is no failure.

@@ -61,7 +61,7 @@ def pushed_by_engine(
 
 
 class _Receiver:
-    """Collects what the engine pushes. Its threads call it."""
+    """Collects the blobs that the engine pushes. The HTTP server's threads call it."""
 
     def __init__(
         self, blobs: ImageBlobs, file: IO[bytes], size_in_store: Callable[[str], int | None]

@@ -307,7 +307,10 @@ class Enrolment:
 
 
 def is_encrypted(swarm: Json) -> bool:
-    """In the stages before the last one, nodes send or accept plain packets."""
+    """Whether the cluster's encryption is fully on.
+
+    In the stages before the last one, nodes still send or accept plain packets.
+    """
     return encryption.encryption_of(swarm["Spec"].get("Labels") or {}) is encryption.Encryption.ON
 
 

@@ -412,7 +412,10 @@ class RollingReboot:
         next(polling.poll(self._app, lambda: edit_node(self._app, node.id, edit)))
 
     def _record_stop(self) -> None:
-        """Let the cluster know at once that nobody goes on. The manager may be the one at fault."""
+        """Mark the reboot as stopped in its node's label, so that the cluster knows at once.
+
+        Errors are ignored, since the manager may be what has failed.
+        """
         own = self._recorded
         if own is None:
             return

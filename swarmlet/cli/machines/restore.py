@@ -87,7 +87,10 @@ def require_mounted(app: App, request: RecoveryRequest, machines: Sequence[Machi
 
 
 def _warn_of_copies(app: App, place: str, machines: Sequence[Machine]) -> None:
-    """Copies of a folder serve a restore. But each would get only a part of the later backups."""
+    """Warn if the backup folder is not writable, or not the same folder on all machines.
+
+    Separate copies do for a restore, but each would get only a part of the later backups.
+    """
     first, *others = machines
     probe = shlex.quote(f"{place}/probe-{secrets.token_hex(8)}")
     status, _ = first.session.run_bash(f"touch {probe}")

@@ -70,7 +70,7 @@ def _fails(machine: Machine, check: str) -> bool:
 
 
 def members(machines: Sequence[Machine]) -> dict[str, dict[str, str]]:
-    """The host names of the machines that have a cluster's data, by its ID and by their own."""
+    """The host names of the machines that have a cluster's state, by cluster ID and node ID."""
     found: dict[str, dict[str, str]] = {}
     for machine in machines:
         facts = machine.node

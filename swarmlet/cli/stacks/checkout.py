@@ -14,7 +14,10 @@ from swarmlet.stack.variables import DOTENV
 
 
 class Checkout(NamedTuple):
-    """Files are named as in an :class:`.Origin`, and services in full."""
+    """The files, variables and commit from which a command deploys.
+
+    Files are named as in an :class:`.Origin`, and services by their full names.
+    """
 
     folder: str
     files: tuple[str, ...]

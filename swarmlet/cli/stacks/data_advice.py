@@ -1,4 +1,4 @@
-"""The words for each doubt about a path's data, with a command for each choice."""
+"""The messages for when a path may not get the data that the user expects, with the remedies."""
 
 import os
 import shlex

@@ -95,7 +95,7 @@ class DataMarks:
         return next((m for m in self.around(path) if (m.path, m.volume) == wanted), None)
 
     def new(self, path: str, *, stack: str, name: str, volume: str) -> Mark:
-        """A mark that takes the path's present files for the cluster's."""
+        """Build a mark with the fingerprint of the files that a path has now."""
         return Mark(
             cluster=self.cluster,
             stack=stack,
@@ -199,7 +199,10 @@ def has_note(folder: str) -> bool:
 
 
 def leave_note(folder: Path, *, is_readable: bool) -> None:
-    """An unreadable note makes ``tar`` and ``cp -r`` of the folder fail, except for root."""
+    """Write the note that a folder's data is in the cluster.
+
+    An unreadable note makes ``tar`` and ``cp -r`` of the folder fail, except for root.
+    """
     with suppress(OSError):
         _put(folder / DATA_MARKS / NOTE, _NOTE_TEXT.encode(), 0o644 if is_readable else 0o200)
 

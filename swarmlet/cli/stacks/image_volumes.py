@@ -29,9 +29,10 @@ def with_image_volumes(
     desired: Mapping[str, DesiredService],
     options: DeployOptions,
 ) -> LoadedStack:
-    """``desired`` has the stack's services with their digests and logins.
+    """Give a loaded stack a named volume for each ``VOLUME`` of its images.
 
-    Raises FailedPrecondition if a service could lose the data at a ``VOLUME``.
+    ``desired`` has the stack's services with their digests and logins. Raises FailedPrecondition if
+    a service could lose the data at a ``VOLUME``.
     """
     if loaded.rewrite_with is None:
         return loaded
@@ -120,7 +121,11 @@ def _keeps_its_image(service: DesiredService) -> bool:
 
 
 def _report_unknown(app: App, service: DesiredService, reason: str) -> None:
-    """Refuse an image that a node may well get and run. One that nobody has may be loaded later."""
+    """Refuse or warn if the ``VOLUME`` paths of a service's image cannot be read.
+
+    An image that a node may well get and run is refused. One that nobody has gets a warning, since
+    it may be loaded later.
+    """
     name = service.spec.name
     image = _image_of(service.spec)
     answer = service.digest
@@ -164,7 +169,10 @@ def _image_of(spec: ServiceSpec) -> str:
 
 
 def _image_to_run(service: DesiredService) -> str:
-    """Not the tag if a digest is kept: a newer image may declare other paths."""
+    """The image that a service will run, with its digest if one is known.
+
+    The tag alone may stand for a newer image, which may declare other paths.
+    """
     if isinstance(service.digest, registry.PinnedImage):
         return service.digest.image
     spec = (
@@ -174,7 +182,10 @@ def _image_to_run(service: DesiredService) -> str:
 
 
 def _with_mounts_of(spec: Json, other: Json) -> Json:
-    """Only the mounts and their policy are taken, since a command may have changed the rest."""
+    """A copy of ``spec`` with the mounts and the volume policy of ``other``.
+
+    Nothing else is taken, since a command may have changed the rest.
+    """
     changed = copy.deepcopy(spec)
     container = changed["TaskTemplate"]["ContainerSpec"]
     container.pop("Mounts", None)

@@ -23,7 +23,7 @@ _NOTHING: Final = "nothing was deployed"
 
 
 def require_same_data(app: App, desired: Specs, current: Specs) -> None:
-    """Raise FailedPrecondition if the other meaning takes a running service away from its data."""
+    """Raise FailedPrecondition if switching ``--as-compose`` parts a service from its data."""
     for name in sorted(desired.keys() & current.keys()):
         old, new = current[name], desired[name]
         if (AS_COMPOSE_LABEL in old.labels) == (AS_COMPOSE_LABEL in new.labels):

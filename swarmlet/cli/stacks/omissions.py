@@ -63,7 +63,10 @@ def missing_variables(
 
 
 def is_left_out_knowingly(file: str, earlier: Origin, choice: FileChoice) -> bool:
-    """False for a missing file that this very command would read in another checkout."""
+    """Whether the user has chosen to leave out a file that an earlier deployment had.
+
+    That is not so if this very command would read the file in another checkout.
+    """
     if _role(file) == _CLUSTER:
         return False
     # Git often ignores an override, and the .env that lists the files.
@@ -72,6 +75,9 @@ def is_left_out_knowingly(file: str, earlier: Origin, choice: FileChoice) -> boo
 
 
 def _role(file: str) -> str:
-    """A developer's override does not stand for the file with the cluster's settings."""
+    """The role that a file's name gives it, such as ``.override``; "" for an ordinary file.
+
+    A developer's override does not stand for the file with the cluster's settings.
+    """
     word = PurePosixPath(PurePosixPath(file).stem).suffix
     return word if word in _ROLES else ""

@@ -104,7 +104,7 @@ def pack_path(path: str, without: Collection[str], *, is_placed: bool) -> bytes:
 
 
 def _checked_archive(entries: Collection[ArchiveEntry], *, is_placed: bool) -> bytes:
-    """Raises ValueError for what the cluster or a node would refuse."""
+    """Pack entries into an archive. Raises ValueError if the cluster or a node would refuse it."""
     archive = pack_archive(entries)
     if len(archive) >= SECRET_BYTES:
         raise ValueError(_TOO_LARGE)
@@ -117,7 +117,10 @@ def _checked_archive(entries: Collection[ArchiveEntry], *, is_placed: bool) -> b
 def _entries(
     path: Path, parts: EntryPath, left_out: Collection[EntryPath]
 ) -> Iterator[ArchiveEntry]:
-    """Raises OSError and ValueError. Sockets and pipes in a folder are left out."""
+    """Yield the archive entries for a path and all below it.
+
+    Sockets and pipes in a folder are left out. Raises OSError or ValueError.
+    """
     if parts in left_out:
         return
     status = path.lstat()
@@ -141,9 +144,9 @@ def _entries(
 
 
 def comparable_form(archive: bytes) -> bytes:
-    """What tells the versions of an archive apart.
+    """The bytes by which two versions of an archive are compared.
 
-    Neither its compression nor the ID of the user who deploys does, or each deployment from
+    They leave out the compression and the ID of the user who deploys, or each deployment from
     another checkout would restart the services.
     """
     described = []

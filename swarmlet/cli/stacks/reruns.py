@@ -20,7 +20,7 @@ def with_reruns(
     after: Mapping[str, Sequence[Dependency]],
     jobs_run: Collection[str],
 ) -> dict[str, DesiredService]:
-    """The services, of which those run again that have ended, or that restart with another.
+    """Mark the services to run again: those that have ended, or that restart with another.
 
     ``jobs_run`` have run while the command waited for its turn. Only a change runs them again.
     """

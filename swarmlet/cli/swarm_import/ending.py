@@ -368,7 +368,11 @@ def complete_finish(app: App, engine_id: str) -> bool:
 
 
 def _may_have_data(folder: MachineFolder) -> bool:
-    """For a warning. A folder that the import never touched must not block the way back."""
+    """Whether a folder has data, or cannot be read.
+
+    This only serves a warning, because a folder that the import never touched must not block its
+    undo.
+    """
     try:
         return folder.has_data()
     except CliError:

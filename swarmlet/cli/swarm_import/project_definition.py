@@ -94,7 +94,7 @@ class DefinitionReader:
         return origin
 
     def read(self) -> ProjectFiles:
-        """Raises InvalidSpec after it has printed the errors of the files."""
+        """Read the project's files as a stack. Raises InvalidSpec after printing their errors."""
         sides, origin = self._sides, self._origin
         with report_stack_errors(sides.app, after=_NOT_IMPORTED):
             profiles = self._profiles(self._load(()))

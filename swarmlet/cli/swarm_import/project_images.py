@@ -42,7 +42,10 @@ class _UsedImage(NamedTuple):
 
 
 class ProjectImages:
-    """An image that its registry still has is pinned to its digest. Any other is pushed."""
+    """Makes the images of a project's containers available to the cluster.
+
+    An image that its registry still has is pinned to its digest. Any other is pushed.
+    """
 
     def __init__(self, sides: ProjectSides, plan: ProjectPlan, loaded: LoadedStack) -> None:
         self._sides = sides

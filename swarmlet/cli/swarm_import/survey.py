@@ -106,7 +106,7 @@ class RecordStore:
         self._saved_id = created["ID"]
 
     def note_stop(self) -> None:
-        """Let the cluster know at once that nobody goes on, unless the record is another run's."""
+        """Mark the record that this run has saved as stopped, so the cluster knows at once."""
         if not self._saved_id:
             return
         with suppress(SwarmletError):

@@ -103,7 +103,11 @@ class Loan:
 
 
 def _version_of(path: Path) -> tuple[int, ...]:
-    """With the inode: on a disk that ignores case, a file renamed to ``A`` replaces ``a``."""
+    """A value that changes whenever a file does; empty if it is missing.
+
+    It includes the inode, because on a disk that ignores case, a file renamed to ``A`` replaces
+    ``a``.
+    """
     with suppress(OSError):
         status = path.lstat()
         return (status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns)

@@ -135,7 +135,7 @@ def _summary(history: PeakHistory, series: PeakSeries) -> TableRow:
 
 
 def _course(history: PeakHistory, series: PeakSeries, width: int) -> Iterator[TableRow]:
-    """A row for each ``width`` windows."""
+    """Yield the rows of a series over time, each with the peaks of ``width`` windows."""
 
     def row_of(window: int) -> int:
         on_the_clock = _moment(history, window).replace(tzinfo=dt.UTC)

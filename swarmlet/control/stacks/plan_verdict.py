@@ -91,7 +91,7 @@ class PlanJudge:
         return self.of_ending(step.service_id)
 
     def of_ending(self, service_id: str) -> Verdict:
-        """RUNNING if no task of a stopped or removed service is left on a live node."""
+        """The verdict on a stop or a removal: RUNNING once no task is left on a live node."""
         tasks = self._view.tasks_of_service(service_id)
         if any(task.is_active or may_run(self._view, task) for task in tasks):
             return Verdict(Readiness.STARTING, "it is still stopping")

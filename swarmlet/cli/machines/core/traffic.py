@@ -39,7 +39,10 @@ def choose_paths(nodes: Sequence[ClusterNode], with_task: Collection[str]) -> li
 
 
 def _has_path(first: ClusterNode, second: ClusterNode) -> bool:
-    """Nobody relays between two workers behind NAT, of which doctor's checks warn."""
+    """Whether two nodes can reach each other, which two workers behind NAT cannot.
+
+    Doctor's checks warn of that.
+    """
     return first == second or not (first.is_behind_nat and second.is_behind_nat)
 
 

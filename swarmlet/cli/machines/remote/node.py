@@ -96,7 +96,7 @@ def check() -> NodeFacts:
 
 
 def _without_own_command(result: HostCheckResult, engine_advice: str) -> HostCheckResult:
-    """The result for a machine without ``swarmlet``, where doctor cannot start the engine."""
+    """Replace the advice of the engine's check, for a machine that has no ``swarmlet`` yet."""
     if result.check == "engine" and engine_advice:
         return result._replace(fix=engine_advice)
     return result

@@ -71,7 +71,7 @@ def _variables(wanted: ContainerSpec, config: Json, image: Json) -> list[str]:
 
 
 def _values(entries: Json) -> dict[str, str | None]:
-    """None stands for a variable that is unset."""
+    """Parse ``NAME=VALUE`` entries. A name without ``=`` is unset, and gets None."""
     parts = (entry.partition("=") for entry in entries or ())
     return {name: value if sign else None for name, sign, value in parts}
 

@@ -89,7 +89,7 @@ class BackupMode:
         return os.fsencode(posixpath.join(".", self._folder.inner, path))
 
     def patterns(self, top: str = "") -> list[str]:
-        """The same files for rsync, restic and tar, as patterns below the volume's ``top``."""
+        """Patterns of the files to leave out of a backup, for rsync, restic and tar."""
         folder = re.sub(r"([\\*?\[])", r"\\\1", posixpath.join(top, self._folder.inner))
         return [
             posixpath.join(folder, path) for path in (*_LEFT_OUT, *map("{}/*".format, _EMPTIED))

@@ -208,7 +208,7 @@ class LogReceivers:
     # --- the end of a log -----------------------------------------------------------------------
 
     async def prune(self, volume: str) -> None:
-        """Remove the part of a log that the snapshots have themselves; without any, all of it."""
+        """Delete the received log from before a volume's snapshots; all of it without any."""
         home = await self._storage.log_folder(volume)
         if not await trio.Path(home).exists():
             return
