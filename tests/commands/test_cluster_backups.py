@@ -95,7 +95,7 @@ def test_the_password_is_printed_although_the_first_backup_fails(cli, cluster):
     assert "Access Denied" in result.err
 
 
-def test_enable_goes_on_if_an_interrupted_one_has_ended_meanwhile(cluster):
+def test_backup_enable_succeeds_if_an_interrupted_enable_has_completed_meanwhile(cluster):
     def enable_first(_command, request):
         if request.path == f"{PATH}/enable":
             cluster.post(request.path, request.body)
@@ -134,7 +134,7 @@ def test_the_leader_saves_volumes_and_state_for_a_killed_backup_now(cluster, sto
     assert last_backup(cluster) != first
 
 
-def test_now_makes_a_new_backup_and_names_it(cluster, store):
+def test_backup_now_makes_a_new_backup_and_prints_its_id(cluster, store):
     first = last_backup(cluster)
     result = cluster.ok("backup", "now")
     assert f"volume data: backed up as {last_backup(cluster)}" in result.err
@@ -142,7 +142,9 @@ def test_now_makes_a_new_backup_and_names_it(cluster, store):
     assert not cluster.sent("POST /swarmlet/volumes/data/backup"), "the leader starts it"
 
 
-def test_now_fails_if_one_volume_does_and_names_what_no_backup_has(cli, cluster, store):
+def test_backup_now_fails_if_one_volume_fails_and_names_the_data_that_is_not_backed_up(
+    cli, cluster, store
+):
     folder = {"Type": "bind", "Source": "/srv", "Target": "/srv"}
     cluster.create(service_spec("web", "serves:1", container={"Mounts": [folder]}))
     with misbehaving(store, "refuses", ("Save", "snapshots")):
@@ -152,7 +154,7 @@ def test_now_fails_if_one_volume_does_and_names_what_no_backup_has(cli, cluster,
         assert text in result.err
 
 
-def test_now_fails_if_its_backup_is_cancelled_although_an_earlier_one_exists(cluster, store):
+def test_backup_now_fails_if_its_backup_is_cancelled_although_an_earlier_one_exists(cluster, store):
     cluster.world.volumes.restic.is_silent = True
     command = cluster.start("backup", "now")
     cluster.sleep(2)
@@ -174,7 +176,7 @@ def test_ls_has_a_line_for_the_state_and_for_each_volume(cli, cluster, store):
     assert lines[2][2:5] == ["never", "opted", "out"]
 
 
-def test_disable_asks_first(cli, cluster):
+def test_backup_disable_asks_for_confirmation(cli, cluster):
     cluster.ok(*ENABLE)
     assert cli("backup", "disable").status == 7
     assert settings(cluster)
@@ -302,7 +304,7 @@ def test_a_given_up_backup_is_not_reported_again_in_a_copy_of_the_place(cluster,
     assert f"{PLACE}-copy/volumes: no file is missing" in cluster.ok("backup", "check").err
 
 
-def test_now_fails_if_a_volume_without_a_service_has_lost_its_backup(cli, cluster, store):
+def test_backup_now_fails_if_a_volume_without_a_service_has_lost_its_backup(cli, cluster, store):
     lose_backup_of_unused_volume(cluster, store)
     result = cli("backup", "now")
     assert result.status == 1
@@ -350,7 +352,9 @@ def test_the_backups_go_on_in_a_repository_that_returns_after_it_was_replaced(
     cluster.ok("backup", "check")
 
 
-def test_backups_in_a_repository_with_an_unknown_id_count_as_another_volumes(cluster, store):
+def test_backups_in_a_repository_with_an_unknown_id_are_attributed_to_another_volume(
+    cluster, store
+):
     store.files["config"][""] = {"id": "f" * 64}
     assert "1 earlier backups of another volume" in cluster.ok(*ENABLE).err
 
@@ -373,7 +377,7 @@ def begin_anew(cluster, store, place=PLACE):
 
 
 @pytest.mark.parametrize("places", [[PLACE], [PLACE, f"{PLACE}-moved"]], ids=["stays", "moves"])
-def test_a_backup_that_a_returned_repository_has_displaced_is_a_problem_until_the_next_one(
+def test_a_backup_lost_by_restoring_an_older_repository_is_a_problem_until_the_next_backup(
     cluster, store, places
 ):
     lost = begin_anew(cluster, store)

@@ -74,7 +74,7 @@ def test_status_shows_no_risks_while_the_quorum_is_lost(make_cluster):
     assert "risk" not in cluster.run("status").err
 
 
-def test_accepting_adds_to_what_somebody_accepts_meanwhile_and_can_be_undone(cluster):
+def test_accepting_a_risk_keeps_a_concurrent_acceptance_and_can_be_undone(cluster):
     def accept_first(_command, request):
         if request.method == "POST" and LABEL not in labels_of(cluster):
             swarm = cluster.get("/swarm")

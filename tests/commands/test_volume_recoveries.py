@@ -167,7 +167,7 @@ def test_a_mistyped_name_is_not_taken_for_a_volume_without_backups(cluster, cli)
 # --- --into ---------------------------------------------------------------------------------------
 
 
-def test_a_restore_into_another_volume_asks_about_that_one(cluster, cli):
+def test_a_restore_into_another_volume_asks_about_the_target_and_changes_only_that(cluster, cli):
     back_up(cluster, {"file": "saved"})
     words = ("volume", "restore", "--discard", "--into", "staging_data", "shop_data")
     assert "there is no volume staging_data yet" in cli(*words).err

@@ -52,7 +52,7 @@ def test_a_moment_that_cannot_be_restored_changes_nothing(cluster, cli, options,
 
 
 @pytest.mark.usefixtures("backed_up")
-def test_an_older_manager_is_not_asked_for_a_moment_that_it_would_overlook(cluster, cli):
+def test_restore_with_at_is_refused_if_an_older_manager_would_ignore_the_time(cluster, cli):
     listing = cluster.get("/swarmlet/volumes/data/backups")
     del listing["Spans"]
     cluster.script("GET /swarmlet/volumes/data/backups", (200, listing))

@@ -37,7 +37,7 @@ def test_backups_of_the_cluster_and_of_a_volume_are_followed_and_a_restore_is_ca
     assert not cluster.world.view.volumes.get("data").restored_as
 
 
-def test_a_cancelled_encryption_is_turned_around_and_a_stage_that_stays_is_a_problem(cluster):
+def test_cancelling_encryption_turns_it_off_again_and_a_stuck_stage_is_a_problem(cluster):
     cluster.post("/swarmlet/encryption/change", {"Enabled": True})
     follower = cluster.start("work", "follow", "encryption")
     cluster.until(lambda: "receive" in follower.err)
@@ -55,7 +55,7 @@ def test_a_cancelled_encryption_is_turned_around_and_a_stage_that_stays_is_a_pro
     cluster.ok("status")
 
 
-def test_a_rotation_of_the_ca_names_the_node_that_it_waits_for_and_goes_on(make_cluster):
+def test_a_ca_rotation_cannot_be_cancelled_and_names_the_down_node_that_it_waits_for(make_cluster):
     cluster = make_cluster(workers=1)
     take_down(cluster, "n2")
     cluster.ok("ca", "--rotate", "--detach")

@@ -127,7 +127,7 @@ def health(shop):
     return shop.cluster.get("/services/shop_web?health=true")["Health"]
 
 
-def test_tasks_that_run_are_spared_by_start_and_by_the_restart_of_a_paused_update(
+def test_start_and_a_restart_during_a_paused_update_leave_running_tasks_alone(
     compose, shop, has_edit
 ):
     [first] = shop.containers()
@@ -166,7 +166,7 @@ def test_a_port_or_route_of_another_service_fails_only_a_command_that_would_appl
 
 
 @pytest.mark.usefixtures("running")
-def test_restart_takes_the_dependents_along_that_ask_for_it(compose, shop):
+def test_restart_also_restarts_the_dependents_that_have_restart_true(compose, shop):
     compose("up -d tools")
     shop.take_events()
     compose("restart db")

@@ -74,7 +74,7 @@ def install(shop, compose):
     return install
 
 
-def test_a_renamed_project_takes_its_data_along_and_is_asked_before_it_returns(
+def test_a_renamed_project_can_take_its_data_along_and_the_old_name_is_then_refused(
     shop, compose, install
 ):
     install()
@@ -107,7 +107,9 @@ def test_a_folder_of_settings_is_renamed_freely_if_its_volume_can_be_compared(ma
     assert "its data is in" not in shop.run(up).err
 
 
-def test_staging_and_previews_deploy_beside_production_without_a_question(shop, compose, install):
+def test_staging_and_previews_deploy_beside_production_without_asking_about_its_data(
+    shop, compose, install
+):
     install(down=False)
     assert VOLUME in compose("-p staging up -d").err
     assert (seen(shop), seen(shop, "staging_db")) == (TUESDAY, {})
@@ -117,7 +119,9 @@ def test_staging_and_previews_deploy_beside_production_without_a_question(shop, 
     compose("-p renamed up -d", STOPPED)
 
 
-def test_old_files_in_a_folder_from_0_5_stop_no_start(shop, compose, install, monkeypatch):
+def test_old_local_files_of_a_project_deployed_by_0_5_do_not_block_a_start(
+    shop, compose, install, monkeypatch
+):
     with monkeypatch.context() as as_in_0_5:
         as_in_0_5.setattr(PathPlan, "uses_of", lambda *_: ())
         install()
@@ -140,7 +144,9 @@ def test_a_read_only_checkout_with_old_files_deploys(shop, compose, install, mon
     assert "restore ./data" in compose("up -d").err
 
 
-def test_every_other_way_to_the_same_folder_names_its_volume(shop, compose, install):
+def test_another_path_to_a_deployed_data_folder_is_refused_with_the_name_of_its_volume(
+    shop, compose, install
+):
     install()
     mount("../data:/d", folder="deploy")
     mount("../shop/data:/d:ro", folder="../reader")
@@ -172,7 +178,9 @@ def test_a_fresh_clone_deploys_and_is_stopped_only_for_a_renamed_path(shop, comp
     follow(shop, compose("up -d", STOPPED), "to take the data along")
 
 
-def test_an_absolute_path_into_the_project_is_its_data(shop, compose, install):
+def test_an_absolute_path_into_the_project_uses_the_same_volume_as_the_relative_one(
+    shop, compose, install
+):
     install()
     compose("config -o ../rendered.yml")
     compose("-f ../rendered.yml up -d")
@@ -242,7 +250,7 @@ def test_local_files_in_a_data_folder_stop_a_deployment_until_the_user_chooses(
     assert seen(shop) == TUESDAY
 
 
-def test_a_fetched_backup_has_the_data_and_its_return_is_noticed(shop, compose, install):
+def test_a_fetch_copies_the_data_and_up_notices_when_that_copy_is_put_back(shop, compose, install):
     install()
     compose("fetch")
     compose("fetch ./data --to whole.tar")
@@ -261,7 +269,7 @@ def test_a_fetched_backup_has_the_data_and_its_return_is_noticed(shop, compose, 
     assert files_of("data") == TUESDAY
 
 
-def test_an_empty_folder_passes_for_no_backup_and_its_removal_is_noticed(shop, compose, install):
+def test_an_empty_data_folder_cannot_be_restored_and_up_notices_its_removal(shop, compose, install):
     put("data", {})
     install()
     assert not Path("data", DATA_MARKS, NOTE).stat().st_mode & 0o444
@@ -280,7 +288,7 @@ def test_an_empty_folder_passes_for_no_backup_and_its_removal_is_noticed(shop, c
     assert seen(shop) == {}
 
 
-def test_an_edit_of_a_large_read_only_folder_is_not_passed_over(shop, compose):
+def test_up_stops_if_a_large_read_only_folder_was_edited_locally(shop, compose):
     mount("./site:/site:ro")
     put("site", {"photo": random.Random(1).randbytes(600_000).hex(), "page": "one"})
     compose("restore ./site --yes")
@@ -340,7 +348,7 @@ def test_a_link_in_fetched_data_leads_no_fetch_out_of_the_project(shop, compose)
     assert files_of("../home") == {}
 
 
-def test_marks_follow_no_link_of_a_checkout(tmp_path):
+def test_a_note_is_not_written_through_a_symbolic_link_in_the_checkout(tmp_path):
     put(tmp_path / "elsewhere", {})
     (tmp_path / DATA_MARKS).symlink_to("elsewhere")
     leave_note(tmp_path, is_readable=True)
@@ -359,7 +367,9 @@ def test_a_script_that_unpacks_a_backup_only_here_does_not_succeed(shop, install
     assert seen(shop) == MONDAY
 
 
-def test_a_backup_in_the_only_mounted_part_of_a_folder_is_named(shop, compose, install):
+def test_up_advises_a_restore_for_files_put_into_a_mounted_subfolder_of_a_data_folder(
+    shop, compose, install
+):
     install()
     mount("./data/db:/d/db")
     put("data/db", MONDAY)
@@ -388,7 +398,9 @@ def test_a_copy_of_a_folder_of_projects_gets_their_data(shop, install, monkeypat
     assert files_of("shop/data") == TUESDAY
 
 
-def test_a_copy_of_several_data_folders_does_not_meet_their_note(shop, compose):
+def test_the_note_in_a_parent_folder_is_removed_once_all_its_data_folders_are_fetched(
+    shop, compose
+):
     Path("volumes").mkdir()
     mount("./volumes/db:/d", "./volumes/files:/f")
     compose("up -d")
@@ -399,7 +411,7 @@ def test_a_copy_of_several_data_folders_does_not_meet_their_note(shop, compose):
 
 
 @pytest.mark.parametrize("removed", ["./data", "data/*"])
-def test_a_script_that_removes_a_folder_which_was_never_here_is_asked(
+def test_up_asks_what_to_do_after_a_script_has_removed_a_data_folder_that_was_never_fetched(
     shop, compose, install, removed
 ):
     install()
@@ -489,7 +501,9 @@ def test_a_script_on_a_node_archives_only_the_folders_of_that_node(
     assert ("is on node n1" in said) != has_data
 
 
-def test_a_nodes_folder_is_known_after_down(compose, photos, script, monkeypatch):
+def test_a_script_cannot_archive_a_nodes_folder_locally_even_after_down(
+    compose, photos, script, monkeypatch
+):
     compose("down")
     refusal = f"the data of {photos} is on node n1"
     for source in (photos / "table", photos, photos.parent, photos.parent.parent):

@@ -45,7 +45,7 @@ def test_a_new_service_gets_the_image_that_others_of_its_tag_run(compose, shop):
 
 
 @pytest.mark.usefixtures("running")
-def test_an_old_pull_does_not_take_a_later_deployment_back(compose, shop):
+def test_an_earlier_pull_does_not_undo_the_image_of_a_later_deployment(compose, shop):
     shop.move_tag("app:latest", "2")
     compose("pull")
     shop.move_tag("app:latest", "3")
@@ -109,7 +109,9 @@ def test_an_image_that_is_never_pulled_gets_no_digest(compose, shop, policy, lin
     assert ("@" in shop.container("web")["Image"]) == is_looked_up
 
 
-def test_build_passes_its_options_on_and_takes_the_bases_along(compose, shop, builder):
+def test_build_passes_its_options_on_and_also_builds_the_services_used_as_contexts(
+    compose, shop, builder
+):
     shop.write("""
         services:
           base: {build: base}

@@ -94,7 +94,7 @@ def test_clone_without_the_variable_of_a_profile_does_not_prune_its_services(sho
     assert shop.services() == ["web"]
 
 
-def test_service_of_the_file_that_compose_reads_unasked_is_not_pruned(compose, shop):
+def test_stack_deploy_refuses_to_prune_a_service_from_compose_swarmlet_yml(compose, shop):
     Path("compose.swarmlet.yml").write_text("services: {cache: {image: 'db:17'}}")
     compose("up -d cache")
     shop.run("stack deploy --prune -c compose.yml shop", 7)

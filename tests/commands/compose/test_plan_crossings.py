@@ -40,7 +40,7 @@ def test_a_busy_manager_reports_on_a_plan_while_services_are_created(shop, monke
     assert shop.running() == ["a", "b"]
 
 
-def test_sigterm_ends_a_command_in_line_with_status_143_and_frees_its_place(site):
+def test_sigterm_ends_a_queued_command_with_status_143_and_frees_its_place_in_the_queue(site):
     first = site.migrating(2)
     first.interrupt()
     site.cluster.finish(first)
@@ -59,7 +59,7 @@ def test_sigterm_ends_a_command_with_status_143_and_its_deployment_goes_on(site)
     site.until_runs(web=2)
 
 
-def test_a_change_by_hand_is_told_that_a_remaining_step_may_undo_it(site):
+def test_a_manual_update_warns_that_a_running_deployment_may_undo_it(site):
     site.migrating(2)
     told = site.run("service update -d --env-add DEBUG=1 shop_web").err
     assert "has yet to write service shop_web, and may undo this change" in told

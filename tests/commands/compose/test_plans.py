@@ -179,7 +179,7 @@ def test_a_repeated_command_does_not_run_the_migration_that_it_has_waited_for(si
     assert site.take_starts().count("migrate") == 1
 
 
-def test_a_command_that_sleeps_in_line_loses_its_place_and_changes_nothing(site):
+def test_a_command_that_is_suspended_in_the_queue_loses_its_place_and_changes_nothing(site):
     site.migrating(2)
     sleeper = site.in_line(3)
     sleeper.suspend()
@@ -192,7 +192,7 @@ def test_a_command_that_sleeps_in_line_loses_its_place_and_changes_nothing(site)
         assert site.status_of(sleeper) == 9
 
 
-def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_one(site):
+def test_a_command_suspended_before_its_handover_does_not_undo_a_later_deployment(site):
     site.cluster.env["V"] = "2"
     sleeper = site.hold_before_its_first_change("compose", "up", "-d")
     site.cluster.sleep(6)
@@ -205,7 +205,7 @@ def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_one(sit
     assert site.versions() == {"web": 3, "worker": 3}
 
 
-def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_removal(site):
+def test_a_command_suspended_before_its_handover_does_not_undo_a_later_removal(site):
     sleeper = site.hold_before_its_first_change("compose", "up", "-d", "--accept-inputs")
     site.cluster.sleep(6)
     site.run("compose down")
@@ -214,7 +214,7 @@ def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_removal
     assert site.services() == []
 
 
-def test_a_command_that_sleeps_before_its_handover_does_not_undo_a_later_rollback(site):
+def test_a_command_suspended_before_its_handover_does_not_undo_a_later_rollback(site):
     second = site.up(2)
     site.end_migration()
     assert site.status_of(second) == 0
@@ -247,7 +247,7 @@ def test_ctrl_c_of_an_attached_up_ends_its_own_deployment(site):
     assert site.running() == []
 
 
-def test_half_a_deployment_stays_a_problem_after_many_deployments_of_other_services(
+def test_an_unfinished_deployment_stays_a_problem_after_many_deployments_of_other_services(
     site, monkeypatch
 ):
     monkeypatch.setattr("swarmlet.state.plans.KEPT", 2)
@@ -317,7 +317,7 @@ def test_what_a_remaining_step_needs_cannot_be_removed(site):
     assert "shop_web" in site.run("network rm shop_new", 1).err
 
 
-def test_dockers_deployment_wins_whole_over_one_that_is_under_way(site):
+def test_a_deployment_by_dockers_client_overrides_a_running_one_for_all_its_services(site):
     command = site.migrating(2)
     site.write_as_docker("web", 3)
     site.write_as_docker("worker", 3)
@@ -333,7 +333,7 @@ def test_a_command_does_not_advise_to_repeat_it_after_docker_has_removed_a_servi
     assert "repeat the command" not in command.err
 
 
-def test_a_change_by_hand_of_one_service_does_not_keep_the_others_old(site):
+def test_a_manual_change_of_one_service_does_not_stop_the_deployment_of_the_others(site):
     command = site.migrating(2)
     site.write_as_docker("worker", 3)
     site.end_migration()
@@ -518,7 +518,7 @@ def test_a_migration_without_room_fails_a_deployment_before_anything_stops(site)
 
 
 @pytest.mark.parametrize(("version", "stops"), [("${V}", True), ("1", False)])
-def test_a_service_behind_the_one_that_waits_for_a_migration_stops_if_it_changes(
+def test_an_indirect_dependent_of_a_migration_stops_for_it_only_if_it_changes_too(
     site, version, stops
 ):
     worker = f"worker: {{depends_on: [web], labels: {{v: '{version}'}}, "
@@ -657,7 +657,7 @@ def test_a_rollback_passes_over_what_succeeded_between_two_tries_of_a_release(si
     assert site.versions() == {"web": 1, "worker": 1}
 
 
-def test_a_rollback_passes_over_a_one_off_that_looked_into_a_failed_update(site, monkeypatch):
+def test_a_rollback_skips_the_version_made_by_compose_run_during_a_failed_update(site, monkeypatch):
     monkeypatch.setattr("swarmlet.cli.task.one_off.attend", mock.Mock(return_value=0))
     site.write(FILE.replace("    configs:", "    image: unstartable:1\n    configs:"))
     command = site.up(2)

@@ -60,7 +60,7 @@ def test_a_deployer_can_mount_a_granted_volume_of_another_stack(shop, compose):
 
 
 @pytest.mark.usefixtures("with_data", "running")
-def test_a_viewer_is_told_that_it_lacks_the_right(compose):
+def test_up_restart_and_pull_are_refused_to_a_viewer_with_its_role_as_the_reason(compose):
     viewer = replace(DEPLOYER, role=ClientRole.VIEWER)
     for line in ("up -d", "restart", "pull"):
         assert "viewer" in compose(line, 7, caller=viewer).err

@@ -11,11 +11,11 @@ from swarmlet.cli.task import cp, one_off
 from swarmlet.model.one_offs import LentPath
 
 
-def test_compose_alone_succeeds_since_scripts_look_for_it_so(compose):
+def test_compose_without_arguments_succeeds_since_scripts_detect_it_that_way(compose):
     assert "Usage:" in compose("").out
 
 
-def test_only_a_script_of_compose_gets_its_version_and_its_exit_status(compose, shop):
+def test_composes_version_and_exit_status_are_imitated_only_under_as_docker(compose, shop):
     assert compose("version --short").out == f"{__version__}\n"
     shop.cluster.env[AS_DOCKER] = "1"
     assert compose("version --short").out.startswith("2.")
@@ -99,7 +99,7 @@ def test_ps_of_a_script_has_the_format_that_dockers_client_is_set_to(compose, sh
     assert "IMAGE" in compose("ps").out
 
 
-def test_create_starts_nothing_and_does_not_pass_over_a_change(compose, shop):
+def test_create_starts_nothing_and_refuses_a_changed_service(compose, shop):
     compose("create")
     compose("up --no-start")
     assert compose("ps --services --status created").out == "db\nweb\n"
@@ -115,7 +115,9 @@ def test_create_starts_nothing_and_does_not_pass_over_a_change(compose, shop):
 TESTS = "services: {db: {image: 'db:17', restart: always}, tests: {image: '${KIND}:1'}}"
 
 
-def test_up_stops_all_at_an_exit_of_this_run_and_has_its_status(compose, shop):
+def test_up_with_an_abort_option_stops_all_services_at_an_exit_and_returns_its_status(
+    compose, shop
+):
     shop.write(TESTS)
     for option, kind, status in [
         ("--abort-on-container-failure", "crashes", 1),
@@ -132,7 +134,7 @@ def test_a_script_finds_the_exits_of_containers_on_stdout(compose, shop):
     assert "tests-1 exited with code 0" in compose("up", env={AS_DOCKER: "1"}).out
 
 
-def test_wait_has_the_status_of_the_service(compose, shop):
+def test_compose_wait_exits_with_the_status_of_the_service(compose, shop):
     shop.write(TESTS)
     shop.cluster.env["KIND"] = "crashes"
     compose("wait tests", 3)
@@ -142,7 +144,7 @@ def test_wait_has_the_status_of_the_service(compose, shop):
 
 
 @pytest.mark.usefixtures("running")
-def test_no_signal_goes_to_the_first_process_of_a_node(compose, shop):
+def test_kill_refuses_a_container_that_shares_the_hosts_pid_namespace(compose, shop):
     shop.containers("web")[0]["HostConfig"]["PidMode"] = "host"
     assert "shares its node's processes" in compose("kill -s SIGINT web", 16).err
 
@@ -171,7 +173,9 @@ def test_run_needs_only_its_own_inputs_and_finds_those_of_an_include(compose, sh
 
 
 @pytest.mark.usefixtures("with_data", "running")
-def test_run_mounts_the_real_data_or_refuses(compose, shop, one_offs):
+def test_run_mounts_the_clusters_volume_and_leaves_data_folders_out_of_a_lent_folder(
+    compose, shop, one_offs
+):
     for name in ("library", "from"):
         (shop.folder / name).mkdir()
     assert "leaves out" in compose("run --no-deps -v .:/backup -v data:/backup/from:ro web", 7).err

@@ -100,7 +100,9 @@ def test_a_plain_container_does_not_start_while_its_volume_is_moved(api, monkeyp
     assert "is being moved" in api("POST /containers/backup/start").body
 
 
-def test_an_archive_is_not_left_on_a_node_unnoticed(api, tmp_path, monkeypatch):
+def test_a_bind_mount_that_a_remote_client_may_take_for_its_own_is_refused_or_warned_of(
+    api, tmp_path, monkeypatch
+):
     missing = create(api, Binds=["shop_site:/site", f"{tmp_path}/laptop:/backup"])
     assert "means a folder of the node" in missing.body
     binds = ["shop_site:/site", f"{tmp_path}:/backup"]
@@ -110,7 +112,7 @@ def test_an_archive_is_not_left_on_a_node_unnoticed(api, tmp_path, monkeypatch):
     assert "swarmlet compose fetch" in create(api, Binds=binds[1:]).body
 
 
-def test_outside_a_script_the_socket_shows_its_node_and_warns_the_real_compose(api):
+def test_outside_as_docker_replicas_have_no_compose_names_and_the_real_compose_is_warned(api):
     assert "shop-db-1" not in names(api)
     assert api("GET /containers/shop-db-1/json").status == 404
     [warning] = create(api, labels={CREATED_LABEL: "1"}).body["Warnings"]

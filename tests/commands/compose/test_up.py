@@ -94,7 +94,7 @@ def test_the_longest_name_of_a_project_leaves_room_for_its_paths(compose):
 
 
 @pytest.mark.usefixtures("with_data", "running")
-def test_a_record_of_paths_that_is_hidden_from_a_viewer_is_not_taken_for_none(compose):
+def test_up_fails_for_a_viewer_who_cannot_read_the_record_of_mounted_paths(compose):
     viewer = Caller(role=ClientRole.VIEWER, name="ann")
     assert "a viewer may not read" in compose("up --dry-run", 7, caller=viewer).err
 
@@ -161,7 +161,7 @@ def test_a_service_that_runs_only_between_its_crashes_has_not_converged(compose,
     ("image", "status", "reason"),
     [("crashes:1", 0, "exit"), ("missing:1", 9, "denied"), ("unstartable:1", 9, "no such file")],
 )
-def test_only_wait_fails_for_a_service_that_has_started_and_exited(
+def test_a_service_that_has_started_and_exited_fails_up_only_with_the_wait_option(
     compose, shop, image, status, reason
 ):
     shop.write({"services": {"web": {"image": image}}})

@@ -51,7 +51,9 @@ def test_create_warns_of_a_second_route_without_the_guard_but_not_of_its_differe
         ("--route-rm a.test --route-rm c.test --http-allow ::2", ["2.allow"], ""),
     ],
 )
-def test_an_option_reaches_all_routes_on_request_or_the_only_one(shop, options, names, warning):
+def test_an_http_option_applies_to_all_routes_on_request_and_to_a_single_route_always(
+    shop, options, names, warning
+):
     assert shop.run(f"service update -d {options} web").err == warning
     assert labels_of(shop, "allow") == names
 

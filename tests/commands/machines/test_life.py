@@ -87,7 +87,9 @@ def test_a_lost_node_with_the_only_data_needs_force(make_encrypted, words):
 
 
 @pytest.mark.parametrize("data", ["volume data", "app:1"])
-def test_a_volume_alone_or_an_image_alone_keeps_a_lost_node_in_the_cluster(make_encrypted, data):
+def test_a_lost_node_is_not_removed_while_it_has_the_only_copy_of_a_volume_or_an_image(
+    make_encrypted, data
+):
     cluster, logins = make_encrypted(workers=1, spare=1)
     lost = cluster.machines["n2"]
     if data == "app:1":
@@ -267,7 +269,9 @@ def test_forced_uninstall_waits_for_a_long_move_of_a_0_4_manager(make_logins, mo
     assert (logins.run(*UNINSTALL, "--force", "n2").status, answers) == (0, [])
 
 
-def test_uninstall_names_no_interruption_that_ends_with_the_nodes_return(make_logins):
+def test_uninstall_lists_only_the_interruptions_that_apply_to_a_node_that_never_returns(
+    make_logins,
+):
     cluster, logins = make_logins(workers=1)
     workers = {"Placement": {"Constraints": ["node.role==worker"]}}
     agent = service_spec("agent", "serves:1", template=workers, Mode={"Global": {}})

@@ -85,7 +85,7 @@ def test_a_second_run_from_a_place_goes_on_unless_it_names_another_state(disaste
     assert "from another backup" in disaster.refusal(f"{FROM_PLACE} --backup ffffffff")
 
 
-def test_a_whole_recovery_leaves_dns_and_the_pipelines_to_a_person(disaster, cluster):
+def test_a_complete_recovery_reminds_the_user_to_change_dns_and_to_renew_clients(disaster, cluster):
     create_site(cluster, "shop.test", replicas=1)
     cluster.ok("client", "create", "ci", "--role", "viewer")
     disaster.strike()
@@ -116,7 +116,7 @@ def test_each_service_that_fails_is_named(disaster, cluster):
 
 
 @pytest.mark.parametrize("seconds", few_of([80, 600], always=[80]))
-def test_a_service_that_fails_only_until_its_slow_database_runs_is_back(
+def test_a_recovery_succeeds_if_a_service_crashes_only_until_its_slow_database_is_up(
     disaster, cluster, monkeypatch, seconds
 ):
     monkeypatch.setitem(LISTENS_AFTER, "slow", seconds)

@@ -85,7 +85,7 @@ def test_clients_come_in_through_every_machine_on_ports_that_no_service_has(clie
     assert (clients.ports, sorted(clients.cleaned)) == ([61002, 61003], ["n1", "n2"])
 
 
-def test_a_drained_node_gets_no_task_and_is_still_an_entry(clients):
+def test_a_drained_node_gets_no_test_task_but_clients_still_connect_through_it(clients):
     clients.cluster.ok("node", "drain", "n1")
     result = clients.check("n1", "n2")
     assert (result.status, "not checked" in result.err) == (0, False)

@@ -53,7 +53,9 @@ def test_upgrade_says_how_to_keep_a_proxys_headers_before_it_reaches_a_node(make
     assert "--http-trusted-headers" in result.err
 
 
-def test_upgrade_refuses_what_the_login_shows_before_it_copies(make_outdated, monkeypatch):
+def test_upgrade_refuses_a_downgrade_or_a_loss_of_quorum_before_it_copies_anything(
+    make_outdated, monkeypatch
+):
     cluster, logins = make_outdated(managers=3)
     take_down(cluster, "n3")
     monkeypatch.setattr(Machine, "upload", Mock(side_effect=CliError("the copy begins")))

@@ -94,7 +94,7 @@ def test_as_compose_is_refused_by_an_older_manager_before_any_service_is_created
     assert shop.services() == []
 
 
-def test_no_service_waits_for_the_condition_of_another(shop, up):
+def test_a_service_waits_only_for_its_own_depends_on_conditions(shop, up):
     later = "later: {image: 'app:1', depends_on: [helper]}"
     up("starting", needs_db("healthy"), needs_db("started", name="helper"), later, status=9)
     assert shop.take_starts() == ["db", "helper", "later"]

@@ -168,7 +168,7 @@ def test_a_deployment_fails_if_the_start_rolls_back_an_unchanged_service(shop):
     assert "the update was rolled back" in error_of(failed)
 
 
-def test_a_deployment_names_its_changes_and_those_by_hand_without_values(shop):
+def test_a_deployment_lists_its_changes_and_the_manual_ones_it_undoes_without_values(shop):
     shop.run("service update --env-add TOKEN=hunter2 --args s3cret shop_web")
     shop.run("service scale shop_web=3")
     shop.run("restart shop_web")

@@ -119,7 +119,7 @@ def test_a_change_of_the_proxies_in_front_names_the_routes_that_it_opens(shop, f
 
 
 @pytest.mark.parametrize("guard", ["--policy-from=192.0.2.7", "--http-rate-limit=3/m"])
-def test_trusting_a_proxy_warns_only_if_a_route_goes_by_addresses(shop, guard):
+def test_trusting_a_proxy_warns_only_if_a_routes_guard_depends_on_client_addresses(shop, guard):
     run(shop, "service rm shop_admin")
     assert "warning" not in run(shop, "update --http-trusted-proxies=192.0.2.1")
     run(shop, f"service update -d {guard} shop_web")

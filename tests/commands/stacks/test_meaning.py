@@ -168,7 +168,7 @@ def test_a_port_that_an_older_release_left_open_is_closed_with_a_warning(shop):
     assert "shop_web is published on port 81 of 127.0.0.1" in closed.err
 
 
-def test_a_one_shot_that_would_repeat_for_ever_ends_the_wait(shop):
+def test_a_deployment_fails_if_a_service_exits_with_0_and_would_be_restarted_for_ever(shop):
     ended = shop.deploy("services: {web: {image: 'completes:1'}}", status=9)
     assert "shop_web: it ends with status 0, and is started again for ever" in ended.err
     assert "deploy with --as-compose" in ended.err

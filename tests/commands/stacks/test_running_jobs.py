@@ -92,7 +92,7 @@ def test_an_override_lets_a_drain_run_a_job_again_on_another_node(make_cluster):
     shop.cluster.until(lambda: "shop_migrate" in running_on(shop, "n1"))
 
 
-def test_a_rebalance_leaves_a_migration_its_database(make_cluster):
+def test_a_rebalance_moves_neither_a_running_migration_nor_its_database(make_cluster):
     shop = migrating_on_n2(make_cluster)
     shop.cluster.start("rebalance")
     shop.cluster.until(lambda: running_on(shop, "n1"))

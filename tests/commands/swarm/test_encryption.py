@@ -55,7 +55,7 @@ def test_the_leader_gives_way_to_an_older_command_that_turns_encryption_off(clus
     assert "somebody else" in result.err
 
 
-def test_only_the_last_stage_lets_machines_join_over_a_public_address():
+def test_a_cluster_counts_as_encrypted_only_in_the_last_stage():
     stages = ("false", "receive", "send", "true")
     assert [s for s in stages if is_encrypted({"Spec": {"Labels": {LABEL: s}}})] == ["true"]
 

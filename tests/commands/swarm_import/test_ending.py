@@ -263,7 +263,9 @@ def test_finish_refuses_to_lose_a_config(move):
 
 
 @pytest.mark.parametrize("option", ["--finish", "--undo"])
-def test_finish_that_was_killed_as_the_manager_left_can_only_be_completed(move, cluster, option):
+def test_a_finish_that_was_killed_as_the_swarms_manager_left_can_be_repeated_but_not_undone(
+    move, cluster, option
+):
     move.run()
     create(cluster, f"--replicas 0 --label {HELPER_LABEL}=")
     with move.record() as record:

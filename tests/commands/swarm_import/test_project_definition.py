@@ -130,7 +130,7 @@ def test_a_writable_file_is_sent_later_only_if_it_is_unchanged_text(machine):
     assert names == ["acme.json", "nginx.conf", "rows.sqlite"]
 
 
-def test_a_folder_that_is_only_read_is_data_if_it_cannot_travel(machine):
+def test_a_read_only_folder_is_treated_as_data_if_it_is_too_large_to_send(machine):
     machine.write("small/file")
     machine.write("noise/file", os.urandom(600_000))
     os.truncate(machine.write("huge/file"), 1 << 40)
@@ -139,7 +139,7 @@ def test_a_folder_that_is_only_read_is_data_if_it_cannot_travel(machine):
 
 
 @needs("root")
-def test_a_key_that_only_another_user_reads_keeps_its_owner_as_data(machine):
+def test_a_private_file_of_another_user_is_treated_as_data_so_that_it_keeps_its_owner(machine):
     for name, mode in (("key", 0o600), ("certificate", 0o644)):
         os.chown(machine.write(name), 70, 70)
         (machine.folder / name).chmod(mode)
@@ -156,7 +156,9 @@ def test_only_the_profiles_of_services_with_containers_are_on(machine):
     assert files.command == ["-p", "shop", "-f", "compose.yml", "--profile", "w"]
 
 
-def test_an_own_copy_gives_the_same_volumes_with_the_data_of_the_machine(machine, tmp_path):
+def test_a_local_copy_of_the_compose_file_gives_the_same_data_moves_as_the_machines_own(
+    machine, tmp_path
+):
     machine.write("data/rows")
     [there] = machine.mounting("./data:/data").definition.path_moves
     (tmp_path / "laptop").mkdir()

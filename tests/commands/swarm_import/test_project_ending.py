@@ -123,7 +123,9 @@ def test_an_undo_goes_on_without_a_volume_that_was_removed_from_the_cluster(impo
 
 
 @pytest.mark.parametrize(("image", "goes_back"), [("crashes", True), ("slow", False)])
-def test_a_failed_start_goes_back_and_a_slow_one_stays(move, docker, old, goes_back):
+def test_an_import_is_undone_if_a_service_fails_but_not_if_it_is_only_slow(
+    move, docker, old, goes_back
+):
     engine = move.cluster.machines["n1"].engine
     engine.on_create = lambda: move.new.rows("shop_data").write_text("new")
     move.run("--timeout 8s", 9)
@@ -144,7 +146,7 @@ def test_an_import_does_not_end_while_the_old_side_differs_from_its_record(impor
     assert "from another machine" in imported.refused("--undo")
 
 
-def test_a_volume_that_stayed_in_place_has_no_old_data(imported):
+def test_undo_with_old_data_is_refused_for_a_volume_that_was_never_copied(imported):
     with imported.record() as record:
         record.transfers = [replace(transfer, copies=False) for transfer in record.transfers]
     assert "has no old data" in imported.refused("--undo --old-data")

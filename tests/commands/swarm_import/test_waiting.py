@@ -89,7 +89,7 @@ def test_services_stay_if_the_timeout_is_too_short_to_watch_them_run(move):
     [("crashes", 1000, 10 * MINUTE), ("has no node", 1000, 0), ("crashes", 11, 0)],
     ids=["crashes", "has no node", "has not run for long since its crashes"],
 )
-def test_a_failing_service_takes_all_back_with_more_time_than_a_short_timeout(
+def test_a_failing_service_undoes_the_import_and_the_undo_may_outlast_a_short_timeout(
     move, add, trouble, seconds, swarm_needs
 ):
     add("db", "loads", 5)

@@ -119,7 +119,7 @@ def test_a_node_that_does_not_answer_is_named_and_fails_the_command(make_cluster
         ("--since 100h --until 50h", 2, "peaks are kept for two days"),
     ],
 )
-def test_mistakes_get_one_clear_error(cli, words, status, message):
+def test_invalid_arguments_of_stats_get_one_clear_error(cli, words, status, message):
     done = cli("stats", *words.split())
     assert (done.status, done.out) == (status, "")
     assert message in done.err
