@@ -10,6 +10,7 @@ import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
+from swarmlet.cli.common.generated_options import GeneratedValues
 from swarmlet.cli.common.options import SERVICE
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import UsageError
@@ -18,7 +19,6 @@ from swarmlet.client.typed import decode
 from swarmlet.model import autoscaling
 from swarmlet.model.api.autoscaling import TRY_AUTOSCALING
 from swarmlet.model.autoscaling import ReplayStep
-from swarmlet.model.json_types import Json
 from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.model.quantities import NANOS, format_duration
 from swarmlet.runtime.plain_text import one_line
@@ -44,19 +44,20 @@ COLUMNS: Final = (
 @click.argument("service", type=SERVICE)
 @click.option("--dry-run", is_flag=True, help="Only show what it would have done in the past hour.")
 @pass_app
-def autoscale(app: App, /, service: str, *, dry_run: bool, **given: Json) -> None:
+def autoscale(app: App, /, service: str, generated: GeneratedValues, *, dry_run: bool) -> None:
     """Let SERVICE follow its load, or try targets on the load of the past hour."""
+    options = edit.ServiceOptions(generated)
     details = services.get_service(app, service)
     if not dry_run:
-        if all(value is None for value in given.values()):
+        if not edit.changes_spec(options):
             raise UsageError(
                 "nothing to change", advice="give --scale-max and a target, or --dry-run"
             )
-        change.edit_service(app, service, given)
+        change.edit_service(app, service, options)
         app.out(service)
         return
     # The spec keeps the fields that this release does not know.
-    spec = edit.update_spec(details["Spec"], given)
+    spec = edit.update_spec(details["Spec"], options)
     answer = app.client.post(TRY_AUTOSCALING.target(id=details["ID"]), spec)
     report = decode(answer, TRY_AUTOSCALING.reply)
     for note in report.notes:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypedDict, Unpack
 
 import click
 
@@ -68,6 +68,23 @@ class LogOptions(NamedTuple):
     is_new: Callable[[TaskLogLine], bool] | None = None
 
 
+class CommonLogFlags(TypedDict):
+    """The options that ``compose logs`` has too."""
+
+    follow: bool
+    tail: str
+    since: str
+    until: str
+    timestamps: bool
+
+
+class _LogFlags(CommonLogFlags):
+    raw: bool
+    last: str
+    grep: str
+    ignore_case: bool
+
+
 def _options(function: F) -> F:
     for option in (
         click.option("-t", "--timestamps", is_flag=True, help="Show timestamps."),
@@ -104,9 +121,10 @@ def _options(function: F) -> F:
 )
 @_options
 @pass_app
-def logs(app: App, /, names: tuple[str, ...], **how: Json) -> None:
+def logs(app: App, /, names: tuple[str, ...], **how: Unpack[_LogFlags]) -> None:
     """Show the logs of services or stacks, from all nodes, also of tasks that were removed."""
-    _log_query(how)  # refuses a wrong value before the first request
+    options = LogOptions(**how)
+    _log_query(options)  # refuses a wrong value before the first request
     targets = find_targets(app, names, "logs")
 
     def older_sources() -> list[LogSource]:
@@ -114,7 +132,7 @@ def logs(app: App, /, names: tuple[str, ...], **how: Json) -> None:
         return [service_log_source(services.get_service(app, member.id)) for member in members]
 
     by_kind = {kind: ",".join(t.name for t in targets if t.kind == kind) for kind in EITHER}
-    _show(app, by_kind, older_sources, how)
+    _show(app, by_kind, older_sources, options)
 
 
 @click.command(
@@ -126,7 +144,7 @@ def logs(app: App, /, names: tuple[str, ...], **how: Json) -> None:
 @click.argument("service", nargs=-1, required=True, type=SERVICE)
 @_options
 @pass_app
-def service(app: App, /, service: tuple[str, ...], **how: Json) -> None:
+def service(app: App, /, service: tuple[str, ...], **how: Unpack[_LogFlags]) -> None:
     """Show the logs of services, from all nodes, also of tasks that were removed."""
     show_service_logs(app, service, LogOptions(**how))
 
@@ -135,14 +153,14 @@ def show_service_logs(app: App, names: Sequence[str], options: LogOptions) -> No
     def older_sources() -> list[LogSource]:
         return [service_log_source(services.get_service(app, name)) for name in names]
 
-    _show(app, {"service": ",".join(names)}, older_sources, options._asdict())
+    _show(app, {"service": ",".join(names)}, older_sources, options)
 
 
 @click.command(epilog=example("swarmlet stack logs -f --last 100 shop"))
 @click.argument("stack", nargs=-1, required=True, type=STACK)
 @_options
 @pass_app
-def stack(app: App, /, stack: tuple[str, ...], **how: Json) -> None:
+def stack(app: App, /, stack: tuple[str, ...], **how: Unpack[_LogFlags]) -> None:
     """Show the logs of all tasks of stacks, also of tasks that were removed."""
     show_stack_logs(app, stack, LogOptions(**how))
 
@@ -152,14 +170,14 @@ def show_stack_logs(app: App, names: Sequence[str], options: LogOptions) -> None
         members = (member for name in names for member in require_stack_services(app, name))
         return list(map(service_log_source, members))
 
-    _show(app, {"stack": ",".join(names)}, older_sources, options._asdict())
+    _show(app, {"stack": ",".join(names)}, older_sources, options)
 
 
 @click.command(epilog=example("swarmlet task logs shop_web.1", "swarmlet task logs q3x0f8c1a2"))
 @click.argument("task", nargs=-1, required=True, type=TASK)
 @_options
 @pass_app
-def task(app: App, /, task: tuple[str, ...], **how: Json) -> None:
+def task(app: App, /, task: tuple[str, ...], **how: Unpack[_LogFlags]) -> None:
     """Show the logs of tasks, also of tasks that have ended or were removed."""
     show_task_logs(app, task, LogOptions(**how), show_names=len(task) > 1)
 
@@ -172,7 +190,7 @@ def show_task_logs(
 
     references = [_task_reference(app, name) for name in names]
     targets = {"task": ",".join(references)}
-    _show(app, targets, older_sources, options._asdict(), show_names=show_names)
+    _show(app, targets, older_sources, options, show_names=show_names)
 
 
 @click.command(
@@ -181,14 +199,15 @@ def show_task_logs(
 @click.argument("service", nargs=-1, type=SERVICE)
 @_options
 @pass_app
-def route(app: App, /, service: tuple[str, ...], **how: Json) -> None:
+def route(app: App, /, service: tuple[str, ...], **how: Unpack[_LogFlags]) -> None:
     """Show the requests for the routes of services, or of all. A host name means its services.
 
     A route with --http-log has all its requests, and others some of the proxy's own errors.
     --tail means --last.
     """
     last = how["tail"] if how["last"] == "all" else how["last"]
-    query = {"service": ",".join(service), **_log_query({**how, "last": last, "tail": "all"})}
+    options = LogOptions(**how)._replace(last=last, tail="all")
+    query = {"service": ",".join(service), **_log_query(options)}
     printer = LogPrinter(app, timestamps=how["timestamps"], show_names=not how["raw"])
     printer.show_all(read_log_parts(app.client.stream("/swarmlet/routes/logs", query)))
 
@@ -205,21 +224,21 @@ def _show(
     app: App,
     targets: Mapping[str, str],
     older_sources: Callable[[], Sequence[LogSource]],
-    options: Mapping[str, Json],
+    options: LogOptions,
     *,
     show_names: bool = True,
 ) -> None:
     query = _log_query(options)
     printer = LogPrinter(
         app,
-        timestamps=options["timestamps"],
-        show_names=show_names and not options["raw"],
-        merges_streams=options.get("merges_streams", False),
-        name_of=options.get("name_of"),
-        is_new=options.get("is_new"),
+        timestamps=options.timestamps,
+        show_names=show_names and not options.raw,
+        merges_streams=options.merges_streams,
+        name_of=options.name_of,
+        is_new=options.is_new,
     )
     try:
-        chunks = app.client.stream(LOGS_PATH, {**targets, **query}, on_open=options.get("on_open"))
+        chunks = app.client.stream(LOGS_PATH, {**targets, **query}, on_open=options.on_open)
         printer.show_all(read_log_parts(chunks))
     except RemoteError as error:
         if not is_unknown_route(error):
@@ -233,25 +252,26 @@ def _show(
         printer.show_all(read_older_logs(app, older_sources(), query))
 
 
-def _log_query(options: Mapping[str, Json]) -> dict[str, str]:
-    for name in ("tail", "last"):
-        if not _COUNT.fullmatch(options[name]):
+def _log_query(options: LogOptions) -> dict[str, str]:
+    for name, count in (("tail", options.tail), ("last", options.last)):
+        if not _COUNT.fullmatch(count):
             raise BadValue(
-                f"--{name}: {options[name]!r} is not a number of lines",
+                f"--{name}: {count!r} is not a number of lines",
                 advice="use a number, or all",
             )
-    since, until = (to_unix_time(f"--{name}", options[name]) for name in ("since", "until"))
+    since = to_unix_time("--since", options.since)
+    until = to_unix_time("--until", options.until)
     if since and until and float(until) < float(since):
         raise BadValue("--until is before --since", advice="for yesterday: --since 2d --until 1d")
     optional = {
         "until": "0" if until.startswith("-") else until,
-        "grep": options["grep"].encode(errors="replace").decode(),
-        "last": options["last"].removeprefix("all"),
-        "ignore-case": "1" if options["ignore_case"] else "",
+        "grep": options.grep.encode(errors="replace").decode(),
+        "last": options.last.removeprefix("all"),
+        "ignore-case": "1" if options.ignore_case else "",
     }
     return {
-        "follow": str(int(options["follow"])),
-        "tail": options["tail"],
+        "follow": str(int(options.follow)),
+        "tail": options.tail,
         "since": "" if since.startswith("-") else since,
         **{name: value for name, value in optional.items() if value},
     }

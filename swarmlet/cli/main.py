@@ -12,7 +12,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, TypedDict, Unpack
 
 import click
 from click.shell_completion import CompletionItem
@@ -228,6 +228,12 @@ TERMINATED: Final = 143
 _WRITE_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
 
 
+class _OutputOptions(TypedDict):
+    color: str
+    style: str
+    quiet: bool
+
+
 def _root(
     *,
     debug: bool,
@@ -235,7 +241,7 @@ def _root(
     host: str,
     certs: str,
     context_name: str,
-    **options: Any,  # noqa: ANN401 - passed on to App.configure
+    **options: Unpack[_OutputOptions],
 ) -> None:
     context = click.get_current_context()
     if show_version:

@@ -1,13 +1,13 @@
 """``grant add``, ``rm`` and ``ls``: what the deployers of a stack may use beyond the defaults."""
 
 import shlex
-from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Final
 
 import click
 import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.generated_options import GeneratedValues, as_generated
 from swarmlet.cli.common.options import STACK, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, parse_option
@@ -20,10 +20,7 @@ from swarmlet.model.api.grants import (
     GrantChange,
     GrantsQuery,
 )
-from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 COLUMNS: Final = (
     Column("STACK", "Stack"),
@@ -33,25 +30,25 @@ COLUMNS: Final = (
 )
 
 
-def _kind_options(function: _F) -> _F:
-    for kind in reversed(KINDS.values()):
-        name = f"--{kind.name}"
+def _kind_options() -> list[click.Parameter]:
+    options: list[click.Parameter] = []
+    for kind in KINDS.values():
+        flags = [f"--{kind.name}"]
         if kind.metavar:
-            option = click.option(name, multiple=True, metavar=kind.metavar, help=kind.help)
+            option = click.Option(flags, multiple=True, metavar=kind.metavar, help=kind.help)
         else:
-            option = click.option(name, is_flag=True, help=kind.help)
-        function = option(function)
-    return function
+            option = click.Option(flags, is_flag=True, default=None, help=kind.help)
+        options.append(as_generated(option))
+    return options
 
 
-def _values(options: Mapping[str, Json]) -> dict[str, tuple[str, ...]]:
+def _values(given: GeneratedValues) -> dict[str, tuple[str, ...]]:
     """The canonical values of the options that were given, by kind. Raises BadValue."""
     values = {}
     for name, kind in KINDS.items():
-        given = options[name.replace("-", "_")]
-        if not given:
+        texts = ("true",) if given.switches.get(f"--{name}") else given.lists.get(f"--{name}")
+        if not texts:
             continue
-        texts = given if kind.metavar else ["true"]
         if kind.is_single and len(texts) > 1:
             raise BadValue(f"--{name} can be given only once")
         values[name] = tuple(parse_option(f"--{name}", kind.canonical, text) for text in texts)
@@ -68,37 +65,37 @@ def _change(app: App, stack: str, change: GrantChange) -> None:
 
 
 @click.command(
+    params=_kind_options(),
     epilog=example(
         "swarmlet grant add shop --host shop.example.com --backup /srv/backups/shop",
         "swarmlet grant add shop --port 8000-8099 --cpus 4 --memory 8G",
         "swarmlet grant add 'pr-*' --host '*.preview.example.com' --memory 4G",
-    )
+    ),
 )
-@_kind_options
 @click.argument("stack", type=STACK)
 @pass_app
-def add(app: App, /, stack: str, **options: Json) -> None:
+def add(app: App, /, stack: str, generated: GeneratedValues) -> None:
     """Allow the deployers of STACK more, or set its quota.
 
     The stack need not exist yet. Options can be repeated; a quota or a priority replaces the last.
     With a pattern such as 'pr-*', all matching stacks get the grants, and share the quota.
     """
-    _change(app, stack, GrantChange(add=_values(options)))
+    _change(app, stack, GrantChange(add=_values(generated)))
 
 
 @click.command(
-    epilog=example("swarmlet grant rm shop --port 8000-8099", "swarmlet grant rm shop --all")
+    params=_kind_options(),
+    epilog=example("swarmlet grant rm shop --port 8000-8099", "swarmlet grant rm shop --all"),
 )
-@_kind_options
 @click.option("--all", "remove_all", is_flag=True, help="Remove all grants, and the quota.")
 @click.argument("stack", type=STACK)
 @pass_app
-def rm(app: App, /, stack: str, *, remove_all: bool, **options: Json) -> None:
+def rm(app: App, /, stack: str, *, remove_all: bool, generated: GeneratedValues) -> None:
     """Withdraw grants of STACK, named as grant ls shows them.
 
     Services that use them keep running, but deployers can then neither change nor enter them.
     """
-    _change(app, stack, GrantChange(remove=_values(options), remove_all=remove_all))
+    _change(app, stack, GrantChange(remove=_values(generated), remove_all=remove_all))
 
 
 @click.command(epilog=example("swarmlet grant ls", "swarmlet grant ls shop"))

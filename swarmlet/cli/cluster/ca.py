@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 
@@ -26,6 +26,16 @@ _REPLACED: Final = (
 )
 
 
+class _CaOptions(TypedDict):
+    rotate: bool
+    wait: bool
+    ca_cert: Path | None
+    ca_key: Path | None
+    cert_expiry: str
+    detach: bool
+    timeout: str
+
+
 @click.command(
     epilog=example(
         "swarmlet ca",
@@ -45,24 +55,23 @@ _REPLACED: Final = (
 @HUSH
 @TIMEOUT
 @pass_app
-def ca(app: App, /, **given: Json) -> None:
+def ca(app: App, /, **given: Unpack[_CaOptions]) -> None:
     """Show the certificate of the cluster's CA, or replace the CA while everything runs.
 
     A replacement waits for every node, also for those that are down: start them or remove them.
     Until it is complete, both CAs are valid. Afterwards the old join tokens and the old
     certificates of clients are not valid any more (see client ls).
     """
-    change = {name: given[name] for name in ("ca_cert", "ca_key", "cert_expiry") if given[name]}
     limit = parse_timeout(given["timeout"])
     if not given["rotate"]:
-        if change:
+        if given["ca_cert"] or given["ca_key"] or given["cert_expiry"]:
             raise UsageError("these options replace the CA", advice="add --rotate")
         if given["wait"]:
             app.note(_REPLACED if _wait(app, limit) else "The CA is not being replaced.")
         else:
             _show(app)
         return
-    ca_config = _ca_config(**change)
+    ca_config = _ca_config(given["ca_cert"], given["ca_key"], given["cert_expiry"])
     swarm = app.client.get("/swarm")
     config = swarm["Spec"].get("CAConfig") or {}
     if "SigningCACert" not in ca_config:
@@ -89,9 +98,7 @@ def _show(app: App) -> None:
         )
 
 
-def _ca_config(
-    *, ca_cert: Path | None = None, ca_key: Path | None = None, cert_expiry: str = ""
-) -> Json:
+def _ca_config(ca_cert: Path | None, ca_key: Path | None, cert_expiry: str) -> Json:
     """Return the fields of ``CAConfig`` that the options change."""
     if (ca_cert is None) is not (ca_key is None):
         raise UsageError(

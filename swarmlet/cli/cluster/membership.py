@@ -5,7 +5,7 @@ import json
 import socket
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 import msgspec
@@ -13,7 +13,13 @@ import msgspec
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import require_support
-from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, spec_sections
+from swarmlet.cli.cluster.settings import (
+    CERT_EXPIRY,
+    HEARTBEAT,
+    HISTORY,
+    ClusterSpecOptions,
+    spec_sections,
+)
 from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
@@ -56,6 +62,17 @@ _AVAILABILITY: Final = click.option(
     show_default=True,
     help="Whether this node runs tasks.",
 )
+
+
+class _InitOptions(ClusterSpecOptions):
+    data_path_addr: str
+    force_new_cluster: bool
+    pools: tuple[str, ...]
+    size: int
+    data_port: int
+    autolock: bool | None
+    encrypt: bool
+    yes: bool
 
 
 @click.command(
@@ -105,13 +122,18 @@ _AVAILABILITY: Final = click.option(
 @FORMAT
 @pass_app
 def init(
-    app: App, /, advertise_addr: str, listen_addr: str, availability: str, **rest: Json
+    app: App,
+    /,
+    advertise_addr: str,
+    listen_addr: str,
+    availability: str,
+    **rest: Unpack[_InitOptions],
 ) -> None:
     """Create a cluster with this node as its first manager.
 
     On a pipe, stdout contains only the command for joining a worker.
     """
-    force = bool(rest["force_new_cluster"])
+    force = rest["force_new_cluster"]
     if force and rest["encrypt"]:
         raise BadValue(
             "the cluster keeps its settings with --force-new-cluster",
@@ -120,8 +142,9 @@ def init(
     if force:
         app.confirm(
             "--force-new-cluster makes this node the only manager; the others become workers.",
-            assume_yes=bool(rest["yes"]),
+            assume_yes=rest["yes"],
         )
+    spec = spec_sections(rest)
     body = {
         "ListenAddr": listen_addr or "0.0.0.0:2377",
         "AdvertiseAddr": advertise_addr,
@@ -132,11 +155,11 @@ def init(
         "SubnetSize": rest["size"],
         "DataPathPort": rest["data_port"],
         "AutoLockManagers": bool(rest["autolock"]),
-        "Spec": spec_sections(rest),
+        "Spec": spec,
     }
     if rest["encrypt"]:
         require_support(app)
-        body["Spec"]["Labels"] = {encryption.LABEL.name: encryption.Encryption.ON.text}
+        spec["Labels"] = {encryption.LABEL.name: encryption.Encryption.ON.text}
     with app.note_if_slow("creating the cluster …"):
         node_id = str(app.client_with_timeout(timeout=FORMING).post("/swarm/init", body))
     print_new_cluster(app, node_id)
@@ -194,6 +217,13 @@ def join_command(token: str, address: str) -> str:
     return f"swarmlet join --token {token} {address}"
 
 
+class _JoinOptions(TypedDict):
+    advertise_addr: str
+    listen_addr: str
+    data_path_addr: str
+    availability: str
+
+
 @click.command(epilog=example("sudo swarmlet join --token SWMTKN-1-… 10.0.0.11:2377"))
 @click.option("--token", required=True, help="Join token, as shown by swarmlet join-token.")
 @ADVERTISE
@@ -202,7 +232,7 @@ def join_command(token: str, address: str) -> str:
 @_AVAILABILITY
 @click.argument("remote", nargs=-1, required=True)
 @pass_app
-def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
+def join(app: App, /, token: str, remote: tuple[str, ...], **rest: Unpack[_JoinOptions]) -> None:
     """Join a cluster. REMOTE is the address of one of its managers; you can name several."""
     if not token.startswith("SWMTKN-"):
         raise BadValue(

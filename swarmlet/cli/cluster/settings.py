@@ -2,13 +2,14 @@
 
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypedDict, Unpack
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import set_encryption
+from swarmlet.cli.common.generated_options import GeneratedValues, as_generated
 from swarmlet.cli.common.older_managers import removed_headers_note, require_0_4, require_0_5
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.services import list_services
@@ -39,6 +40,23 @@ HEARTBEAT: Final = click.option(
 CERT_EXPIRY: Final = click.option(
     "--cert-expiry", metavar="TIME", help="Validity of node certificates."
 )
+
+
+class ClusterSpecOptions(TypedDict):
+    """The options that ``init`` and ``update`` share."""
+
+    task_history_limit: int | None
+    dispatcher_heartbeat: str | None
+    cert_expiry: str | None
+
+
+class _UpdateOptions(ClusterSpecOptions):
+    suspect_after: str | None
+    down_after: str | None
+    remote_access: bool | None
+    metrics: bool | None
+    web: bool | None
+    generated: GeneratedValues
 
 
 @click.command(
@@ -82,17 +100,21 @@ def update(
     name: str | None,
     autolock: bool | None,
     no_autolock: bool,
-    encrypt: bool | None,
-    **given: Any,  # noqa: ANN401 - click's values
+    **given: Unpack[_UpdateOptions],
 ) -> None:
     """Change settings of the cluster itself.
 
     To change a service, use service update. To install a new version of swarmlet, use upgrade.
     """
+    encrypt = given["generated"].switches.get(encryption.LABEL.flag)
     autolock = False if no_autolock else autolock
     new_name = "" if name is None else parse_option("--name", parse_name, name)
     labels = _label_values(given)
-    switches = {port: given[port.name.replace("-", "_")] for port in daemon_ports.PORTS}
+    switches = {
+        daemon_ports.API: given["remote_access"],
+        daemon_ports.METRICS: given["metrics"],
+        daemon_ports.WEB: given["web"],
+    }
     sections = spec_sections(given)
     if autolock is not None:
         sections["EncryptionConfig"] = {"AutoLockManagers": autolock}
@@ -140,21 +162,21 @@ def _update_spec(app: App, sections: Json, labels: dict[str, str], new_name: str
             app.note(line)
 
 
-_LABEL_OPTIONS: Final = {
-    click.Option(
+def _label_option(label: Label[Any]) -> click.Option:
+    return click.Option(
         [label.flag if label.metavar else f"{label.flag}/--no-{label.flag.strip('-')}"],
         metavar=label.metavar or None,
         default=None,
         multiple=label.is_list,
         help=label.help,
-    ): label
-    for label in SETTINGS[Place.CLUSTER].values()
-    if label.flag
-}
-update.params += _LABEL_OPTIONS
+    )
 
 
-def _label_values(given: Mapping[str, Any]) -> dict[str, str]:
+_LABELS_WITH_FLAG: Final = [label for label in SETTINGS[Place.CLUSTER].values() if label.flag]
+update.params += [as_generated(_label_option(label)) for label in _LABELS_WITH_FLAG]
+
+
+def _label_values(given: _UpdateOptions) -> dict[str, str]:
     """Validate the options that are cluster labels. "" removes a label."""
     labels = {}
     for name, flag, time in (
@@ -163,13 +185,13 @@ def _label_values(given: Mapping[str, Any]) -> dict[str, str]:
     ):
         if time is not None:
             labels[name] = f"{parse_duration_option(flag, time) / quantities.NANOS:g}"
-    for option, label in _LABEL_OPTIONS.items():
+    for label in _LABELS_WITH_FLAG:
         if label is encryption.LABEL:  # changed in stages, by set_encryption
             continue
-        value = given[str(option.name)]
-        if label.is_list:
-            value = ",".join(value) if value else None
-        if value and label.metavar == "FILE":
+        value = given["generated"].by_flag.get(label.flag)
+        if isinstance(value, tuple):
+            value = ",".join(value)
+        if isinstance(value, str) and value and label.metavar == "FILE":
             value = parse_option(label.flag, partial(_read_setting, label), value)
         if (text := str(value).lower() if isinstance(value, bool) else value) is not None:
             labels[label.name] = text
@@ -193,7 +215,7 @@ def _warn_of_times(app: App, labels: Mapping[str, str]) -> None:
         app.warn(f"--down-after is shorter than --suspect-after: {suspect}s is used for both")
 
 
-def spec_sections(given: Mapping[str, Any]) -> Json:
+def spec_sections(given: ClusterSpecOptions) -> Json:
     """The fields of the cluster's spec that the options of both ``init`` and ``update`` set."""
     sections: Json = {}
     if (limit := given["task_history_limit"]) is not None:

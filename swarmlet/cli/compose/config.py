@@ -4,7 +4,7 @@ import hashlib
 import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 from click.core import ParameterSource
@@ -39,6 +39,20 @@ _VARIABLE_COLUMNS: Final = (
 )
 
 
+class _ConfigOptions(TypedDict):
+    quiet: bool
+    variables: bool
+    environment: bool
+    hash: str
+    form: str
+    output: str
+    no_interpolate: bool
+    no_path_resolution: bool
+    no_env_resolution: bool
+    no_normalize: bool
+    no_consistency: bool
+
+
 @click.command(epilog=example("swarmlet compose config -q", "swarmlet compose config --services"))
 @flags.SERVICES
 @click.option("-q", "--quiet", is_flag=True, help="Only check the files.")
@@ -68,7 +82,9 @@ _VARIABLE_COLUMNS: Final = (
     way="the cluster pins images by itself; swarmlet compose ps --no-trunc shows the digests",
 )  # fmt: skip
 @pass_app
-def config(app: App, /, names: tuple[str, ...], listed: str | None, **how: Json) -> None:
+def config(
+    app: App, /, names: tuple[str, ...], listed: str | None, **how: Unpack[_ConfigOptions]
+) -> None:
     """Check the project's files, and show them merged, with variables and profiles applied.
 
     swarmlet stack config --as-compose shows the stack file that they become.
@@ -110,7 +126,9 @@ def _uninterpolated(project: ComposeProject) -> YamlNode:
     return load_tree(found.files, found.folder, found.variables, interpolates=False)
 
 
-def _merged(project: ComposeProject, chosen: list[str], how: Json, listed: str | None) -> YamlNode:
+def _merged(
+    project: ComposeProject, chosen: list[str], how: _ConfigOptions, listed: str | None
+) -> YamlNode:
     """The tree of the ``chosen`` services, with relative paths. Raises StackError."""
     if how["no_interpolate"]:
         root = _uninterpolated(project)
@@ -152,7 +170,7 @@ def _hashes(root: YamlNode) -> Iterator[str]:
         yield f"{name} {hashlib.sha256(settings.encode()).hexdigest()}"
 
 
-def _document(name: str, root: YamlNode, how: Json) -> str:
+def _document(name: str, root: YamlNode, how: _ConfigOptions) -> str:
     """Only ``as-docker`` has Compose's forms: scripts for swarmlet read those of the files."""
     as_compose = is_standing_in()
     if not how["no_path_resolution"]:
@@ -170,7 +188,7 @@ def _document(name: str, root: YamlNode, how: Json) -> str:
     return text if is_interpolated else text.replace("$$", "$")
 
 
-def _in_long_forms(name: str, root: YamlNode, how: Json) -> YamlNode:
+def _in_long_forms(name: str, root: YamlNode, how: _ConfigOptions) -> YamlNode:
     root = long_forms.with_long_forms(root)
     if not how["no_path_resolution"]:
         root = long_forms.with_absolute_contexts(root)

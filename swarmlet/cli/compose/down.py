@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Collection, Iterable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypedDict, Unpack
 
 import click
 
@@ -75,6 +75,13 @@ def _warn_of_failed_hooks(app: App, services: Iterable[ApiService]) -> None:
             app.warn(f"{container.name} has stopped, but {container.task.error}")
 
 
+class _DownOptions(TypedDict):
+    volumes: bool
+    rmi: str | None
+    remove_orphans: bool
+    yes: bool
+
+
 @click.command(epilog=example("swarmlet compose down", "swarmlet compose down -v --yes"))
 @flags.SERVICES
 @click.option(
@@ -89,7 +96,7 @@ def _warn_of_failed_hooks(app: App, services: Iterable[ApiService]) -> None:
 @YES
 @flags.STOP_TIMEOUT
 @pass_app
-def down(app: App, /, names: tuple[str, ...], **how: Json) -> None:
+def down(app: App, /, names: tuple[str, ...], **how: Unpack[_DownOptions]) -> None:
     """Remove the project's services and networks, or SERVICE with those that depend on it.
 
     The data stays, and the next up finds it. Services of other profiles go on running.
@@ -152,7 +159,7 @@ class _Choice(NamedTuple):
     forgets_images: bool = False
 
 
-def _choose(app: App, project: ComposeProject, how: Json) -> _Choice:
+def _choose(app: App, project: ComposeProject, how: _DownOptions) -> _Choice:
     """What ``down`` removes. Raises RemoteError if the caller may not remove all of it."""
     with_orphans = how["remove_orphans"] or project.is_set("COMPOSE_REMOVE_ORPHANS")
     meant = _meant_services(project, with_orphans=with_orphans)

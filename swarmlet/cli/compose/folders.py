@@ -24,7 +24,6 @@ from swarmlet.cli.stacks.data_check import volumes_in_use
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.stacks.volume_export import export, files_if_all_here, has_same_files
 from swarmlet.cli.volumes import restore_upload
-from swarmlet.model.json_types import Json
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.system_paths import is_within
 from swarmlet.stack.compose.data_paths import IN_VOLUME
@@ -99,7 +98,9 @@ def fetch(app: App, path: str | None, to: str | None) -> None:
 @YES
 @TIMEOUT
 @pass_app
-def restore(app: App, /, path: str, source: str | None, timeout: str, **how: Json) -> None:
+def restore(
+    app: App, /, path: str, source: str | None, timeout: str, subpath: str | None, *, yes: bool
+) -> None:
     """Replace the cluster's data of the mounted folder PATH with the files that it has here.
 
     The present data is set aside, and services that run on it are restarted.
@@ -110,14 +111,14 @@ def restore(app: App, /, path: str, source: str | None, timeout: str, **how: Jso
     project = ComposeProject(app, needs_settings=False)
     known = _remembered(app, project)
     known += _not_deployed_yet(app, project, known, path)
-    chosen = _choose(project, known, path, only_one=bool(source or how["subpath"]))
+    chosen = _choose(project, known, path, only_one=bool(source or subpath))
     for folder in chosen:
         _require_restorable(project, folder, source)
     marks = DataMarks(app, project.found.folder)
     for folder in chosen:
         options = {"upload": source or folder.path, "no_unpack": not source, "node": ""}
-        options["subpath"] = how["subpath"]
-        restore_upload(app, folder.volume, options, timeout, yes=how["yes"])
+        options["subpath"] = subpath
+        restore_upload(app, folder.volume, options, timeout, yes=yes)
         if not source:
             _mark(marks, project, folder)
 

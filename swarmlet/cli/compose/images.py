@@ -1,6 +1,7 @@
 """``compose pull`` and ``build``: choose the images of the next ``up``, and change no service."""
 
 from collections.abc import Sequence
+from typing import TypedDict, Unpack
 
 import click
 
@@ -20,6 +21,14 @@ from swarmlet.model.json_types import Json
 from swarmlet.stack.compose.outline import with_dependencies
 
 
+class _PullOptions(TypedDict):
+    include_deps: bool
+    ignore_buildable: bool
+    ignore_pull_failures: bool
+    policy: str
+    auth: bool
+
+
 @click.command(epilog=example("swarmlet compose pull && swarmlet compose up -d"))
 @flags.SERVICES
 @click.option("--include-deps", is_flag=True, help="Also for the services that SERVICE needs.")
@@ -33,7 +42,7 @@ from swarmlet.stack.compose.outline import with_dependencies
 @HUSH
 @ignored("--parallel", "--no-parallel")
 @pass_app
-def pull(app: App, /, names: tuple[str, ...], **how: Json) -> None:
+def pull(app: App, /, names: tuple[str, ...], **how: Unpack[_PullOptions]) -> None:
     """Look up the newest image of each tag, for the next compose up or compose run.
 
     No service changes. The nodes download an image when they need it.
@@ -90,6 +99,14 @@ def _look_up(
     return registry.resolve_digests(app, headers, queries)
 
 
+class _BuildOptions(TypedDict):
+    no_cache: bool
+    pull: bool
+    build_arg: tuple[str, ...]
+    ssh: str
+    with_dependencies: bool
+
+
 @click.command(epilog=example("swarmlet compose build --pull && swarmlet compose up -d"))
 @flags.SERVICES
 @click.option("--no-cache", is_flag=True, help="Repeat all steps of the builds.")
@@ -105,7 +122,7 @@ def _look_up(
 @refused("--provenance", "--sbom", way="write it below build: in the file", takes_value=True)
 @refused("--print", "--check", way="it needs no cluster, so use docker compose build")
 @pass_app
-def build(app: App, /, names: tuple[str, ...], **how: Json) -> None:
+def build(app: App, /, names: tuple[str, ...], **how: Unpack[_BuildOptions]) -> None:
     """Build the images of services on this machine, and push them to the cluster.
 
     No service changes before the next compose up.

@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Mapping
+from typing import TypedDict, Unpack
 
 import click
 
@@ -14,8 +15,7 @@ from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.cli.task import cp, streams
 from swarmlet.cli.task.exec import run_inside, start_inside
-from swarmlet.cli.task.streams import RemoteCommand
-from swarmlet.model.json_types import Json
+from swarmlet.cli.task.streams import CommandOptions, RemoteCommand
 
 
 def command_options(function: F) -> F:
@@ -28,7 +28,15 @@ def command_options(function: F) -> F:
     return streams.command_options(function)
 
 
-def parse_command(words: tuple[str, ...], how: Json, variables: Mapping[str, str]) -> RemoteCommand:
+class ComposeCommandOptions(CommandOptions):
+    """The options that ``compose exec`` and ``compose run`` share."""
+
+    no_tty: bool
+
+
+def parse_command(
+    words: tuple[str, ...], how: ComposeCommandOptions, variables: Mapping[str, str]
+) -> RemoteCommand:
     """Read a remote command. Even with ``-t``, no terminal changes a pipe's bytes.
 
     ``-e NAME`` takes its value from the project's ``variables``, and does nothing without one.
@@ -40,8 +48,14 @@ def parse_command(words: tuple[str, ...], how: Json, variables: Mapping[str, str
             env.append(text)
         elif text in variables:
             env.append(f"{text}={variables[text]}")
-    command = RemoteCommand.parse(words, how | {"tty": tty, "env": env})
+    command = RemoteCommand.parse(words, how | {"tty": tty, "env": tuple(env)})
     return command._replace(ignores_stdin=not how["interactive"])
+
+
+class _ExecOptions(ComposeCommandOptions):
+    index: int
+    privileged: bool
+    detach: bool
 
 
 @click.command(
@@ -58,7 +72,9 @@ def parse_command(words: tuple[str, ...], how: Json, variables: Mapping[str, str
 @click.argument("service", type=SHORT_NAME)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app
-def execute(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int:
+def execute(
+    app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_ExecOptions]
+) -> int:
     """Run COMMAND (default: a shell) in a running container of SERVICE.
 
     The command gets stdin, and the exit status is its own.
@@ -73,6 +89,12 @@ def execute(app: App, /, service: str, command: tuple[str, ...], **how: Json) ->
     return run_inside(app, task, remote, privileged=how["privileged"])
 
 
+class _CopyOptions(TypedDict):
+    archive: bool
+    follow_link: bool
+    index: int
+
+
 @click.command(epilog=example("swarmlet compose cp db:/backups ./backups"))
 @click.option("-a", "--archive", is_flag=True, help="Keep the files' user and group IDs.")
 @click.option("-L", "--follow-link", is_flag=True, help="If SOURCE is a link, copy its target.")
@@ -81,7 +103,7 @@ def execute(app: App, /, service: str, command: tuple[str, ...], **how: Json) ->
 @click.argument("source", type=FILE)
 @click.argument("destination", type=FILE)
 @pass_app
-def copy(app: App, /, source: str, destination: str, **how: Json) -> None:
+def copy(app: App, /, source: str, destination: str, **how: Unpack[_CopyOptions]) -> None:
     """Copy a file or a folder into a running container, or out of it.
 
     Write the container's side as SERVICE:PATH. Of several replicas, one gets the copy; under

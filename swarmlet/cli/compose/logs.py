@@ -1,12 +1,20 @@
 """``compose logs``: ``stack logs`` with short names, and with all lines on stdout."""
 
+from typing import Unpack
+
 import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import UsageError
-from swarmlet.cli.logs import LogOptions, show_service_logs, show_stack_logs, show_task_logs
+from swarmlet.cli.logs import (
+    CommonLogFlags,
+    LogOptions,
+    show_service_logs,
+    show_stack_logs,
+    show_task_logs,
+)
 from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.model.json_types import Json
 
@@ -25,7 +33,13 @@ from swarmlet.model.json_types import Json
 @flags.INDEX
 @pass_app
 def logs(
-    app: App, /, names: tuple[str, ...], index: int, *, no_log_prefix: bool, **how: Json
+    app: App,
+    /,
+    names: tuple[str, ...],
+    index: int,
+    *,
+    no_log_prefix: bool,
+    **how: Unpack[CommonLogFlags],
 ) -> None:
     """Show the logs of services, from all nodes, also of containers that were replaced."""
     project = ComposeProject(app, names, needs_settings=False)

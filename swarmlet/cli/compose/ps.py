@@ -3,7 +3,7 @@
 import json
 from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 from click.core import ParameterSource
@@ -49,6 +49,13 @@ _STATES: Final = ("created", "running", "restarting", "exited", "paused", "remov
 _COMMAND_WIDTH: Final = 20
 
 
+class _PsOptions(TypedDict):
+    with_exited: bool
+    only_names: bool
+    status: tuple[str, ...]
+    orphans: bool
+
+
 @click.command(epilog=example("swarmlet compose ps", "swarmlet compose ps -a --format json"))
 @flags.SERVICES
 @click.option("-a", "--all", "with_exited", is_flag=True, help="Also containers that have ended.")
@@ -57,7 +64,9 @@ _COMMAND_WIDTH: Final = 20
 @click.option("--orphans/--no-orphans", default=True, help="Also services that the files lack.")
 @list_options("status")
 @pass_app
-def ps(app: App, /, names: tuple[str, ...], wanted: FilterValues, **how: Json) -> None:
+def ps(
+    app: App, /, names: tuple[str, ...], wanted: FilterValues, **how: Unpack[_PsOptions]
+) -> None:
     """List the containers of services, on all nodes. With -q, exec and cp take what it prints."""
     project = ComposeProject(app, names, needs_settings=False)
     containers = list_containers(app.client, project.members)

@@ -1,7 +1,7 @@
 """``compose run``: a one-off of a service as its file is now, after its dependencies."""
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, Unpack
 
 import click
 from msgspec.structs import replace
@@ -10,7 +10,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FILE, HUSH
 from swarmlet.cli.compose import deploying, run_mounts
 from swarmlet.cli.compose import options as flags
-from swarmlet.cli.compose.inside import command_options, parse_command
+from swarmlet.cli.compose.inside import ComposeCommandOptions, command_options, parse_command
 from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
@@ -22,7 +22,6 @@ from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.task.run import ENTRYPOINT, WRITE_VOLUMES, parse_entrypoint, run_one_off
 from swarmlet.client.typed import decode
-from swarmlet.model.json_types import Json
 from swarmlet.model.one_offs import OneOffRequest
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import ContainerSpec, ServiceSpec
@@ -36,6 +35,23 @@ _NO_TRACE: Final = (
     "only this command gets a one-off's output and status; let the shell detach it with &, "
     "or write a service with a profile, and run swarmlet compose up -d SERVICE"
 )
+
+
+class _RunOptions(ComposeCommandOptions):
+    entrypoint: str | None
+    mounts: tuple[str, ...]
+    env_from_file: tuple[str, ...]
+    cap_add: tuple[str, ...]
+    cap_drop: tuple[str, ...]
+    write_volumes: bool
+    no_deps: bool
+    build: bool
+    pull: str
+    auth: bool
+    remove_orphans: bool
+    accept_inputs: bool
+    send: tuple[str, ...]
+    no_send: tuple[str, ...]
 
 
 @click.command(
@@ -75,7 +91,7 @@ _NO_TRACE: Final = (
 @click.argument("service", type=SHORT_NAME)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app
-def run(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int:
+def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunOptions]) -> int:
     """Run COMMAND once, in a new container of SERVICE as the files describe it now.
 
     The services that it depends on are started first. SERVICE itself is neither started nor
@@ -91,7 +107,7 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int
     project = ComposeProject(app, [service])
     [service] = project.named
     env = [*_variables_in(app, how["env_from_file"]), *how["env"]]
-    remote = parse_command(command, how | {"env": env}, project.found.variables)
+    remote = parse_command(command, how | {"env": tuple(env)}, project.found.variables)
     mounts = run_mounts.parse_mounts(app, how["mounts"])
     selected = [service] if how["no_deps"] else with_dependencies(project.outline, [service])
     selected = [name for name in selected if name in project.enabled]

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import product
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 
@@ -26,10 +26,44 @@ from swarmlet.cli.stacks.selection import with_replicas
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
-from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import parse_count
 from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.compose.outline import with_dependencies
+
+
+class _CreateOptions(TypedDict):
+    """The options of ``up`` that ``create`` has too."""
+
+    build: bool
+    no_build: bool
+    pull: str
+    auth: bool
+    force_recreate: bool
+    no_recreate: bool
+    remove_orphans: bool
+    scale: tuple[str, ...]
+    accept_inputs: bool
+    send: tuple[str, ...]
+    no_send: tuple[str, ...]
+    dry_run: bool
+
+
+class _UpOptions(_CreateOptions):
+    detach: bool
+    wait: bool
+    wait_timeout: int
+    always_recreate_deps: bool
+    no_deps: bool
+    replace: bool
+    attach: tuple[str, ...]
+    no_attach: tuple[str, ...]
+    attach_dependencies: bool
+    timestamps: bool
+    no_log_prefix: bool
+    abort_on_container_exit: bool
+    abort_on_container_failure: bool
+    exit_code_from: str
+    no_start: bool
 
 
 @click.command(
@@ -83,7 +117,7 @@ from swarmlet.stack.compose.outline import with_dependencies
     way="remove the service with compose down SERVICE, and its volume with swarmlet volume rm",
 )  # fmt: skip
 @pass_app
-def up(app: App, /, names: tuple[str, ...], **how: Json) -> int:
+def up(app: App, /, names: tuple[str, ...], **how: Unpack[_UpOptions]) -> int:
     """Create, update and start the project's services, or SERVICE with those that it depends on.
 
     A tag keeps its image until compose pull, and only missing images are built.
@@ -143,10 +177,7 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> int:
 
 
 #: The parameters of ``up`` that ``create`` has too.
-_OF_CREATE: Final = {
-    *("names", "build", "no_build", "pull", "auth", "force_recreate", "no_recreate", "scale"),
-    *("remove_orphans", "accept_inputs", "send", "no_send", "dry_run", "yes"),
-}
+_OF_CREATE: Final = {"names", "yes", *_CreateOptions.__annotations__}
 
 
 @click.command(
@@ -154,10 +185,12 @@ _OF_CREATE: Final = {
     epilog=example("swarmlet compose create && swarmlet compose start db"),
 )
 @click.pass_context
-def create(context: click.Context, /, **how: Json) -> None:
+def create(
+    context: click.Context, /, names: tuple[str, ...], **how: Unpack[_CreateOptions]
+) -> None:
     """Create the services that are missing, and leave them stopped, as up --no-start does."""
     assert context.parent is not None  # the group, in which up looks for the project's options
-    context.parent.invoke(up, **how, no_start=True)
+    context.parent.invoke(up, names=names, **how, no_start=True)
 
 
 def _require_up_to_date(project: ComposeProject, asked: Mapping[str, DesiredService]) -> None:
@@ -184,23 +217,37 @@ def _require_distinct_container_names(project: ComposeProject, loaded: LoadedSta
             )
 
 
-def _require_compatible(how: Json) -> None:
+def _require_compatible(how: _UpOptions) -> None:
+    is_given = {
+        "--build": how["build"],
+        "--no-build": how["no_build"],
+        "--force-recreate": how["force_recreate"],
+        "--always-recreate-deps": how["always_recreate_deps"],
+        "--no-recreate": how["no_recreate"],
+        "--detach": how["detach"],
+        "--wait": how["wait"],
+        "--no-start": how["no_start"],
+        "--abort-on-container-exit": how["abort_on_container_exit"],
+        "--abort-on-container-failure": how["abort_on_container_failure"],
+        "--exit-code-from": bool(how["exit_code_from"]),
+    }
     for first, second in (
-        ("build", "no_build"),
-        ("force_recreate", "no_recreate"),
-        ("always_recreate_deps", "no_recreate"),
-        ("abort_on_container_exit", "abort_on_container_failure"),
+        ("--build", "--no-build"),
+        ("--force-recreate", "--no-recreate"),
+        ("--always-recreate-deps", "--no-recreate"),
+        ("--abort-on-container-exit", "--abort-on-container-failure"),
         *product(
-            ("detach", "wait", "no_start"),
-            ("abort_on_container_exit", "abort_on_container_failure", "exit_code_from"),
+            ("--detach", "--wait", "--no-start"),
+            ("--abort-on-container-exit", "--abort-on-container-failure", "--exit-code-from"),
         ),
     ):
-        if how[first] and how[second]:
-            pair = f"--{first} and --{second}".replace("_", "-")
-            raise UsageError(f"{pair} contradict each other", advice="leave one of them out")
+        if is_given[first] and is_given[second]:
+            raise UsageError(
+                f"{first} and {second} contradict each other", advice="leave one of them out"
+            )
 
 
-def _treatment(how: Json, *, is_chosen: bool) -> Treatment:
+def _treatment(how: _UpOptions, *, is_chosen: bool) -> Treatment:
     if how["no_recreate"]:
         return Treatment.KEEP
     is_forced = how["force_recreate"] if is_chosen else how["always_recreate_deps"]
@@ -208,7 +255,11 @@ def _treatment(how: Json, *, is_chosen: bool) -> Treatment:
 
 
 def _attend(
-    app: App, project: ComposeProject, shown: Sequence[str], deploy: Callable[[], None], how: Json
+    app: App,
+    project: ComposeProject,
+    shown: Sequence[str],
+    deploy: Callable[[], None],
+    how: _UpOptions,
 ) -> int:
     wanted = how["attach"] or [name for name in shown if project.outline[name].is_attached]
     unwanted = set(map(project.fit_name, how["no_attach"]))

@@ -1,5 +1,7 @@
 """``compose history`` and ``rollback``: those of ``stack``, for the project of this folder."""
 
+from typing import Unpack
+
 import click
 
 from swarmlet.cli.app import App, example, pass_app
@@ -7,7 +9,7 @@ from swarmlet.cli.common.history import diff_option
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.compose.project import project_name
 from swarmlet.cli.stacks.history import show_history
-from swarmlet.cli.stacks.rollback import roll_back, rollback_options
+from swarmlet.cli.stacks.rollback import RollbackOptions, roll_back, rollback_options
 
 
 @click.command(epilog=example("swarmlet compose history", "swarmlet compose history --diff 12"))
@@ -22,7 +24,7 @@ def history(app: App, diff: str | None) -> None:
 @click.command(epilog=example("swarmlet compose rollback", "swarmlet compose rollback --to 12"))
 @rollback_options
 @pass_app
-def rollback(app: App, /, to: int | None, timeout: str, **how: bool) -> None:
+def rollback(app: App, /, to: int | None, timeout: str, **how: Unpack[RollbackOptions]) -> None:
     """Return the project to an earlier version, with its images, variables and files.
 
     The data in volumes and the work of jobs are not undone.

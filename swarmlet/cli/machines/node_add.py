@@ -44,7 +44,7 @@ from swarmlet.model.reboots import PROGRESS
 @pass_app
 def add(
     app: App,
-    destinations: Sequence[str],
+    destinations: tuple[str, ...],
     *,
     manager: bool,
     replaced: str | None,

@@ -70,8 +70,8 @@ CONTINUE: Final = "Repeat the command to continue."
 @pass_app
 def upgrade(
     app: App,
-    machine: Sequence[str],
-    skip: Sequence[str],
+    machine: tuple[str, ...],
+    skip: tuple[str, ...],
     passphrase_file: str | None,
     *,
     allow_older: bool,

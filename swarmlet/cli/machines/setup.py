@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from typing import TypedDict, Unpack
 
 import click
 from msgspec.structs import replace
@@ -32,6 +33,19 @@ from swarmlet.client.api import Client
 from swarmlet.model import encryption
 from swarmlet.model.json_types import Json
 from swarmlet.model.recovery import RecoveryRequest
+
+
+class _SetupOptions(TypedDict):
+    name: str
+    managers: int | None
+    network: str
+    beside_swarm: bool
+    source: str | None
+    rehearse: bool
+    backup_id: str
+    env_file: str
+    secret: str | None
+    skip_traffic_check: bool
 
 
 @click.command(
@@ -83,7 +97,9 @@ from swarmlet.model.recovery import RecoveryRequest
 @SKIP_TRAFFIC
 @MACHINES
 @pass_app
-def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options: Json) -> None:
+def setup(
+    app: App, /, destinations: tuple[str, ...], *, encrypt: bool, **options: Unpack[_SetupOptions]
+) -> None:
     """Install this version on machines over ssh, form a cluster, and save a context for it.
 
     MACHINE is USER@HOST, ssh://USER@HOST:PORT or a name from ~/.ssh/config. The user is root, or
@@ -102,9 +118,9 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
             advice="name more machines, or fewer managers",
         )
     if options["source"] is not None:
-        _recover(app, destinations, encrypt=encrypt, **options)
+        _recover(app, destinations, options, source=options["source"], encrypt=encrypt)
         return
-    if any(options[name] for name in ("rehearse", "backup_id", "env_file", "secret")):
+    if options["rehearse"] or options["backup_id"] or options["env_file"] or options["secret"]:
         raise UsageError("--rehearse, --backup, --env-file and --passphrase-file need --restore")
     with enrolling(app, destinations) as run:
         machines = run.machines
@@ -146,11 +162,13 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
         app.note("Next: swarmlet compose up -d, in the folder of your Compose file")
 
 
-def _recover(app: App, destinations: Sequence[str], *, encrypt: bool, **options: Json) -> None:
+def _recover(
+    app: App, destinations: Sequence[str], options: _SetupOptions, *, source: str, encrypt: bool
+) -> None:
     """``setup --restore``. Each step goes by what the machines show, so a second run continues."""
     is_rehearsal = options["rehearse"]
     request = restore.read_request(
-        options["source"],
+        source,
         backup_id=options["backup_id"],
         env_file=options["env_file"],
         passphrase_file=options["secret"],

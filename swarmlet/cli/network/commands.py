@@ -1,7 +1,7 @@
 """``network create``, ``ls``, ``inspect``, ``rm`` and ``prune``."""
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 
@@ -41,6 +41,19 @@ def _repeatable_option(flags: str, name: str, metavar: str, text: str) -> Callab
     return click.option(*flags.split(), name, multiple=True, metavar=metavar, help=text)
 
 
+class _CreateOptions(TypedDict):
+    driver: str
+    subnets: tuple[str, ...]
+    ranges: tuple[str, ...]
+    gateways: tuple[str, ...]
+    aux: tuple[str, ...]
+    attachable: bool
+    internal: bool
+    ingress: bool
+    options: tuple[str, ...]
+    labels: tuple[str, ...]
+
+
 @click.command(
     epilog=example(
         "swarmlet network create backend",
@@ -67,7 +80,7 @@ def _repeatable_option(flags: str, name: str, metavar: str, text: str) -> Callab
 @_repeatable_option("--label", "labels", "KEY=VALUE", "Label of the network.")
 @click.argument("name")
 @pass_app
-def create(app: App, /, name: str, **given: Json) -> None:
+def create(app: App, /, name: str, **given: Unpack[_CreateOptions]) -> None:
     """Create a network that services on all nodes can join."""
     body = {
         "Name": name,
@@ -86,12 +99,16 @@ def create(app: App, /, name: str, **given: Json) -> None:
     app.out(str(answer["Id"]))
 
 
-def _ranges(options: Json) -> list[Json]:
+def _ranges(options: _CreateOptions) -> list[Json]:
     """Build the IPAM configs: the n-th subnet gets the n-th ``--ip-range`` and ``--gateway``."""
-    count = max(len(options[key]) for key in ("subnets", "ranges", "gateways"))
-    fields = (("Subnet", "subnets"), ("IPRange", "ranges"), ("Gateway", "gateways"))
+    fields = {
+        "Subnet": options["subnets"],
+        "IPRange": options["ranges"],
+        "Gateway": options["gateways"],
+    }
+    count = max(len(values) for values in fields.values())
     configs: list[Json] = [
-        {name: options[key][i] for name, key in fields if i < len(options[key])}
+        {name: values[i] for name, values in fields.items() if i < len(values)}
         for i in range(count)
     ]
     aux = parse_pairs("--aux-address", options["aux"])

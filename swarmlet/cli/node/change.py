@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypedDict, Unpack
 
 import click
 
@@ -45,6 +45,13 @@ def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
     return polling.retry_on_conflict(update)
 
 
+class _UpdateOptions(TypedDict):
+    availability: str | None
+    role: str | None
+    label_add: tuple[str, ...]
+    label_rm: tuple[str, ...]
+
+
 @click.command(
     epilog=example("swarmlet node update --label-add zone=a wrk-1", "swarmlet node update --help")
 )
@@ -58,7 +65,7 @@ def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
 @click.option("--label-rm", multiple=True, metavar="KEY", help="Remove a label.")
 @click.argument("node", type=NODE)
 @pass_app
-def update(app: App, /, node: str, **given: Json) -> None:
+def update(app: App, /, node: str, **given: Unpack[_UpdateOptions]) -> None:
     """Change a node's availability, role or labels."""
     if not any(given.values()):
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")

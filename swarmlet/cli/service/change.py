@@ -1,7 +1,9 @@
 """``service create``, ``update``, ``scale``, ``promote``, ``rollback``, ``rm``."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, partial
+from typing import TypedDict, Unpack
 
 import click
 
@@ -9,6 +11,7 @@ from swarmlet.cli import secret
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services, values
 from swarmlet.cli.common.api_objects import ApiService
+from swarmlet.cli.common.generated_options import GeneratedValues
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import require_support
@@ -21,6 +24,7 @@ from swarmlet.cli.errors import BadValue, UsageError, parse_option
 from swarmlet.cli.headings import CommandWithHeadings
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.service import edit, editor, flags, logins, registry, wait
+from swarmlet.cli.service.edit import ServiceOptions
 from swarmlet.client.api import quote_segment
 from swarmlet.client.typed import ask, decode
 from swarmlet.errors import FailedPrecondition
@@ -47,6 +51,23 @@ def _print_routes(app: App, service_id: str, spec: Json) -> None:
         print_urls(app, service=service_id)
 
 
+class _SharedOptions(TypedDict):
+    generated: GeneratedValues
+    all_routes: bool
+    replicas: str | None
+    max_concurrent: str | None
+    env_file: tuple[str, ...]
+    no_healthcheck: bool
+    with_registry_auth: bool
+    no_resolve_image: bool
+
+
+class _CreateOptions(_SharedOptions):
+    name: str
+    mode: str
+    route: tuple[str, ...]
+
+
 @click.command(
     cls=CommandWithHeadings,
     headings=flags.HEADINGS,
@@ -62,26 +83,44 @@ def _print_routes(app: App, service_id: str, spec: Json) -> None:
 @HUSH
 @TIMEOUT
 @pass_app
-def create(app: App, /, image: str, args: tuple[str, ...], **given: Json) -> None:
+def create(
+    app: App,
+    /,
+    image: str,
+    args: tuple[str, ...],
+    timeout: str,
+    *,
+    detach: bool,
+    **given: Unpack[_CreateOptions],
+) -> None:
     """Create a service from IMAGE, and wait until it runs."""
-    timeout = parse_timeout(given["timeout"])
-    spec = edit.build_spec(image, args, given)
+    limit = parse_timeout(timeout)
+    options = ServiceOptions(**given)
+    spec = edit.build_spec(image, args, options)
     require_support(app, spec, {})
     secret.resolve_references(app, spec)
-    headers = edit.registry_headers(image, with_auth=given["with_registry_auth"])
-    _image_pinner(app, {**given, "image": image}, is_new=True)(spec, None)
+    headers = edit.registry_headers(image, with_auth=options.with_registry_auth)
+    _image_pinner(app, options._replace(image=image), is_new=True)(spec, None)
     # A command that waits should fail at once if no node can run the image.
-    query = None if given["detach"] else {"requirePlatform": "1"}
+    query = None if detach else {"requirePlatform": "1"}
     answer = app.client.post("/services/create", spec, query, headers)
-    for warning in edit.route_warnings(spec, given):
+    for warning in edit.route_warnings(spec, options):
         app.warn(warning)
     print_warnings(app, answer)
     app.out(str(answer["ID"]))
-    if not given["detach"]:
+    if not detach:
         _wait_and_report(
-            app, [answer["ID"]], timeout, f"swarmlet service ps {spec.get('Name') or answer['ID']}"
+            app, [answer["ID"]], limit, f"swarmlet service ps {spec.get('Name') or answer['ID']}"
         )
         _print_routes(app, answer["ID"], spec)
+
+
+class _UpdateOptions(_SharedOptions):
+    image: str | None
+    args: str | None
+    force: bool
+    route_add: tuple[str, ...]
+    route_rm: tuple[str, ...]
 
 
 @click.command(
@@ -98,22 +137,32 @@ def create(app: App, /, image: str, args: tuple[str, ...], **given: Json) -> Non
 @HUSH
 @TIMEOUT
 @pass_app
-def update(app: App, /, service: str, **given: Json) -> None:
+def update(
+    app: App,
+    /,
+    service: str,
+    timeout: str,
+    *,
+    detach: bool,
+    rollback: bool,
+    **given: Unpack[_UpdateOptions],
+) -> None:
     """Change SERVICE, and wait until the change is complete."""
-    timeout = parse_timeout(given["timeout"])
-    if given["rollback"]:
-        if edit.changes_spec(given):
+    limit = parse_timeout(timeout)
+    options = ServiceOptions(**given)
+    if rollback:
+        if edit.changes_spec(options):
             app.warn("other changes have no effect with --rollback; give them in a second update")
-        _roll_back(app, service, with_auth=given["with_registry_auth"])
-    elif edit.changes_spec(given):
-        edit_service(app, service, _with_network_ids(app, given))
-    elif given["with_registry_auth"]:
+        _roll_back(app, service, with_auth=options.with_registry_auth)
+    elif edit.changes_spec(options):
+        edit_service(app, service, _with_network_ids(app, options))
+    elif options.with_registry_auth:
         _renew_login(app, service)
         return
     else:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     app.out(service)
-    _wait_for_service(app, service, detach=given["detach"], timeout=timeout)
+    _wait_for_service(app, service, detach=detach, timeout=limit)
 
 
 @click.command("edit", epilog=example("swarmlet service edit shop_web"))
@@ -132,7 +181,7 @@ def edit_by_hand(app: App, name: str, timeout: str, *, detach: bool) -> None:
         require_support(app, spec, service["Spec"].get("Labels") or {})
         secret.resolve_references(app, spec)
         if (image := edit.image_of(spec)) != edit.image_of(service["Spec"]):
-            pin = _image_pinner(app, {"image": image})
+            pin = _image_pinner(app, ServiceOptions(image=image))
             pin(spec, service)
         print_warnings(app, services.write_service(app, service, spec, registryAuthFrom="spec"))
 
@@ -160,7 +209,7 @@ def _renew_login(app: App, name: str) -> None:
     app.note(f"service {name}: login renewed")
 
 
-def _with_network_ids(app: App, options: Json) -> Json:
+def _with_network_ids(app: App, options: ServiceOptions) -> ServiceOptions:
     """Replace the network names in the options with IDs, which the stored spec uses."""
 
     def network_id(name: str) -> str:
@@ -169,15 +218,15 @@ def _with_network_ids(app: App, options: Json) -> Json:
         return str(network["Id"]) if network else name
 
     rename = partial(values.network_renamed, names=network_id)
-    return options | {
-        "f_network_add": [
-            parse_option("--network-add", rename, t) for t in options["f_network_add"]
-        ],
-        "f_network_rm": [network_id(name) for name in options["f_network_rm"]],
-    }
+    lists = dict(options.generated.lists)
+    if added := lists.get("--network-add"):
+        lists["--network-add"] = tuple(parse_option("--network-add", rename, t) for t in added)
+    if removed := lists.get("--network-rm"):
+        lists["--network-rm"] = tuple(network_id(name) for name in removed)
+    return options._replace(generated=replace(options.generated, lists=lists))
 
 
-def edit_service(app: App, name: str, options: Json) -> None:
+def edit_service(app: App, name: str, options: ServiceOptions) -> None:
     """Read a service, apply options to its spec, write it back."""
     pin = _image_pinner(app, options)
 
@@ -187,9 +236,9 @@ def edit_service(app: App, name: str, options: Json) -> None:
         require_support(app, spec, service["Spec"].get("Labels") or {})
         secret.resolve_references(app, spec)
         image = edit.image_of(spec)
-        headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
+        headers = edit.registry_headers(image, with_auth=options.with_registry_auth)
         pin(spec, service)
-        query = {"unpinned": "1"} if options.get("no_resolve_image") else {}
+        query = {"unpinned": "1"} if options.no_resolve_image else {}
         answer = services.write_service(
             app, service, spec, headers, registryAuthFrom="spec", **query
         )
@@ -204,25 +253,27 @@ def edit_service(app: App, name: str, options: Json) -> None:
 
 def force_update(app: App, name: str) -> None:
     """Replace the tasks of a service by a rolling update that changes nothing else."""
-    options: Json = {"force": True}
+    generated = GeneratedValues()
     labels = services.get_service(app, name)["Spec"].get("Labels") or {}
     if STEPS.name in labels:
         # The version is the same, so no canary need prove it, or wait for a promotion.
-        options["f_label_add"] = [f"{PROMOTE.name}=full"]
-    edit_service(app, name, options)
+        generated.lists["--label-add"] = (f"{PROMOTE.name}=full",)
+    edit_service(app, name, ServiceOptions(generated, force=True))
 
 
-def _image_pinner(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, Json], None]:
+def _image_pinner(
+    app: App, options: ServiceOptions, *, is_new: bool = False
+) -> Callable[[Json, Json], None]:
     """Resolve the digest of a new image once; return a function that writes it into a spec.
 
     That function also takes the existing service, or None. It raises FailedPrecondition.
     """
-    image = options.get("image")
+    image = options.image
     if image is None:
         return lambda _spec, _before: None
-    headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
+    headers = edit.registry_headers(image, with_auth=options.with_registry_auth)
     # An update resolves a pinned image too: its platforms must be checked before a task stops.
-    is_skipped = options.get("no_resolve_image") or (is_new and registry.is_pinned(image))
+    is_skipped = options.no_resolve_image or (is_new and registry.is_pinned(image))
 
     @cache
     def resolve(service_id: str) -> registry.DigestResult | None:
@@ -282,7 +333,7 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
     done: list[str] = []
 
     def scale_service(name: str) -> None:
-        edit_service(app, name, {"replicas": replicas[name]})
+        edit_service(app, name, ServiceOptions(replicas=replicas[name]))
         app.out(f"{name} scaled to {replicas[name]}")
         done.append(str(services.get_service(app, name)["ID"]))
 

@@ -2,10 +2,11 @@
 
 import copy
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from swarmlet.cli.common.generated_options import GeneratedValues, OptionValue
 from swarmlet.cli.common.values import capability, parse_command, parse_env
 from swarmlet.cli.errors import BadValue, parse_option
 from swarmlet.cli.https import flag_reach
@@ -17,7 +18,6 @@ from swarmlet.cli.service.flags import (
     SCALARS,
     SWITCHES,
     RepeatedFlag,
-    param_name,
 )
 from swarmlet.cli.service.logins import auth_header
 from swarmlet.model import quantities
@@ -25,13 +25,6 @@ from swarmlet.model.https import routes as http_routes
 from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Label, Place
 from swarmlet.runtime.plain_text import file_encoding
-
-FlagValues = Mapping[str, Any]
-
-#: Options that change nothing in a spec.
-_NOT_SPEC: Final = frozenset(
-    {"detach", "timeout", "with_registry_auth", "no_resolve_image", "rollback", "all_routes"}
-)
 
 _MODES: Final = {
     "replicated": {"Replicated": {"Replicas": 1}},
@@ -54,16 +47,41 @@ _SECTIONS: Final[dict[tuple[str, ...], Json]] = {
 }
 
 
-def build_spec(image: str, args: Sequence[str], options: FlagValues) -> Json:
+class ServiceOptions(NamedTuple):
+    """What a command asks of a service's spec. The defaults ask for nothing."""
+
+    generated: GeneratedValues = GeneratedValues()
+    all_routes: bool = False
+    replicas: str | None = None
+    max_concurrent: str | None = None
+    env_file: tuple[str, ...] = ()
+    no_healthcheck: bool = False
+    with_registry_auth: bool = False
+    no_resolve_image: bool = False
+
+    # Only for a new service.
+    name: str = ""
+    mode: str = "replicated"
+    route: tuple[str, ...] = ()
+
+    # Only for an update.
+    image: str | None = None
+    args: str | None = None
+    force: bool = False
+    route_add: tuple[str, ...] = ()
+    route_rm: tuple[str, ...] = ()
+
+
+def build_spec(image: str, args: Sequence[str], options: ServiceOptions) -> Json:
     container: dict[str, Json] = {"Image": image, "Init": False}
     if args:
         container["Args"] = list(args)
     spec: Json = {
-        "Name": options["name"],
+        "Name": options.name,
         "Labels": {},
         "TaskTemplate": {"ContainerSpec": container},
     }
-    spec["Mode"] = copy.deepcopy(_MODES[options["mode"]])
+    spec["Mode"] = copy.deepcopy(_MODES[options.mode])
     if not spec["Name"]:
         del spec["Name"]
     _apply(spec, options)
@@ -73,73 +91,71 @@ def build_spec(image: str, args: Sequence[str], options: FlagValues) -> Json:
     return spec
 
 
-def update_spec(before: Json, options: FlagValues) -> Json:
+def update_spec(before: Json, options: ServiceOptions) -> Json:
     """Return a copy of a spec with the options of an update applied."""
     spec = copy.deepcopy(before)
     container = _ensure_path(spec, CONTAINER)
     # Other clients put networks at the top level; those of the task template take precedence.
     if legacy_networks := spec.pop("Networks", None):
         spec["TaskTemplate"].setdefault("Networks", legacy_networks)
-    if options.get("image") is not None:
-        container["Image"] = options["image"]
-    if options.get("args") is not None:
-        container["Args"] = parse_option("--args", parse_command, options["args"])
+    if options.image is not None:
+        container["Image"] = options.image
+    if options.args is not None:
+        container["Args"] = parse_option("--args", parse_command, options.args)
     for list_flag in MANY:
-        _remove_items(spec, list_flag, options.get(param_name(list_flag.flag + "-rm")) or ())
-    if options.get("route_rm"):
-        route_flags.remove_routes(_ensure_path(spec, ("Labels",)), options["route_rm"])
+        _remove_items(spec, list_flag, options.generated.lists.get(list_flag.flag + "-rm", ()))
+    if options.route_rm:
+        route_flags.remove_routes(_ensure_path(spec, ("Labels",)), options.route_rm)
     _remove_superseded(spec, options)
     _apply(spec, options)
-    if options.get("force"):
+    if options.force:
         template = spec["TaskTemplate"]
         template["ForceUpdate"] = int(template.get("ForceUpdate") or 0) + 1
     return spec
 
 
-def _remove_superseded(spec: Json, options: FlagValues) -> None:
+def _remove_superseded(spec: Json, options: ServiceOptions) -> None:
     """Remove old capabilities and log options that conflict with the new options."""
     container = _ensure_path(spec, CONTAINER)
     for flag, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
         names = {
-            parse_option(flag, capability, text) for text in options.get(param_name(flag)) or ()
+            parse_option(flag, capability, text) for text in options.generated.lists.get(flag, ())
         }
         if names and container.get(opposite):
             old = container[opposite]
             container[opposite] = [n for n in old if parse_option(flag, capability, n) not in names]
     logging = spec["TaskTemplate"].get("LogDriver") or {}
-    driver = options.get(param_name("--log-driver"))
+    driver = options.generated.texts.get("--log-driver")
     if logging.get("Name") and driver not in (None, logging["Name"]):
         logging.pop("Options", None)  # another driver would refuse them
 
 
-def removal_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
+def removal_warnings(spec: Json, options: ServiceOptions) -> Iterator[str]:
     """Yield a warning for each ``-rm`` option whose value the service does not have."""
     for list_flag in MANY:
-        for text in options.get(param_name(f"{list_flag.flag}-rm")) or ():
+        for text in options.generated.lists.get(f"{list_flag.flag}-rm", ()):
             items = _ensure_path(copy.deepcopy(spec), list_flag.path)
             keys = items if list_flag.is_map else map(list_flag.rm_key or list_flag.key, items)
             if parse_option(f"{list_flag.flag}-rm", list_flag.rm, text) not in keys:
                 noun = "target" if list_flag.flag in ("--publish", "--mount") else "entry"
                 yield f"{list_flag.flag}-rm {text} has no effect: the service has no such {noun}"
-    yield from route_flags.removal_warnings(spec.get("Labels") or {}, options.get("route_rm") or ())
+    yield from route_flags.removal_warnings(spec.get("Labels") or {}, options.route_rm)
 
 
-def changes_spec(options: FlagValues) -> bool:
-    return any(
-        value not in (None, (), False) or (value is False and key.startswith("f_"))
-        for key, value in options.items()
-        if key not in _NOT_SPEC
-    )
+def changes_spec(options: ServiceOptions) -> bool:
+    # These three only say how another change is made.
+    changes = options._replace(with_registry_auth=False, no_resolve_image=False, all_routes=False)
+    return changes != ServiceOptions()
 
 
 def image_of(spec: Json) -> str:
     return str(((spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}).get("Image", ""))
 
 
-def _apply_scalars(spec: Json, options: FlagValues) -> None:
+def _apply_scalars(spec: Json, options: ServiceOptions) -> None:
     absent = [path for path in _SECTIONS if not _ensure_path(spec, path[:-1]).get(path[-1])]
     for scalar in SCALARS:
-        text = options.get(param_name(scalar.flag))
+        text = options.generated.texts.get(scalar.flag)
         if text is not None:
             _ensure_path(spec, scalar.path[:-1])[scalar.path[-1]] = parse_option(
                 scalar.flag, scalar.parse, text
@@ -149,66 +165,64 @@ def _apply_scalars(spec: Json, options: FlagValues) -> None:
             section.update(_SECTIONS[path] | section)
 
 
-def _apply(spec: Json, options: FlagValues) -> None:
+def _apply(spec: Json, options: ServiceOptions) -> None:
     _apply_scalars(spec, options)
     for flag, path, _ in SWITCHES:
-        switch = options.get(param_name(flag))
+        switch = options.generated.switches.get(flag)
         if switch is not None:
             _ensure_path(spec, path[:-1])[path[-1]] = switch
     _apply_labels(spec, options)
-    for name in options.get("env_file") or ():
+    for name in options.env_file:
         _add_items(spec, MANY[0], _env_file(name))
     for list_flag in MANY:
         for suffix in ("", "-add"):
-            _add_items(spec, list_flag, options.get(param_name(list_flag.flag + suffix)) or ())
+            _add_items(spec, list_flag, options.generated.lists.get(list_flag.flag + suffix, ()))
     _add_routes(spec, options)
-    if options.get("no_healthcheck"):
+    if options.no_healthcheck:
         _disable_healthcheck(spec, options)
-    if options.get("replicas") is not None:
-        _set_replicas(spec, options["replicas"])
-    if options.get("max_concurrent") is not None:
-        _set_max_concurrent(spec, options["max_concurrent"])
+    if options.replicas is not None:
+        _set_replicas(spec, options.replicas)
+    if options.max_concurrent is not None:
+        _set_max_concurrent(spec, options.max_concurrent)
 
 
-def _add_routes(spec: Json, options: FlagValues) -> None:
-    for flag, name in (("--route", "route"), ("--route-add", "route_add")):
-        if options.get(name):
-            route_flags.add_routes(_ensure_path(spec, ("Labels",)), flag, options[name])
+def _add_routes(spec: Json, options: ServiceOptions) -> None:
+    for flag, texts in (("--route", options.route), ("--route-add", options.route_add)):
+        if texts:
+            route_flags.add_routes(_ensure_path(spec, ("Labels",)), flag, texts)
     if given := _route_options(options):
-        apply = flag_reach.apply_to_all if options.get("all_routes") else flag_reach.apply_to_first
+        apply = flag_reach.apply_to_all if options.all_routes else flag_reach.apply_to_first
         apply(_ensure_path(spec, ("Labels",)), given)
 
 
-def _route_options(options: FlagValues) -> flag_reach.GivenOptions:
-    values = {label: options.get(param_name(label.flag)) for label in flag_reach.SHARED}
+def _route_options(options: ServiceOptions) -> flag_reach.GivenOptions:
+    values = {label: options.generated.by_flag.get(label.flag) for label in flag_reach.SHARED}
     return {
-        label: _label_text(label, value)
-        for label, value in values.items()
-        if value not in (None, ())
+        label: _label_text(label, value) for label, value in values.items() if value is not None
     }
 
 
-def route_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
+def route_warnings(spec: Json, options: ServiceOptions) -> Iterator[str]:
     """Yield a warning for each option ``--http-…`` that some routes of the new spec lack."""
-    names_first = bool(options.get(param_name(http_routes.HOSTS.flag)))
+    names_first = bool(options.generated.by_flag.get(http_routes.HOSTS.flag))
     labels = spec.get("Labels") or {}
     return flag_reach.unreached_routes(labels, _route_options(options), names_first=names_first)
 
 
-def _label_text(label: Label[Any], value: Json) -> str:
+def _label_text(label: Label[Any], value: OptionValue) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return label.join(value) if isinstance(value, tuple) else str(value)
 
 
-def _apply_labels(spec: Json, options: FlagValues) -> None:
+def _apply_labels(spec: Json, options: ServiceOptions) -> None:
     for label in LABELS:
-        if (value := options.get(param_name(label.flag))) not in (None, ()):
+        if (value := options.generated.by_flag.get(label.flag)) is not None:
             is_on_containers = Place.CONTAINER in label.places
             (_set_container_label if is_on_containers else _set_service_label)(spec, label, value)
 
 
-def _set_container_label(spec: Json, label: Label[Any], value: Json) -> None:
+def _set_container_label(spec: Json, label: Label[Any], value: OptionValue) -> None:
     """Set or remove a label of the containers. Repeated options are joined with commas."""
     text = value
     if isinstance(value, tuple):
@@ -221,7 +235,7 @@ def _set_container_label(spec: Json, label: Label[Any], value: Json) -> None:
         _ensure_path(spec, (*CONTAINER, "Labels"))[label.name] = text
 
 
-def _set_service_label(spec: Json, label: Label[Any], value: Json) -> None:
+def _set_service_label(spec: Json, label: Label[Any], value: OptionValue) -> None:
     if text := _label_text(label, value):
         parse_option(label.flag, label.parse, text)
         _ensure_path(spec, ("Labels",))[label.name] = text
@@ -231,8 +245,9 @@ def _set_service_label(spec: Json, label: Label[Any], value: Json) -> None:
         _ensure_path(spec, ("Labels",)).pop(label.name, None)
 
 
-def _disable_healthcheck(spec: Json, options: FlagValues) -> None:
-    if any(value for key, value in options.items() if key.startswith("f_health_")):
+def _disable_healthcheck(spec: Json, options: ServiceOptions) -> None:
+    given = options.generated.by_flag
+    if any(value for flag, value in given.items() if flag.startswith("--health-")):
         raise BadValue("--no-healthcheck and --health-… cannot be used together")
     _ensure_path(spec, CONTAINER)["Healthcheck"] = {"Test": ["NONE"]}
 
@@ -314,7 +329,7 @@ def _env_file(name: str) -> list[str]:
     ]
 
 
-def registry_headers(image: str, *, with_auth: bool | None) -> dict[str, str]:
+def registry_headers(image: str, *, with_auth: bool) -> dict[str, str]:
     """Return the header with the user's login for the image's registry, if ``with_auth``."""
     if not with_auth:
         return {}

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from swarmlet.cli.common import values
+from swarmlet.cli.common.generated_options import as_generated
 from swarmlet.cli.common.options import FILE, NETWORK, SERVICE, ObjectNameType, OpenChoiceType
 from swarmlet.cli.https.flag_reach import ALL_ROUTES, ALL_ROUTES_HELP
 from swarmlet.cli.https.flags import ROUTE_HELP, ROUTE_METAVAR
@@ -253,7 +254,7 @@ _SAME_ON_UPDATE: Final = ("--cap-add", "--cap-drop", "--log-opt")
 _SHORT_FLAGS: Final = {"--user": "-u", "--workdir": "-w", "--tty": "-t"}
 
 
-def param_name(flag: str) -> str:
+def _param_name(flag: str) -> str:
     """Return the parameter name for a flag; the prefix ``f_`` avoids clashes with other names."""
     return "f_" + flag.strip("-").replace("-", "_")
 
@@ -265,7 +266,7 @@ def _short_names(flag: str) -> list[str]:
 def _scalar_options() -> list[click.Option]:
     options = [
         click.Option(
-            [*_short_names(s.flag), s.flag, param_name(s.flag)],
+            [*_short_names(s.flag), s.flag, _param_name(s.flag)],
             metavar=s.metavar,
             help=s.help,
             type=OpenChoiceType(*s.parse.words) if isinstance(s.parse, values.OneOf) else None,
@@ -274,12 +275,13 @@ def _scalar_options() -> list[click.Option]:
     ]
     options += [
         click.Option(
-            [*_short_names(flag), f"{flag}/--no-{flag.strip('-')}", param_name(flag)],
+            [*_short_names(flag), f"{flag}/--no-{flag.strip('-')}", _param_name(flag)],
             default=None,
             help=help_,
         )
         for flag, _, help_ in SWITCHES
     ]
+    options = [as_generated(option) for option in options]
     options += map(label_option, LABELS)
     options.append(click.Option([ALL_ROUTES, "all_routes"], is_flag=True, help=ALL_ROUTES_HELP))
     return [*options, *_common_options()]
@@ -289,9 +291,10 @@ def label_option(label: Label[Any]) -> click.Option:
     """Build the click option that sets a ``swarmlet.*`` label: on/off, or with a value."""
     flag = label.flag
     metavar = label.metavar or None
-    names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", param_name(flag)]
+    names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", _param_name(flag)]
     multiple = bool(metavar) and (label.is_list or len(label.places) > 1)
-    return click.Option(names, metavar=metavar, help=label.help, multiple=multiple, default=None)
+    option = click.Option(names, metavar=metavar, help=label.help, multiple=multiple, default=None)
+    return as_generated(option)
 
 
 def _common_options() -> list[click.Option]:
@@ -322,14 +325,15 @@ def _common_options() -> list[click.Option]:
 
 
 def _list_option(list_flag: RepeatedFlag, suffix: str = "", help_: str = "") -> click.Option:
-    names = [list_flag.flag + suffix, param_name(list_flag.flag + suffix)]
+    names = [list_flag.flag + suffix, _param_name(list_flag.flag + suffix)]
     if list_flag.short and not suffix:
         names.insert(0, list_flag.short)
     metavar = "KEY" if suffix == "-rm" else list_flag.metavar
     kind = _KINDS.get(list_flag.flag)
-    return click.Option(
+    option = click.Option(
         names, multiple=True, metavar=metavar, help=help_ or list_flag.help, type=kind
     )
+    return as_generated(option)
 
 
 def create_params() -> list[click.Parameter]:

@@ -1,6 +1,6 @@
 """``stack ls``, ``ps``, ``services`` and ``rm``. A stack is the services that carry its label."""
 
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 
@@ -91,6 +91,12 @@ def ps(app: App, stack: str, wanted: FilterValues, *, no_resolve: bool) -> None:
     tasks.print_tasks(app, stack_tasks, no_resolve=no_resolve)
 
 
+class _RemoveOptions(TypedDict):
+    yes: bool
+    wait: bool
+    volumes: bool
+
+
 @click.command(epilog=example("swarmlet stack rm shop", "swarmlet stack rm --yes --volumes shop"))
 @click.argument("stack", nargs=-1, required=True, type=STACK)
 @YES
@@ -107,7 +113,7 @@ def ps(app: App, stack: str, wanted: FilterValues, *, no_resolve: bool) -> None:
 )
 @TIMEOUT
 @pass_app
-def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
+def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: Unpack[_RemoveOptions]) -> None:
     """Remove stacks with all their services, containers and networks."""
     limit = parse_timeout(timeout)
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypedDict, Unpack
 
 import click
 
@@ -33,7 +33,6 @@ from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.errors import SwarmletError
-from swarmlet.model.json_types import Json
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.plan_routes import StackTurns
@@ -319,6 +318,12 @@ def _highlight(app: App, text: str) -> str:
     return console.join(app.colorize(head, "red", err=True), newline, rest)
 
 
+class _ReadingOptions(TypedDict):
+    env_files: tuple[str, ...]
+    profiles: tuple[str, ...]
+    as_compose: bool | None
+
+
 @click.command(epilog=example("swarmlet stack validate shop.yml"))
 @click.argument("file", nargs=-1, type=FILE)
 @click.option(
@@ -330,11 +335,21 @@ def _highlight(app: App, text: str) -> str:
 @PROFILE
 @AS_COMPOSE
 @pass_app
-def validate(app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: Json) -> None:
+def validate(
+    app: App,
+    /,
+    file: tuple[str, ...],
+    more: tuple[str, ...],
+    *,
+    build: bool,
+    **how: Unpack[_ReadingOptions],
+) -> None:
     """Check stack files without a cluster. Several files are merged into one stack."""
     if not (files := (*file, *more)):
         raise click.UsageError("Missing argument 'FILE...'.")
-    loaded = load_stack(app, StackInputs(files, **how), UNNAMED, after="nothing would be deployed")
+    loaded = load_stack(
+        app, StackInputs(files, build=build, **how), UNNAMED, after="nothing would be deployed"
+    )
     # A deployment gets these from the cluster, which also knows its nodes and its default.
     for warning in volume_warnings(loaded.root, loaded.stack, UNNAMED):
         app.warn(warning.line)
@@ -353,7 +368,9 @@ def validate(app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: J
 @AS_COMPOSE
 @click.argument("name", default="")
 @pass_app
-def config(app: App, /, name: str, **given: Json) -> None:
+def config(
+    app: App, /, files: tuple[str, ...], name: str, **given: Unpack[_ReadingOptions]
+) -> None:
     """Show the merged stack file, with variables filled in and profiles applied.
 
     With --format json: the services of the stack NAME, in the form of the API.
@@ -361,7 +378,7 @@ def config(app: App, /, name: str, **given: Json) -> None:
     With --as-compose: the ordinary stack file that a Compose file becomes. If the stack NAME
     exists, what was decided about its data holds.
     """
-    sources = StackInputs(**given)
+    sources = StackInputs(files, **given)
     if name and sources.as_compose:
         sources = sources._replace(existing=_existing_services(app, name))
     if sources.existing is not None:

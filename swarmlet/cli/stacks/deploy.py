@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 from click.core import ParameterSource
@@ -32,7 +32,6 @@ from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.stacks.turn import Turn, describe, read_turns
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
-from swarmlet.model.json_types import Json
 from swarmlet.model.stack_plans import Goal
 
 REPLACE: Final = click.option(
@@ -46,6 +45,24 @@ ACCEPT_INPUTS: Final = click.option(
     is_flag=True,
     help="Go on with other files, or fewer variables, than the last deployment had.",
 )
+
+
+class _DeployFlags(TypedDict):
+    prune: bool
+    build: bool
+    send: tuple[str, ...]
+    no_send: tuple[str, ...]
+    atomic: bool | None
+    as_compose: bool | None
+    dry_run: bool
+    diff: bool
+    auth: bool
+    when: str
+    replace: bool
+    accept_inputs: bool
+    env_files: tuple[str, ...]
+    profiles: tuple[str, ...]
+    detach: bool
 
 
 @click.command(
@@ -101,7 +118,9 @@ ACCEPT_INPUTS: Final = click.option(
 )
 @click.argument("name", type=STACK)
 @pass_app
-def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: Json) -> None:
+def deploy(
+    app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: Unpack[_DeployFlags]
+) -> None:
     """Create or update the stack NAME from stack files, and wait until it runs.
 
     Services that others depend on start first; the command waits for them even with --detach.

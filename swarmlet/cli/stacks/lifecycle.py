@@ -1,6 +1,6 @@
 """``stop``, ``start`` and ``restart``: for services, for stacks, and for names of either."""
 
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -238,12 +238,6 @@ def _wait(
 
 # --- commands -------------------------------------------------------------------------------------
 
-_ACTIONS: Final[dict[str, Callable[..., None]]] = {
-    "stop": stop_services,
-    "start": start_services,
-    "restart": restart_services,
-}
-
 _HELP: Final = {
     "stop": "Stop {}, and wait until their tasks have ended.\n\n"
     "They keep their settings, replicas and data, and are no problem. They stay stopped until "
@@ -283,12 +277,17 @@ def _command(verb: str, *kinds: str) -> click.Command:
     @TIMEOUT
     @pass_app
     def command(
-        app: App, /, names: tuple[str, ...], timeout: str, *, detach: bool, **own: bool
+        app: App, /, names: tuple[str, ...], timeout: str, *, detach: bool, force: bool = False
     ) -> None:
         waiting = Waiting(detach, parse_timeout(timeout))
         services = targets.services_of(targets.find_targets(app, names, verb, kinds))
         require_allowed(app, Changes(services=tuple(service.id for service in services)))
-        _ACTIONS[verb](app, services, waiting, **own)
+        if verb == "start":
+            start_services(app, services, waiting, force=force)
+        elif verb == "stop":
+            stop_services(app, services, waiting)
+        else:
+            restart_services(app, services, waiting)
 
     return _FORCE(command) if verb == "start" else command
 

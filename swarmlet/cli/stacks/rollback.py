@@ -1,7 +1,6 @@
 """``stack rollback``: asks the cluster to return a stack to an earlier version, and follows it."""
 
-from collections.abc import Mapping
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 
@@ -52,6 +51,12 @@ _OPTIONS: Final = (
 )
 
 
+class RollbackOptions(TypedDict):
+    dry_run: bool
+    diff: bool
+    detach: bool
+
+
 def rollback_options(command: F) -> F:
     for option in reversed(_OPTIONS):
         command = option(command)
@@ -67,7 +72,9 @@ def rollback_options(command: F) -> F:
 @click.argument("stack", type=STACK)
 @rollback_options
 @pass_app
-def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool) -> None:
+def rollback(
+    app: App, /, stack: str, to: int | None, timeout: str, **how: Unpack[RollbackOptions]
+) -> None:
     """Return all services of STACK to an earlier version, with its images, secrets and configs.
 
     The data in volumes and the work of jobs are not undone.
@@ -75,7 +82,7 @@ def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool)
     roll_back(app, stack, to, timeout, how)
 
 
-def roll_back(app: App, stack: str, to: int | None, timeout: str, how: Mapping[str, bool]) -> None:
+def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackOptions) -> None:
     """Carry out a command with :func:`rollback_options`. Raises SwarmletError."""
     limit = parse_timeout(timeout)
     dry = how["dry_run"] or how["diff"]

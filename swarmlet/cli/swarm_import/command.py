@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 
@@ -114,6 +114,22 @@ def _require_support(app: App) -> None:
             raise
 
 
+class _ImportOptions(TypedDict):
+    dry_run: bool
+    undo: bool
+    old_data: bool
+    finish: bool
+    project: str
+    files: tuple[str, ...]
+    env_files: tuple[str, ...]
+    use_files: bool
+    nodes: tuple[str, ...]
+    volumes: tuple[str, ...]
+    skip: tuple[str, ...]
+    auth: bool
+    yes: bool
+
+
 @click.command(
     epilog=example(
         "swarmlet import root@old --project shop --dry-run",
@@ -157,7 +173,7 @@ def _require_support(app: App) -> None:
 @YES
 @click.argument("host", default="")
 @pass_app
-def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
+def import_swarm(app: App, /, host: str, timeout: str, **how: Unpack[_ImportOptions]) -> None:
     """Take over a Compose project or a Docker Swarm, with its services, secrets and data.
 
     HOST is the project's machine, or a manager of the Swarm: a login as for setup, or an address as
@@ -169,7 +185,7 @@ def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
         raise UsageError("give one of --dry-run, --undo and --finish; --old-data needs --undo")
     if how["env_files"] and not how["files"]:
         raise UsageError("--env-file needs -c", advice="without it, the files on HOST are used")
-    how |= {"nodes": _pairs("--node", how["nodes"]), "volumes": _pairs("--volume", how["volumes"])}
+    _node_choices(how)  # refuses a wrong value before anything is contacted
     limit = parse_timeout(timeout)
     host = host or os.environ.get("DOCKER_HOST") or _DOCKER_SOCKET
     with ExitStack() as stack:
@@ -199,7 +215,12 @@ def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
         _run_for_swarm(stack, ImportSides(app, engine, limit, with_auth=how["auth"]), how)
 
 
-def _run_for_swarm(stack: ExitStack, sides: ImportSides, how: Json) -> None:
+def _node_choices(how: _ImportOptions) -> ImportChoices:
+    """The nodes that ``--node`` and ``--volume`` choose. Raises BadValue."""
+    return ImportChoices(_pairs("--node", how["nodes"]), _pairs("--volume", how["volumes"]))
+
+
+def _run_for_swarm(stack: ExitStack, sides: ImportSides, how: _ImportOptions) -> None:
     stack.callback(sides.disconnect)
     for client in (sides.app.client, sides.swarm):
         helpers.clean_up(sides.app, client)
@@ -216,7 +237,7 @@ def _run_for_swarm(stack: ExitStack, sides: ImportSides, how: Json) -> None:
             _import(sides, how)
 
 
-def _require_resumable(sides: MachineSides, how: Json) -> None:
+def _require_resumable(sides: MachineSides, how: _ImportOptions) -> None:
     record = sides.store.record
     if (record.is_undoing and not how["undo"]) or (record.copies_back and how["old_data"]):
         raise CliError("the way back was interrupted", advice="run it with only --undo")
@@ -268,7 +289,7 @@ def _or_back(sides: MachineSides, side: str, restore: Callable[[], None]) -> Gen
         raise
 
 
-def _import(sides: ImportSides, how: Json) -> None:
+def _import(sides: ImportSides, how: _ImportOptions) -> None:
     def go_back() -> None:
         way = ending.WayBack(sides, staying=set(sides.store.record.done))
         for step in (way.report, partial(way.copy, is_rescue=True), way.switch, way.start):
@@ -277,7 +298,7 @@ def _import(sides: ImportSides, how: Json) -> None:
     app = sides.app
     sides.connect_swarm()
     sides.connect_cluster()
-    takeover = Takeover(sides, ImportChoices(how["nodes"], how["volumes"], frozenset(how["skip"])))
+    takeover = Takeover(sides, _node_choices(how)._replace(skipped=frozenset(how["skip"])))
     takeover.report()
     if how["dry_run"]:
         return
@@ -297,7 +318,7 @@ def _import(sides: ImportSides, how: Json) -> None:
     app.note("the same command with --undo goes back; with --finish, it ends the import for good")
 
 
-def _undo(sides: ImportSides, how: Json) -> None:
+def _undo(sides: ImportSides, how: _ImportOptions) -> None:
     def go_back() -> None:
         sides.connect_cluster()
         Takeover(sides, ImportChoices()).start()
@@ -313,7 +334,7 @@ def _undo(sides: ImportSides, how: Json) -> None:
     way.start()
 
 
-def _finish(sides: ImportSides, how: Json) -> None:
+def _finish(sides: ImportSides, how: _ImportOptions) -> None:
     swarm = read_swarm(sides.swarm)
     ending.require_complete(sides, swarm)
     question = "The cluster's machines leave the Swarm. After that, there is no way back."
@@ -325,7 +346,7 @@ def _finish(sides: ImportSides, how: Json) -> None:
 # --- a Compose project ----------------------------------------------------------------------------
 
 
-def _run_for_project(stack: ExitStack, sides: ProjectSides, how: Json) -> None:
+def _run_for_project(stack: ExitStack, sides: ProjectSides, how: _ImportOptions) -> None:
     app = sides.app
     if is_before_0_5(app):
         raise CliError("the cluster is too old for a Compose project", advice="swarmlet upgrade")
@@ -354,7 +375,7 @@ def _project_state(sides: ProjectSides) -> str:
     return f"the project is between the two sides; {ways}"
 
 
-def _import_project(sides: ProjectSides, how: Json) -> None:
+def _import_project(sides: ProjectSides, how: _ImportOptions) -> None:
     def go_back() -> None:
         way = ProjectWayBack(sides)
         for step in (way.report, partial(way.copy, is_rescue=True), way.switch, way.start):
@@ -367,9 +388,7 @@ def _import_project(sides: ProjectSides, how: Json) -> None:
             project_ending.resume_stack(sides)
         app.note(f"the project {sides.name} is imported; --undo goes back, and --finish ends that")
         return
-    choices = ImportChoices(
-        nodes=how["nodes"],
-        volumes=how["volumes"],
+    choices = _node_choices(how)._replace(
         skipped=frozenset(fit_service_name(sides.name, name) for name in how["skip"]),
         files=how["files"],
         env_files=how["env_files"],
@@ -392,7 +411,7 @@ def _import_project(sides: ProjectSides, how: Json) -> None:
     app.note("the same command with --undo goes back; with --finish, it ends the import for good")
 
 
-def _undo_project(sides: ProjectSides, how: Json) -> None:
+def _undo_project(sides: ProjectSides, how: _ImportOptions) -> None:
     way = ProjectWayBack(sides, old_data=how["old_data"])
     way.report()
     data = "without what it wrote in the cluster" if how["old_data"] else "with its new data"
@@ -404,7 +423,7 @@ def _undo_project(sides: ProjectSides, how: Json) -> None:
     way.start()
 
 
-def _finish_project(sides: ProjectSides, how: Json) -> None:
+def _finish_project(sides: ProjectSides, how: _ImportOptions) -> None:
     project_ending.require_running(sides)
     question = f"The project's containers on {sides.machine} are removed. There is no way back."
     sides.app.confirm(question, assume_yes=how["yes"])

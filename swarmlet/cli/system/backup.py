@@ -8,7 +8,7 @@ import base64
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 import click
 
@@ -57,6 +57,14 @@ def backup(app: App, file: str, secret: str | None) -> None:
     )
 
 
+class _RestoreOptions(TypedDict):
+    advertise_addr: str
+    listen_addr: str
+    data_path_addr: str
+    force: bool
+    yes: bool
+
+
 @click.command(
     epilog=example(
         "swarmlet -H ssh://root@b system restore prod.swarm",
@@ -74,7 +82,7 @@ def backup(app: App, file: str, secret: str | None) -> None:
 @FORMAT
 @click.argument("file", type=FILE)
 @pass_app
-def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> None:
+def restore(app: App, /, file: str, secret: str | None, **rest: Unpack[_RestoreOptions]) -> None:
     """Create a cluster from the backup in FILE, with this node as its only manager.
 
     The new cluster has the services, secrets, tokens and CA of the old one. The services start on
@@ -88,7 +96,7 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     if rest["force"]:
         app.confirm(
             "--force makes a second cluster: services that still run in the old one run twice.",
-            assume_yes=bool(rest["yes"]),
+            assume_yes=rest["yes"],
         )
     state = open_state(raw, secret)
     body = {
@@ -96,7 +104,7 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
         "ListenAddr": rest["listen_addr"] or "0.0.0.0:2377",
         "AdvertiseAddr": rest["advertise_addr"],
         "DataPathAddr": rest["data_path_addr"],
-        "Force": bool(rest["force"]),
+        "Force": rest["force"],
     }
     with app.note_if_slow("looking for managers of the old cluster, then creating the new one …"):
         done = app.client_with_timeout(timeout=FORMING).post("/swarmlet/restore", body)

@@ -6,10 +6,10 @@ import os
 import posixpath
 import stat
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypedDict, Unpack
 
 import click
 
@@ -53,6 +53,12 @@ class _RemotePath(NamedTuple):
         return f"{self.task}:{self.path}"
 
 
+class _BackupPlace(TypedDict):
+    repository: str
+    secret: str
+    node: str
+
+
 @click.command(
     epilog=example(
         "swarmlet cp shop_web:/srv/report.csv .",
@@ -89,7 +95,7 @@ def copy(
     *,
     archive: bool,
     follow_link: bool,
-    **place: str,
+    **place: Unpack[_BackupPlace],
 ) -> None:
     """Copy a file or a folder into a task or out of it, on any node; or out of a backup.
 
@@ -99,7 +105,7 @@ def copy(
     """
     options = CopyOptions(keeps_owners=archive, follows_link=follow_link)
     if backup is not None:
-        _copy_from_backup(app, source, destination, options, {**place, "backup": backup})
+        _copy_from_backup(app, source, destination, options, backup, place)
     elif any(place.values()):
         raise UsageError("--from, --secret and --node need --backup", advice="add --backup latest")
     else:
@@ -217,9 +223,8 @@ def copy_out(app: App, task: str, source: str, destination: str, options: CopyOp
 
 
 def _copy_from_backup(
-    app: App, source: str, destination: str, options: CopyOptions, query: Mapping[str, str]
+    app: App, source: str, destination: str, options: CopyOptions, backup: str, where: _BackupPlace
 ) -> None:
-    """Copy out of a backup. ``query`` says which one it is, and where."""
     owner, typed = split_argument(source)
     if not owner or not typed or not destination or split_argument(destination)[0]:
         raise UsageError(
@@ -231,8 +236,8 @@ def _copy_from_backup(
     _require_no_terminal(app, destination)
     volume, path = volume_backups.locate(app, owner, typed)
     name = "" if _means_contents(typed) else posixpath.basename(_absolute(typed)) or volume
-    place = {key: value for key, value in query.items() if key != "backup"}
-    place["backup"] = volume_backups.find_backup(app, volume, query["backup"], place)
+    place = {"repository": where["repository"], "secret": where["secret"], "node": where["node"]}
+    place["backup"] = volume_backups.find_backup(app, volume, backup, place)
     is_named = bool(name) and path != "/"
     inner = volume_backups.VolumePath(volume, path if is_named else posixpath.join(path, "."))
     chunks = volume_backups.download(app, inner, place)

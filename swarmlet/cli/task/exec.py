@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Final
+from typing import Final, Unpack
 
 import click
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from swarmlet.cli.common import task_lookup, terminal
 from swarmlet.cli.common.options import ObjectNameType
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.task import streams
-from swarmlet.cli.task.streams import RemoteCommand
+from swarmlet.cli.task.streams import CommandOptions, RemoteCommand
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import About, SwarmletError, Unavailable
 from swarmlet.model.json_types import Json
@@ -38,6 +38,11 @@ class ExecInterrupted(Unavailable):
         )
 
 
+class _ExecOptions(CommandOptions):
+    privileged: bool
+    image: str
+
+
 @click.command(
     context_settings={"allow_interspersed_args": False},
     epilog=example(
@@ -56,7 +61,7 @@ class ExecInterrupted(Unavailable):
 @click.argument("task", type=ObjectNameType("task", "service"))
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app
-def execute(app: App, /, task: str, command: tuple[str, ...], **given: Json) -> int:
+def execute(app: App, /, task: str, command: tuple[str, ...], **given: Unpack[_ExecOptions]) -> int:
     """Run COMMAND (default: a shell) in TASK, on any node.
 
     TASK is a service (shop_web), one of its tasks (shop_web.1), or the identifier of a task or a

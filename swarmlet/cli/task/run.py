@@ -3,7 +3,7 @@
 import shlex
 import sys
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, Unpack
 
 import click
 from msgspec.structs import replace
@@ -13,9 +13,8 @@ from swarmlet.cli.common.options import SERVICE
 from swarmlet.cli.errors import FULL_NAME, UsageError, parse_option
 from swarmlet.cli.task import one_off, streams
 from swarmlet.cli.task.loans import Loan
-from swarmlet.cli.task.streams import RemoteCommand
+from swarmlet.cli.task.streams import CommandOptions, RemoteCommand
 from swarmlet.client.api import RemoteError, quote_segment
-from swarmlet.model.json_types import Json
 from swarmlet.model.one_offs import OneOffRequest
 
 ENTRYPOINT: Final = click.option(
@@ -26,6 +25,12 @@ WRITE_VOLUMES: Final = click.option(
     is_flag=True,
     help="Write even to data that the service uses now. This can destroy a database.",
 )
+
+
+class _RunOptions(CommandOptions):
+    entrypoint: str | None
+    write_volumes: bool
+    rm: bool
 
 
 @click.command(
@@ -45,7 +50,7 @@ WRITE_VOLUMES: Final = click.option(
 @click.argument("service", type=SERVICE)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app
-def run(app: App, /, service: str, command: tuple[str, ...], **given: Json) -> int:
+def run(app: App, /, service: str, command: tuple[str, ...], **given: Unpack[_RunOptions]) -> int:
     """Run COMMAND once, in a new container with SERVICE's settings.
 
     It has the service's image, variables, secrets, networks and volumes, but gets no clients. It

@@ -8,7 +8,7 @@ import termios
 from collections.abc import Callable
 from functools import partial
 from select import select
-from typing import NamedTuple
+from typing import NamedTuple, TypedDict
 
 import click
 
@@ -17,10 +17,19 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common import values
 from swarmlet.cli.common.options import F
 from swarmlet.cli.errors import UsageError, parse_option
-from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.model.one_offs import OneOffRequest
 from swarmlet.runtime import console
+
+
+class CommandOptions(TypedDict):
+    """The values of :func:`command_options`, and of ``-i``."""
+
+    tty: bool | None
+    env: tuple[str, ...]
+    user: str
+    workdir: str
+    interactive: bool
 
 
 class RemoteCommand(NamedTuple):
@@ -36,7 +45,7 @@ class RemoteCommand(NamedTuple):
     ignores_stdin: bool = False
 
     @classmethod
-    def parse(cls, words: tuple[str, ...], given: Json) -> "RemoteCommand":
+    def parse(cls, words: tuple[str, ...], given: CommandOptions) -> "RemoteCommand":
         """Read the values of :func:`command_options`. Raises BadValue."""
         return cls(
             words=words[1:] if words[:1] == ("--",) else words,  # as kubectl wants it

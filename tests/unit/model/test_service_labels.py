@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 import swarmlet
+from swarmlet.cli.common.generated_options import GeneratedValues
 from swarmlet.cli.errors import BadValue
-from swarmlet.cli.service.edit import update_spec
+from swarmlet.cli.service.edit import ServiceOptions, update_spec
 from swarmlet.model.label_places import WRITTEN
 from swarmlet.model.labels import Label
 from swarmlet.model.service_labels import PREFIX, SETTINGS
@@ -49,11 +50,12 @@ def test_every_label_object_is_in_the_table():
 
 
 def test_flags_set_check_and_remove_labels():
-    options = {"f_schedule": "@daily", "f_schedule_zone": "", "f_schedule_suspend": True}
+    texts = {"--schedule": "@daily", "--schedule-zone": ""}
+    options = ServiceOptions(GeneratedValues(texts, switches={"--schedule-suspend": True}))
     spec = update_spec({"Labels": {"swarmlet.schedule.zone": "UTC"}}, options)
     assert spec["Labels"] == {"swarmlet.schedule": "@daily", "swarmlet.schedule.suspend": "true"}
     with pytest.raises(BadValue, match="--schedule: bad hour"):
-        update_spec({}, {"f_schedule": "0 25 * * *"})
+        update_spec({}, ServiceOptions(GeneratedValues({"--schedule": "0 25 * * *"})))
 
 
 @pytest.mark.parametrize(
