@@ -1,4 +1,4 @@
-"""What ``compose`` answers in another way to a script that takes it for Docker Compose."""
+"""How ``compose`` behaves under ``as-docker``, where it stands in for Docker Compose."""
 
 import os
 from contextlib import suppress

@@ -55,7 +55,7 @@ class BaseReconciler:
         raise NotImplementedError
 
     def commands(self) -> list[AnyCommand]:
-        """The collected commands. Stops come first: a task that is not held needs its slot."""
+        """The collected commands. Stops come first, to free the slots of the new tasks."""
         commands = list(change_commands(self._changes))
         commands += (
             CreateTasks(service_id=self.service.id, spec_version=version, tasks=tuple(tasks))

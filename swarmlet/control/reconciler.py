@@ -290,7 +290,10 @@ class ServiceReconciler(BaseReconciler):
         return True
 
     def _stop_for_prepared(self, parallelism: int, busy: int) -> int:
-        """Stop old tasks whose successors are prepared. Returns how many their budget holds."""
+        """Stop old tasks whose successors are prepared.
+
+        Returns how many stops their budget has refused.
+        """
         if not parallelism and self.index.count(SlotCondition.PREPARING):
             return 0  # all stop together, or the two versions would serve side by side
         # Other slots may have gone down during the pull.

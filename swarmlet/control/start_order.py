@@ -16,7 +16,7 @@ from swarmlet.state.store import StoreView
 
 
 def start_needs(view: StoreView, service: Service) -> tuple[Dependency, ...]:
-    """What a service's tasks may have to wait for, except services that would wait for them."""
+    """The dependencies that a service's tasks may have to wait for, without circular ones."""
 
     def needs_of(waiting: Service) -> Iterator[Dependency]:
         for need in dependencies_in(waiting.spec.labels):

@@ -16,7 +16,7 @@ from swarmlet.state.store import StoreView
 
 
 class _Wait(NamedTuple):
-    """A held successor without a node, and the task that runs until it has one."""
+    """A successor that has no node yet, and the old task that runs until it gets one."""
 
     successor: Task
     needs: TaskRequirements

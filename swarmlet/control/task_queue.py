@@ -267,7 +267,7 @@ def _waits_in(view: StoreView, task_id: str) -> bool:
 
 
 def _is_reworded(old: Task, new: Task) -> bool:
-    """Whether a task still lacks only a node, and its error has other reasons or counts."""
+    """Whether a task still waits for a node, and only the text of its error has changed."""
     if old.status.err == new.status.err:
         return False
     return causes.lacks_only_node(old.status) and causes.lacks_only_node(new.status)

@@ -101,7 +101,7 @@ def with_wait(text: str, subject: str) -> str:
 
 
 def is_blocked(release: Release) -> bool:
-    """Whether the step of a release needs more than time and the start of its canaries."""
+    """Whether a release's step waits for anything other than time or starting canaries."""
     if release.inconclusive:
         return True
     if not release.waiting:

@@ -10,7 +10,10 @@ CONTAINER_NAME_LABEL: Final = "compose.container-name"
 
 
 def container_name(spec: ServiceSpec, number: int) -> str:
-    """``shop-web-1``, or the name that the file has chosen. Only one replica can have that."""
+    """A replica's name under Compose: ``shop-web-1``, or the file's ``container_name``.
+
+    Only the first replica gets the latter.
+    """
     chosen = spec.labels.get(CONTAINER_NAME_LABEL)
     if chosen and number == 1:
         return chosen

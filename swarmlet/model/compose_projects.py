@@ -56,7 +56,7 @@ def listeners_of(containers: Iterable[Json]) -> Iterator[Listener]:
 
 
 def newly_written(spec: ServiceSpec, old: ServiceSpec | None) -> list[Mount]:
-    """The mounts by which a service begins to write to a named volume, or to a folder of data."""
+    """The writable mounts of named volumes and data folders that the ``old`` spec lacks."""
     known = {mount.source for mount in _written_mounts(old)} if old else set()
     return [mount for mount in _written_mounts(spec) if mount.source not in known]
 

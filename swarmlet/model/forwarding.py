@@ -257,7 +257,7 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
 
     @property
     def takes_clients(self) -> bool:
-        """Whether the task gets its service's new connections, whatever becomes of a release."""
+        """Whether the task gets new connections of its service: it serves, and has a weight."""
         return self.serving and self.weight > 0
 
     @property

@@ -129,7 +129,7 @@ def node_address(number: int, location: NodeAddressKind = NodeAddressKind.OVERLA
 
 
 def node_number(address: str) -> int:
-    """The number of the node that has this :func:`node_address`, of any kind."""
+    """The node number from which an address was computed by :func:`node_address`."""
     return (int(ipaddress.IPv4Address(address)) - _FIRST_ADDRESS) % 4096
 
 

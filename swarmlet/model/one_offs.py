@@ -13,7 +13,10 @@ from swarmlet.model.volumes.labels import holds_local_data
 
 
 class LentPath(msgspec.Struct, frozen=True, rename="pascal"):
-    """A path of a one-off that gets the client's files. If it ``is_returned``, they go back."""
+    """A path in a one-off to which the client's files are copied.
+
+    With ``is_returned``, they are copied back at the end.
+    """
 
     target: str
     is_folder: bool = True

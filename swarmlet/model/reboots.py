@@ -51,7 +51,10 @@ class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
 
 
 class Reboot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The progress of a node's reboot. Without an availability, its drain waits for a budget."""
+    """The progress of a node's reboot.
+
+    While ``availability`` is empty, its drain has not begun, because it waits for a budget.
+    """
 
     #: From the drain on: the availability that the node gets back.
     availability: str = ""

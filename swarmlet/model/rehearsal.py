@@ -14,7 +14,10 @@ NOTICE: Final = (
 
 
 def refusal(omits: str) -> FailedPrecondition:
-    """The error for a request that would reach outside. ``omits`` is like "saves no backups"."""
+    """The error for a request that a rehearsal refuses, since it would reach outside.
+
+    ``omits`` completes the message, as in "saves no backups".
+    """
     return FailedPrecondition(
         f"this cluster is a rehearsal, which {omits}", advice="run the command on the real cluster"
     )

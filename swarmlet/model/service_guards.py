@@ -79,7 +79,10 @@ def _address_guards(spec: ServiceSpec) -> Iterator[AddressGuard]:
 
 
 def names_at_stake(specs: Iterable[ServiceSpec]) -> set[str]:
-    """The host names under which other services can gain or lose requests by these specs."""
+    """The host names of these specs' routes, and the wildcards that match them.
+
+    Other services with routes for these names can gain or lose requests by a change.
+    """
     return {name for host in host_names(specs) for name in matching_names(host)}
 
 

@@ -43,7 +43,10 @@ class _Kind(enum.IntEnum):
 
 
 class SharedStream(trio.abc.HalfCloseableStream):
-    """One stream of a :class:`Multiplexer`. Only an EOF that was sent is read as one."""
+    """One stream of a :class:`Multiplexer`.
+
+    If it closes without an EOF from the peer, reading raises an error.
+    """
 
     def __init__(self, put: Callable[[_Kind, bytes], None]) -> None:
         #: Why the other end has closed the stream, if it has said so.
@@ -121,7 +124,10 @@ class SharedStream(trio.abc.HalfCloseableStream):
 
 
 class Multiplexer:
-    """One end of a connection. Its streams move while :meth:`run` runs, and break when it ends."""
+    """One end of a connection that carries many streams.
+
+    Their data flows while :meth:`run` runs, and they break when it ends.
+    """
 
     def __init__(self, connection: trio.abc.Stream, peer: str) -> None:
         #: Why the connection has ended; None while it lasts.

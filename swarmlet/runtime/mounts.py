@@ -45,7 +45,7 @@ def mount_tmpfs(folder: Path, size: int) -> None:
 
 
 def bind(descriptor: int, target: Path) -> None:
-    """Mount the very file or folder that is open, whatever its path leads to by now."""
+    """Bind-mount an open file or folder by its descriptor, since its path may have changed."""
     source = f"/proc/self/fd/{descriptor}".encode()
     _check(_libc.mount(source, bytes(target), None, ctypes.c_ulong(_BIND), None))
 

@@ -64,7 +64,10 @@ def complete() -> None:
 
 
 def _reserve(cgroup: str, size: int) -> None:
-    """Give a unit a reserve until the next boot, unless it has one. This needs cgroup v2."""
+    """Set a systemd unit's ``MemoryMin`` until the next boot, unless it has one.
+
+    This needs cgroup v2.
+    """
     with suppress(OSError, subprocess.TimeoutExpired):
         if (CGROUPS / cgroup / "memory.min").read_text().strip() == "0":
             # systemd would undo a write to the cgroup at its next reload.

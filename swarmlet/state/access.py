@@ -127,7 +127,7 @@ def _put_grants(store: Store, command: PutGrants, _now: Instant) -> Outcome:
 
 
 def _outdate_checks(store: Store, selectors: Iterable[str]) -> None:
-    """Make writes fail that were checked against the grants of these stacks or patterns."""
+    """Raise the version of these grants, so that writes checked against the old one fail."""
     for selector in selectors:
         store.put(store.grants, selector, replace(store.grants[selector], version=store.index))
 

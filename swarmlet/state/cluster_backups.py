@@ -69,7 +69,7 @@ def _carry_findings(store: Store, repository: str, repository_id: str) -> None:
 
 
 def _former_location(store: Store, old: ClusterBackups | None, repository_id: str) -> str:
-    """Where the cluster has used this repository of volumes so far; "" if it has used another."""
+    """The earlier location of the volumes' repository with this ID; "" if it was not in use."""
     if old:
         return old.volumes_repository if old.volumes_repository_id == repository_id else ""
     # An admin may disable the backups to move them. Then only the volumes remember the place.
@@ -97,7 +97,7 @@ def _follow_copied_backups(store: Store, source: str, target: str) -> None:
 
 
 def _drop_replaced_backups(store: Store, settings: ClusterBackups) -> None:
-    """Set aside the volumes' backups in a repository whose place a new one has taken.
+    """Set aside the volumes' backup records if their location now holds a new repository.
 
     A volume without a service gets no further backup, and would count as backed up for ever.
     """

@@ -588,9 +588,10 @@ class NoteExpiredBackups(Command, frozen=True, kw_only=True):
 
 
 class PutRepositoryCheck(Command, frozen=True, kw_only=True):
-    """Write the checks of a repository, if their ``version`` is the stored one. Since format 10.
+    """Store the record of a repository's checks, if its ``version`` is the stored one.
 
-    The volume groups in ``heals`` owe a backup, which may mend the damage.
+    A backup becomes due for the volume groups in ``heals``, since it may mend the damage. Since
+    format 10.
     """
 
     check: RepositoryCheck

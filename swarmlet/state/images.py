@@ -47,7 +47,7 @@ def _put_image(store: Store, command: PutImage, now: Instant) -> Outcome:
 
 
 def _open_to(old: StoredImage, new: StoredImage) -> tuple[str, ...]:
-    """The stacks that may use an image which was stored twice; none if it is open to all."""
+    """Merge the stacks that may use an image when it is stored again. Empty means all stacks."""
     if not (old.open_to and new.open_to):
         return ()
     return tuple(dict.fromkeys(old.open_to + new.open_to))

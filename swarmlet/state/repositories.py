@@ -74,9 +74,9 @@ def _request_backups(store: Store, command: RequestVolumeBackups, _now: Instant)
 
 
 def _check_for_skipped_volumes(store: Store) -> None:
-    """Call for a check if the cluster's place has backups of a volume that gets no new one.
+    """Request a check if the cluster's repository has a volume that is no longer backed up.
 
-    A backup misses only the lost backups of its own volumes.
+    A new backup notices only the lost backups of its own volumes.
     """
     settings = store.cluster_backups
     if settings is None:

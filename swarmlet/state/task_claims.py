@@ -36,7 +36,7 @@ def is_stopped_with_host(node: Node, task: Task) -> bool:
 
 
 def is_held_for(task: Task, old: Task) -> bool:
-    """Whether an update has created ``task`` to start only after ``old``, which is still wanted."""
+    """Whether ``task`` is an update's successor of ``old``, held back until ``old`` stops."""
     if task.desired is not TaskState.READY or task.main_task or task.slot_key != old.slot_key:
         return False
     return old.is_active and old.is_placed and old.spec_version < task.spec_version

@@ -78,7 +78,10 @@ def written_volumes(view: StoreView, service: Service, slot: int = 0) -> list[st
 
 
 def default_keepers(view: StoreView, name: str) -> list[Service]:
-    """The services that have the default policy for a volume. Others that mount it follow them."""
+    """The services that the default policy ties to a volume.
+
+    Other services that mount it must run on the same node.
+    """
     group = view.volumes.get(name)
     slots = dict.fromkeys(view.volumes.service_ids(name), 0) | dict(group.owners if group else ())
     return [
@@ -159,7 +162,7 @@ def related_groups(view: StoreView, ident: str) -> list[VolumeGroup]:
 
 
 def repository_user(view: StoreView, repository: str, *, to_read: bool) -> VolumeGroup | None:
-    """A volume group whose running operation keeps another one out of a backup repository.
+    """The volume group, if any, whose running operation blocks another on this repository.
 
     Readers share a repository. A writer has it alone, since its prune rewrites what others read.
     """
@@ -213,7 +216,10 @@ def group_labels(view: StoreView, group: VolumeGroup) -> dict[str, str]:
 
 
 def _specs_of_followers(view: StoreView, group: VolumeGroup) -> list[ServiceSpec]:
-    """The services that follow a group without owning it, as after a user has moved it."""
+    """The specs of the services whose active tasks mount a group's volumes.
+
+    They need not own the group, as after a user has moved it.
+    """
     idents = {task.service_id for task in tasks_of(view, *group.names) if task.is_active}
     return [service.spec for service in filter(None, map(view.service, idents))]
 

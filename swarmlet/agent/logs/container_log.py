@@ -134,7 +134,7 @@ class ContainerLog:
         return EngineRequest("GET", f"{self._path}/logs", query, read_timeout=timeout, version=None)
 
     async def _was_rotated(self, start: bytes) -> bool:
-        """Whether the newest file is no longer the one that began with these bytes."""
+        """Whether the log was rotated: its newest file no longer begins with ``start``."""
         current = await self._start_of_file() or b""
         if not start:
             return bool(current)  # an empty file cannot be recognised once it has lines

@@ -248,7 +248,7 @@ def avoid_stalled(tables: ForwardingTables, stalled: AbstractSet[int]) -> Forwar
 
 
 def _withdrawn_tasks(tables: ForwardingTables, silent: AbstractSet[int]) -> dict[str, TaskRecord]:
-    """The tasks of silent nodes that other tasks can stand in for, as records that do not serve."""
+    """Records that mark the tasks of silent nodes as not serving, if other replicas serve."""
     ready = [peer for peer in tables.peers.values() if peer.reach is Reachability.READY]
     reached = {tables.me}
     for numbers in devices_to(tables, ready).values():

@@ -161,7 +161,7 @@ class EngineWatcher:
             self._changed()
 
     def _with_corrections(self, handle: TaskHandle, container: Container) -> Container:
-        """A container with the health and state that the agent knows better than its engine."""
+        """Correct the health and state that the engine reports, where the agent knows better."""
         container = self._health_checker.with_health(container)
         if healthcheck.is_unhealthy_from_pause(container, self._was_paused):
             # Otherwise a pause for the copy of a volume would get its task killed.

@@ -104,7 +104,10 @@ class TaskMounts:
     async def before_start(
         self, task: Assignment, files: Sequence[FileMount], container_ref: str
     ) -> list[str]:
-        """Provide what a created container mounts, also after a boot. Returns warnings."""
+        """Unpack the archives and bind the subpaths that a created container mounts.
+
+        This is needed again after a boot. Returns warnings.
+        """
         container = task.spec.container
         if not needs_work(container):
             return []
@@ -250,7 +253,7 @@ def _errors(failure: str) -> Generator[None]:
 
 
 def _name_for(target: str) -> str:
-    """A file name for what is mounted at a path."""
+    """A short file name for a mount, which is a hash of its target path."""
     return hashlib.sha256(target.encode(errors="surrogateescape")).hexdigest()[:16]
 
 
@@ -356,7 +359,7 @@ def _with_bound_subpaths(own: Sequence[Mount], folder: Path) -> list[Mount]:
 
 
 def _make_bind_source(folder: Path, mount: Mount) -> Path:
-    """Make the paths that the mounts for a subpath need, and return the one that will have it."""
+    """Create the folders for a subpath's mounts, and return the one to bind the subpath to."""
     source = folder / _name_for(mount.target)
     (folder / "holder" / source.name).mkdir(parents=True, exist_ok=True)
     with suppress(FileExistsError):

@@ -160,7 +160,7 @@ class TaskShutdown:
         return any(other.node != tables.me for other in drain.other_backends(tables, task))
 
     async def _wait_with_leader(self, condition: Callable[[], bool], seconds: float) -> bool:
-        """Wait for something that only a leader brings about. Returns whether it happened."""
+        """Wait for a condition, but give up if the leader is gone. Returns whether it holds."""
 
         def is_decided() -> bool:
             return condition() or self._networks.disconnected_for() > LEADER_GONE_AFTER

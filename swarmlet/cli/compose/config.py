@@ -171,7 +171,11 @@ def _hashes(root: YamlNode) -> Iterator[str]:
 
 
 def _document(name: str, root: YamlNode, how: _ConfigOptions) -> str:
-    """Only ``as-docker`` has Compose's forms: scripts for swarmlet read those of the files."""
+    """The merged project as the text that ``compose config`` prints.
+
+    It has Compose's long syntax only under ``as-docker``, because scripts written for swarmlet
+    expect that of the files.
+    """
     as_compose = is_standing_in()
     if not how["no_path_resolution"]:
         root = resolve_paths(root, Diagnostics())

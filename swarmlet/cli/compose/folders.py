@@ -190,7 +190,10 @@ def _mark(marks: DataMarks, project: ComposeProject, folder: _Folder) -> None:
 def _require_expected_places(
     project: ComposeProject, marks: DataMarks, folders: Sequence[_Folder]
 ) -> None:
-    """Any deployer of the stack chooses these paths, and could fill a folder such as ``~/.ssh``."""
+    """Refuse to fetch into a folder outside the project that this machine has no mark for.
+
+    Any deployer of the stack chooses these paths, and could fill a folder such as ``~/.ssh``.
+    """
     for folder in folders:
         is_inside = is_within(folder.path, os.path.realpath(project.found.folder))
         if not (is_inside or marks.find(folder.path, folder.volume)):
@@ -201,7 +204,10 @@ def _require_expected_places(
 
 
 def _needs_fetch(app: App, marks: DataMarks, folder: _Folder) -> bool:
-    """Raises CliError for files that may exist nowhere else: only an untouched copy may go."""
+    """Whether a folder must be fetched: it is empty, or an untouched earlier copy.
+
+    Raises CliError if it has other files than the cluster, since they may exist nowhere else.
+    """
     mark = marks.find(folder.path, folder.volume)
     is_copy = mark and not mark.has_own_files and mark.files == data_marks.fingerprint(folder.path)
     if is_copy or not packing.look_at(folder.path).has_files:
@@ -215,7 +221,10 @@ def _needs_fetch(app: App, marks: DataMarks, folder: _Folder) -> bool:
 
 
 def _require_all_here(app: App, sent: Sequence[_Folder]) -> None:
-    """Fail for sent folders that differ. Files fetched there would be sent back, outdated."""
+    """Raise CliError if the cluster has files of a sent folder that this machine lacks.
+
+    They are not fetched in place, because a later deployment would send them back, outdated.
+    """
     lacking = [each.name for each in sent if files_if_all_here(app, each.volume, each.path) is None]
     if lacking:
         raise CliError(
@@ -260,7 +269,10 @@ def _fetch_to(app: App, folder: _Folder, place: Path) -> None:
 
 
 def _fetch_in_place(app: App, folder: _Folder) -> None:
-    """The folder itself stays, since it may be a mount point or a shell's working folder."""
+    """Replace the contents of a local folder with those of its volume.
+
+    The folder itself stays, since it may be a mount point or a shell's working folder.
+    """
     place = Path(folder.path)
     if os.path.realpath(place) != folder.path:  # it came with the data of an outer folder
         raise CliError(f"{folder.name} is now behind a link, so it was not fetched")
@@ -282,7 +294,10 @@ def _fetch_in_place(app: App, folder: _Folder) -> None:
 
 
 def _exchange_contents(place: Path, copy: Path, former: Path) -> None:
-    """Move all or nothing: half a folder would pass for a backup."""
+    """Move the contents of ``place`` to ``former``, and those of ``copy`` to ``place``.
+
+    After an error all moves are undone, because half a folder would pass for a backup.
+    """
     former.mkdir()
     new = {child.name for child in copy.iterdir()} - {DATA_MARKS}
     staying = {DATA_MARKS, *packing.PLACEHOLDERS} - new

@@ -88,7 +88,10 @@ def pull(app: App, /, names: tuple[str, ...], **how: Unpack[_PullOptions]) -> No
 def _look_up(
     app: App, project: ComposeProject, specs: Sequence[Json], *, auth: bool
 ) -> dict[str, registry.DigestResult]:
-    """The answers by tag. Without the user's login, that of a deployed service is used."""
+    """Look up the digests of these services' images, and return the answers by tag.
+
+    Without the user's login, that of a deployed service is used.
+    """
     headers = {}
     queries = {}
     for spec in specs:

@@ -169,7 +169,10 @@ def _with_capabilities(
 
 
 def _require_idle_possible(project: ComposeProject, loaded: LoadedStack, service: str) -> None:
-    """A new sidecar cannot stay stopped: it would start beside its main service."""
+    """Refuse to run a one-off of a sidecar that is not deployed yet.
+
+    It could not be created as stopped, since it would start beside its main service.
+    """
     labels = {spec["Name"]: spec["Labels"] for spec in loaded.stack.services}
     main = main_name_in(labels[project.full_name(service)])
     if main and service not in project.deployed:

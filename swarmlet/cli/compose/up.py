@@ -205,7 +205,10 @@ def _require_up_to_date(project: ComposeProject, asked: Mapping[str, DesiredServ
 
 
 def _require_distinct_container_names(project: ComposeProject, loaded: LoadedStack) -> None:
-    """Else a script's ``docker exec NAME`` would have two services to choose from."""
+    """Raise BadValue if two services have the same ``container_name``.
+
+    A script's ``docker exec NAME`` would otherwise have two services to choose from.
+    """
     owners: dict[str, str] = {}
     for spec in loaded.stack.services:
         service = project.short_name(spec["Name"])

@@ -35,7 +35,7 @@ SidesT = TypeVar("SidesT", bound=MachineSides)
 
 
 class DataWayBack(Generic[SidesT]):
-    """The part of any way back that brings the data of all services except ``staying``."""
+    """Copies services' data back when an import is undone, except for those ``staying``."""
 
     def __init__(
         self, sides: SidesT, staying: Collection[str] = (), *, old_data: bool = False

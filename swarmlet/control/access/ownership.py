@@ -127,7 +127,7 @@ class Owners:
         return {s for s in outside if grants_of(self._view, s).allows(kinds.HOST, wildcard)}
 
     def _excludes(self, user: str, stack: str, kind: GrantKind, name: str) -> bool:
-        """Whether ``user``, which has used a name, keeps ``stack`` from using it."""
+        """Whether the stack ``user``, by having used a name, keeps ``stack`` from using it."""
         if user == stack:
             return False
         if not stack_patterns.any_matches(self._patterns_granted(stack, kind, name), user):

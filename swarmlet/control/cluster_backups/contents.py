@@ -36,7 +36,7 @@ def images_in_use(view: StoreView) -> dict[str, StoredImage]:
 
 
 def digest(view: StoreView) -> str:
-    """A digest of what is saved soon after it changes, without waiting for the schedule.
+    """A digest of those parts of the state whose change triggers a backup before the schedule.
 
     It leaves out what changes by itself, such as tasks and the replicas of autoscaling.
     """

@@ -13,7 +13,10 @@ from swarmlet.state.store import StoreView
 
 
 def latest(states: Sequence[SavedState]) -> SavedState:
-    """The state that a restore takes. A replaced cluster may have ended a backup after it."""
+    """The saved state to restore: the newest of the cluster that began saving here last.
+
+    A cluster that it has replaced may have finished a backup later.
+    """
     *_, owner = dict.fromkeys(state.cluster_id for state in states)
     own = [state for state in states if state.cluster_id == owner]
     return max(reversed(own), key=lambda state: state.generation)

@@ -308,7 +308,10 @@ def _slow_task(view: StoreView, service: Service, now: Instant, *, is_down: bool
 
 
 def _task_awaiting_reboot(view: StoreView, service: Service, now: Instant) -> Task | None:
-    """A task that waits for its node. If no leader saw it stop, its slot still looks steady."""
+    """A task that has waited too long for its node to reboot, if there is one.
+
+    If no leader saw it stop, its slot still looks healthy.
+    """
     tasks = host_shutdown.waiting_tasks(view, service)
     away = (task for task in tasks if task.node_id in view.down_nodes())
     return next((t for t in away if abs(now - _missed_since(view, t)) >= BROKEN_AFTER), None)
@@ -669,7 +672,7 @@ def _job_failure(
 
 
 def _drain_behind_job(view: StoreView, service: Service, now: Instant) -> list[ClusterProblem]:
-    """A drain that has long left a task of this service on its node, because a job goes on."""
+    """The problem, if any, that a drain has long waited for a job before moving this service."""
     for task, line in planned_work.kept_for_jobs(view, service, now):
         node = view.node(task.node_id)
         if node is not None and now - node.updated_at >= LONG_WAIT:

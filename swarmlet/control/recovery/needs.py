@@ -28,7 +28,7 @@ class NeededVolume(NamedTuple):
 
 
 def _members(view: StoreView, service: Service) -> list[Service]:
-    """A service and its sidecars, except those that have declared their data to be a cache."""
+    """A service and its sidecars, except those with the volume policy ``none``."""
     members = (service, *sidecars_of(view, service))
     return [member for member in members if not labels.is_opted_out(member.spec.labels)]
 
@@ -109,7 +109,7 @@ def follows(needed: NeededVolume, main: Service, group: VolumeGroup) -> bool:
 
 
 def is_loading(group: VolumeGroup) -> bool:
-    """Whether a backup or a copy is to replace a group's data. One that keeps failing is not."""
+    """Whether a restore or failover of a group is requested or running, and has not failed."""
     operations = filter(None, (group.requested, *group.operations))
     return any(op.kind in LOADING and not op.failed for op in operations)
 

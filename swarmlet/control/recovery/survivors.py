@@ -85,9 +85,10 @@ def needs_listings(view: StoreView) -> bool:
 def with_own_data(
     view: StoreView, group: VolumeGroup, listings: Listings
 ) -> VolumeGroup | VolumeGap | None:
-    """A lost group on the survivor that has its volumes; None if no machine has them.
+    """Assign a lost group to the survivor that has its volumes; None if no machine has them.
 
-    It is a gap if a machine may have them. A backup would then replace newer data on a guess.
+    If that is uncertain, the reason is returned as a gap, because restoring a backup could replace
+    newer data.
     """
     recovery = view.recovery
     assert recovery is not None

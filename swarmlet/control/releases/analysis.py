@@ -79,7 +79,7 @@ MAX_ATTEMPTS: Final = 5
 
 
 class _Unmeasured(NamedTuple):
-    """Why the canaries cannot be measured. With ``stops_time``, the step's time stands still."""
+    """Why the canaries cannot be measured. With ``stops_time``, the step's clock is paused."""
 
     reason: str
     stops_time: bool = False

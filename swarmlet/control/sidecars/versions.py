@@ -38,7 +38,7 @@ def is_with_main(sidecar: Service) -> bool:
 
 
 def is_tried_with(sidecar: Service, main: Service) -> bool:
-    """Whether a sidecar's update, open or on trial, shares the fate of the main service's."""
+    """Whether a sidecar's running or recent update succeeds or fails with its main service's."""
     own = sidecar.update_status
     mains = main.update_status
     if own is None or mains is None or not sidecar.is_on_trial:

@@ -166,7 +166,7 @@ class PlanJudge:
         return service.spec.is_job or abs(self._now - self.health(service).since) >= period
 
     def monitor_period(self) -> int:
-        """For how long the services must keep running; 0 if all have done so before the plan."""
+        """How long the services must keep running; 0 if all ran that long before the plan."""
         services = self.services()
         period = longest_monitor(service.spec for service in services)
         for service in services:

@@ -44,7 +44,10 @@ class RollbackOrder:
         self._needs = _first_without_cycle({**self._undone_needs, **restored_needs}, restored_needs)
 
     def awaited_job(self, name: str) -> str:
-        """A running job that needs a service as it is, or that this must follow; "" if none."""
+        """The running job that a service's rollback must wait for; "" if there is none.
+
+        Either the job needs the service as it is, or the service depends on the job's completion.
+        """
         needs = _all_needs(self._needs, name)
         follows = {n.service for n in needs if n.condition is DependencyCondition.COMPLETED}
         for job in self._jobs:

@@ -366,7 +366,7 @@ class _OpenDeployment:
     def _write_next(
         self, order: RollbackOrder, due: Sequence[Step], steps: Sequence[Step]
     ) -> list[AnyCommand]:
-        """Write the first due service that fits, or else free the ports that they need."""
+        """Roll back the next due service that can get its ports, or else free those ports."""
         view = self._view
         holders = set[str]().union(*(rollback.port_holders(view, step) for step in due))
         in_the_way = [s for s in steps if s.name in holders and not order.awaited_job(s.name)]

@@ -94,7 +94,10 @@ class ClusterRepository(Repository):
     # --- writing --------------------------------------------------------------------------------
 
     async def save_image(self, image_id: str, folder: Path, digests: Collection[str]) -> str:
-        """Save an image's blobs, and return the snapshot's ID. It counts once a state needs it."""
+        """Save an image's blobs, and return the snapshot's ID.
+
+        The snapshot is kept only if a saved state refers to it.
+        """
         return await self._save(folder, digests, f"--tag={layout.IMAGE_TAG}:{image_id}")
 
     async def save_state(

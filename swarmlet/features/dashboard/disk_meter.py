@@ -242,5 +242,5 @@ def _entries(folder: Path) -> list[Path]:
 
 
 def _printable(path: Path | str) -> str:
-    """A path as text that can be sent. Its bytes need not be UTF-8."""
+    """A path as valid text, in which bytes that are not UTF-8 are replaced."""
     return os.fsencode(path).decode(errors="replace")

@@ -105,7 +105,7 @@ class EngineCleaner:
         return {image.id for image in images if not names.isdisjoint(image.names)}
 
     async def _remove(self, image: EngineImage) -> None:
-        """Remove an image name by name, since an engine refuses the ID of one with several."""
+        """Remove each name of an image, since an engine refuses by ID if it has several."""
         try:
             for name in (*image.tags, *image.digests) or (image.id,):
                 with suppress(NotFound):  # it went with an earlier name

@@ -34,7 +34,7 @@ class RegistryRefusal(ConnectionLost):
 
 
 class RegistryAddress(NamedTuple):
-    """An address that may have a registry's images. Without ``tls``, the system's CAs count."""
+    """An endpoint of a registry or of its mirror. Without ``tls``, the system's CAs are trusted."""
 
     url: str
     tls: ssl.SSLContext | None = None

@@ -234,7 +234,7 @@ class _Sweep:
             await trio.sleep(_RETRY)
 
     def _awaits_nodes(self) -> bool:
-        """Whether a node that is not down has yet to find this leader, which may be a new one."""
+        """Whether a node that is not down has yet to connect to this leader."""
         up = (n for n in self._cluster.view().nodes() if n.status.state is not NodeState.DOWN)
         return any(
             n.status.state is not NodeState.READY or not self._leader.format_of(n.id) for n in up

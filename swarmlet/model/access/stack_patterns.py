@@ -42,7 +42,10 @@ def require_selector(text: str) -> None:
 
 
 def matches(selector: str, stack: str) -> bool:
-    """Whether a selector stands for a stack. A pattern is no stack, so it does not match itself."""
+    """Whether a stack's name equals a selector, or matches it as a pattern.
+
+    A pattern is no stack, so it does not match itself.
+    """
     if not is_pattern(selector):
         return selector == stack
     return stack.startswith(selector[:-1]) and _MATCHABLE.fullmatch(stack) is not None

@@ -68,7 +68,10 @@ def volumes_repository(place: str) -> str:
 
 
 def image_key(digests: Iterable[str]) -> str:
-    """Identifies an image's files. Its ID would not: a copy can gain another platform's layers."""
+    """A key for the set of an image's blobs.
+
+    The image's ID would not do, because a copy can gain the layers of another platform.
+    """
     return hashlib.sha256(" ".join(sorted(digests)).encode()).hexdigest()[:32]
 
 

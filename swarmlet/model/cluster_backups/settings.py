@@ -106,7 +106,7 @@ def with_password(secret: bytes, place: str, password: str) -> bytes:
 
 
 class BackupProgress(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """How far the backups of the state are. A new leader goes on from here."""
+    """The progress of the backups of the cluster's state. A new leader continues from it."""
 
     #: The time of the state that was saved last, and restic's snapshot of it; 0 and "" at first.
     saved_at: Instant = Instant(0)

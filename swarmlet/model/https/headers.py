@@ -139,7 +139,7 @@ def _typed_headers(text: str) -> Iterator[Header]:
 
 
 def doubtful_header(text: str) -> str:
-    """The first header of a label that may be meant as a part of the value before it; or ""."""
+    """The first header in a label that may really be part of the previous value; or ""."""
     if not _has_commas_between(text.strip()):
         return ""
     for comma in NEXT_HEADER.finditer(text):

@@ -115,7 +115,7 @@ def password_in(data: bytes) -> str:
 
 
 def missing_ca_file(data: bytes) -> str:
-    """The file of a private CA that a secret names, unless it has certificates itself."""
+    """The path of the CA file that a secret names; "" if the secret contains certificates."""
     if _CERTIFICATE.search(as_utf8(data)):
         return ""
     return _settings(data).get(CA_KEY, _Setting("")).value
@@ -144,7 +144,7 @@ def has_password_line(data: bytes) -> bool:
 
 
 def reveals(data: bytes, password: str) -> bool:
-    """Whether any data has a password as a line, or as the value of a variable."""
+    """Whether ``data`` contains the password as a whole line, or as a variable's value."""
     for line in _lines(as_utf8(data)):
         readings = [line, line.strip()]
         if assignment := _ASSIGNMENT.fullmatch(line):

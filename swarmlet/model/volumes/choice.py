@@ -21,7 +21,10 @@ def title_of(backup: ListedBackup) -> str:
 
 
 def with_refuted(backups: Sequence[ListedBackup], refuted: Collection[str]) -> list[ListedBackup]:
-    """Mark the backups that have failed a verification, which their repository may not say yet."""
+    """Mark the backups in ``refuted`` as having failed their verification.
+
+    Their repository may not record that yet.
+    """
     return [
         replace(backup, failure=BackupFailure.VERIFICATION)
         if backup.id and backup.id in refuted

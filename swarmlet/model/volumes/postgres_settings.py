@@ -88,7 +88,10 @@ def obstacle_to_waiting(settings: Mapping[str, str]) -> str:
 
 
 def obstacle_to_keeping(arguments: Mapping[str, str]) -> str:
-    """Why a server's command line, which beats its files, keeps too little log; else ""."""
+    """A message if a server's command line sets ``wal_keep_size`` too low; else "".
+
+    The command line overrides the settings in its files.
+    """
     text = arguments.get("wal_keep_size", "")
     match = re.fullmatch(r"(\d{1,9}) ?(MB)?", text)
     if match is None or int(match[1]) >= KEPT_LOG:

@@ -70,7 +70,7 @@ class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     @property
     def is_live(self) -> bool:
-        """Whether running tasks are not paused, because their database has a backup mode."""
+        """Whether the volumes are read in the database's backup mode, without pausing tasks."""
         return self.database is not None and self.database.is_live
 
 

@@ -315,7 +315,7 @@ def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
 
 
 def _last_resorts(tables: ForwardingTables, reach: Mapping[int, Reachability]) -> set[str]:
-    """The tasks on stalled nodes that keep their names, because no other task stands in."""
+    """The IDs of tasks on stalled nodes that stay in DNS, because no other replica serves."""
     stalled = {peer.number for peer in tables.peers.values() if peer.may_be_stalled}
     if not stalled:
         return set()

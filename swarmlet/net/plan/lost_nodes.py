@@ -46,7 +46,7 @@ def new_losses(old: ForwardingPlan, new: ForwardingPlan) -> Losses:
 
 
 def returned_nodes(old: ForwardingTables, new: ForwardingTables) -> set[int]:
-    """The nodes that were out of this node's reach and are back, so they may lack connections."""
+    """The nodes that are reachable again, and may have lost their ends of connections."""
     is_new_session = old.session != new.session
     if old.peers is new.peers and not is_new_session:
         return set()

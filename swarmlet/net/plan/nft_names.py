@@ -19,7 +19,10 @@ def kernel_name(name: str) -> str:
 
 
 def planned_name(name: str) -> str:
-    """The plan's name of a chain or set in the kernel. Releases up to 0.4 have no prefix."""
+    """Strip the prefix from the kernel's name of a chain or set, to get its name in the plan.
+
+    Names from releases up to 0.4 have no prefix.
+    """
     return name.removeprefix(PREFIX)
 
 

@@ -137,7 +137,10 @@ def _listed_files(variables: Environment, around: Surroundings) -> list[str]:
 
 
 def _default_files(start: str, around: Surroundings) -> list[list[str]]:
-    """The Compose files of the nearest folder that has any; then its overrides, if it has any."""
+    """The default Compose files in the nearest folder that has any, as lists of alternatives.
+
+    The first list has the main files, and a second one the overrides, if there are any.
+    """
     for folder in map(str, (start, *PurePosixPath(start).parents)):
         if files := _existing(folder, FILE_NAMES, around):
             overrides = _existing(folder, _names(_STEMS, "override"), around)

@@ -44,7 +44,10 @@ def anchor_host_folders(root: YamlNode, rewriting: Rewriting) -> YamlNode:
 
 
 def is_node_folder(path: str, facts: ComposeFacts) -> bool:
-    """Whether an absolute path belongs to the nodes' systems, or the stack has used it there."""
+    """Whether an absolute path means a folder on the nodes, and not on this machine.
+
+    That holds for system paths, and for paths that the stack has used there before.
+    """
     mounts = (m for spec in facts.deployed.values() for m in spec.task_template.container.mounts)
     is_bound = any(mount.type == "bind" and mount.source == path for mount in mounts)
     above = (path, *map(str, PurePosixPath(path).parents))
@@ -87,7 +90,7 @@ def _is_socket(path: str) -> bool:
 
 
 def _overlap(first: str, second: str) -> bool:
-    """Whether one path lies in the other. A mount of ``/`` or ``/var`` shares nothing by that."""
+    """Whether one path lies in the other, and the outer one is not a system path like ``/var``."""
     outer, inner = sorted((first, second))
     return is_within(inner, outer) and (_holds_data(outer) or _is_meeting_place(outer))
 

@@ -61,7 +61,7 @@ def plan_paths(root: YamlNode, facts: ComposeFacts) -> PathPlan:
 
 
 def deployed_version(facts: ComposeFacts, key: str) -> NodeValue:
-    """The declaration of the version of a secret that services have now; None if they have none."""
+    """An ``external`` declaration of the version of a secret that is deployed now, if any."""
     names = {
         secret.secret_name
         for spec in facts.deployed.values()
@@ -283,7 +283,7 @@ class _MountRewriter:
 
 
 def _starts_from_image(mount: MountItem, holder: Decided) -> bool:
-    """Whether the engine fills an empty folder: it does if the file mounts it as a volume."""
+    """Whether an empty data folder gets the image's files, as it does if mounted as a volume."""
     is_copied = mount.type == "volume" and not node_at(mount.node, "volume", "nocopy").value
     return is_copied and holder.record.keeping is Keeping.DATA
 

@@ -115,7 +115,7 @@ def paths_in(root: YamlNode) -> set[str]:
 
 
 def stable_key(text: str, length: int) -> str:
-    """A name for a text: its last words, up to ``length`` characters, and a hash.
+    """Derive a short name from a text: its last ``length`` characters at most, and a hash.
 
     The cluster knows volumes by these names, so the result for a text must never change.
     """

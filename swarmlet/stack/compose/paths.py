@@ -204,7 +204,7 @@ def _mounted_sources(project: Project) -> Iterator[tuple[str, str, YamlNode, boo
 
 
 def _name_of(written: str, node: YamlNode, project: Project) -> str:
-    """The name of a path of this machine; "" for a path of the nodes."""
+    """The name by which the stack knows a local path; "" if the path means one on the nodes."""
     if not written:
         return ""
     if written.startswith("~"):
@@ -282,7 +282,7 @@ class PathPlan:
         return replace(record, uses=self.uses_of(decided) or former)
 
     def holder(self, path: str) -> Decided | None:
-        """The nearest volume or folder of a node that is at a path, or above it."""
+        """The nearest path at or above this one that is kept in a volume or a node's folder."""
         outer = (each for each in self._holders() if is_within(path, each.path))
         return max(outer, key=lambda each: len(each.path), default=None)
 
@@ -294,7 +294,7 @@ class PathPlan:
         return volume_name(self._stack, name) in self._volumes
 
     def assumes_no_volume(self, path: str) -> bool:
-        """Whether a mounted path would be kept in another way if some node had a volume for it."""
+        """Whether the decision for a path would differ if some node already had its volume."""
         name = self._facts.mounted[path].name
         volumes = {*self._volumes, volume_name(self._stack, name)}
         return PathPlan(self._stack, self._facts, volumes, self._on_nodes).records != self.records
@@ -356,7 +356,7 @@ class PathPlan:
         return PathRecord(keeping, local.found is Found.FILE, source)
 
     def _may_leave(self, path: str, local: LocalPath, outer: Decided) -> bool:
-        """Whether a path gets a decision of its own, although it lies in another one."""
+        """Whether a path inside another mounted path is kept apart from that outer one."""
         earlier = self._facts.remembered.get(outer.name)
         if earlier and earlier.keeping is not Keeping.READ:
             return False  # its data may be in the outer volume already

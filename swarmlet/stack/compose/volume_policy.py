@@ -50,7 +50,7 @@ def write_policies(root: YamlNode, rewriting: Rewriting) -> YamlNode:
 
 
 def _borrows(name: str, volumes: set[str], rewriting: Rewriting) -> bool:
-    """Whether a service mounts a granted volume, which no admin has let it move."""
+    """Whether a service mounts a volume that is only granted to its stack, and must not move it."""
     deployed = rewriting.facts.deployed.get(name)
     if deployed and deployed.labels.get(POLICY.name) == "move":
         volumes = volumes - {mount.source for mount in deployed.task_template.container.mounts}

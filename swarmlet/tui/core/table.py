@@ -115,7 +115,7 @@ def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> 
 
 
 def _with_longest_notes(content: TableContent, height: int) -> TableContent:
-    """Give all notes as many lines as leave room for the rows that must be seen."""
+    """Let the notes use as many lines as possible while the important rows stay visible."""
     count = _rows_to_see(content, height)
     if count < height:
         for lines in range(MAX_NOTE_LINES, 1, -1):

@@ -211,7 +211,10 @@ def _container_body(image_id: str) -> Json:
 
 
 def _script(program: Sequence[str], call: LegoCall) -> str:
-    """The shell's input. It is one block, so that none of it runs unless all has arrived."""
+    """The script that runs lego in its container, for the shell's standard input.
+
+    It is one block, so that none of it runs unless all has arrived.
+    """
     environ = {**_inherited(_PROXY_VARIABLES), **call.environ, "HOME": _CONTAINER_FOLDER}
     lines = ["{", "exec 2>&1 3<&0", f"cd {_CONTAINER_FOLDER}"]
     for path, text in call.files.items():

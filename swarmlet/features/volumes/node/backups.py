@@ -200,7 +200,7 @@ class VolumeBackups:
 
 
 def _anew_command(request: BackUpVolumes | CheckRepository) -> str:
-    """The command that begins a service's own repository anew; "" for that of the cluster."""
+    """The command line that creates a service's own repository anew; "" for the cluster's."""
     if request.backup.secret_id == CLUSTER_KEY:
         return ""
     return f"swarmlet volume backup --new-repository {request.names[0]}"
@@ -244,7 +244,10 @@ def _series_start(
     last: BackupRecord | None,
     foreign: ListedBackup | None,
 ) -> tuple[Instant, str]:
-    """The time before which backups are of another volume with this name, and a warning of them."""
+    """The time at which this volume's own backups begin, and a warning if there are older ones.
+
+    Those belong to an earlier volume with the same name.
+    """
     if foreign:
         rank = next(backup.rank for backup in earlier if backup.id == foreign.id)
         return Instant(max(rank + 1, last.since if last else 0)), (

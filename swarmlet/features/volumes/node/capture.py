@@ -319,7 +319,10 @@ async def _save_live(
 
 @contextmanager
 def _unless_incomplete() -> Generator[None]:
-    """Give up a pass in which restic could not read a file, which may have vanished."""
+    """Ignore restic's failure in the block if it only could not read some files.
+
+    They may have vanished meanwhile.
+    """
     try:
         yield
     except files.ProgramFailed as exc:
@@ -348,7 +351,7 @@ async def _is_unchanged(volumes: Mapping[str, Path], before: Mapping[str, FileSc
 
 
 def _below(saved: Mapping[str, SavedFile], folder: str) -> dict[bytes, SavedFile]:
-    """The saved files of one volume, by their paths in a scan of it."""
+    """The saved files below one volume's folder, by relative paths as a scan has them."""
     top = f"/{folder}"
     return {
         os.fsencode(f".{path.removeprefix(top)}"): file

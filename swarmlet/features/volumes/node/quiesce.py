@@ -113,7 +113,10 @@ class VolumeQuiescer:
             )
 
     async def fill(self, stages: Mapping[str, Stage], seconds: float, purpose: str) -> int:
-        """Give stages the files of one instant. Returns the pause's length in nanoseconds."""
+        """Bring staging copies to the volumes' state at one instant, with a short pause.
+
+        Returns the pause's length in nanoseconds.
+        """
         names = list(stages)
         needed = 0.0
         for _ in range(LIVE_PASSES):

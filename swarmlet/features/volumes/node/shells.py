@@ -73,7 +73,7 @@ _GROUP_UNCHECKED: Final = (
 
 
 class Shell(NamedTuple):
-    """The arguments that go before a command, and warnings of the failures that it would miss."""
+    """The shell that runs a user's command, and warnings about failures that it cannot detect."""
 
     argv: tuple[str, ...] = ("sh", "-c")
     warnings: tuple[str, ...] = ()

@@ -59,7 +59,10 @@ class Stage:
         self._update(saved, has_content=False)
 
     def update(self, settled: Iterable[int]) -> None:
-        """Copy all that has changed. Later updates skip what keeps a ``settled`` signature."""
+        """Copy all that has changed.
+
+        Later updates skip the files whose signature is still one of the ``settled`` ones.
+        """
         self._update(settled, has_content=True)
 
     def mirror_saved(self, saved: Mapping[bytes, SavedFile], ignores: PathTest | None) -> None:

@@ -60,7 +60,10 @@ async def take_upload(storage: VolumeStorage, request: TakeUpload, stream: Archi
 
 
 def _make_like(folder: Path, present: Path | None) -> None:
-    """Make a folder with a volume's owner and mode, for an archive that has none for its top."""
+    """Create a folder with the owner and mode of the ``present`` volume, if there is one.
+
+    They apply if the archive has no entry for its top folder.
+    """
     folder.mkdir()
     folder.chmod(0o755)
     if present:
@@ -204,7 +207,10 @@ def _check_depth(top: Path, present: Collection[str]) -> list[str]:
 
 
 async def _mend_owners(folder: Path, present: Path | None, began_at: int) -> list[str]:
-    """If all files have one owner, see to it that the service can write. Returns what to say."""
+    """Change the owner of uploaded files so that the service can write, and return notes on it.
+
+    This applies only if all files have one owner.
+    """
     users, has_unlisted = await files.in_own_thread(lambda: _owners(folder, began_at))
     if len(users) != 1:
         return []

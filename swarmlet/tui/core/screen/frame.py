@@ -82,7 +82,7 @@ def _share(count: int, total: int, noun: str) -> Span:
 
 
 def _sentence(text: str, width: int, style: str = "") -> list[Line]:
-    """A text inside a box that is ``width`` cells wide."""
+    """Wrap a text into the lines of a box that is ``width`` cells wide."""
     return [(Span(piece, style),) for piece in wrap_text(text, width - 4, _SENTENCE_LINES)]
 
 

@@ -299,7 +299,10 @@ def _client_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
 
 
 def _forged_header_rules(layout: ProxyLayout) -> Iterator[str]:
-    """Remove what a client may have written. A CDN passes on the headers that it does not set."""
+    """HAProxy rules that delete the forwarding headers which a client may have forged.
+
+    They apply behind a CDN too, which passes on the headers that it does not set.
+    """
     remove = f"del-header '^({_FORGED_HEADERS})' -m reg"
     # Routing ignores what follows the port, where "," or "@" could bring in another name.
     add_host = "add-header x-forwarded-host %[req.hdr(host,1),field(1,@)]"

@@ -111,7 +111,10 @@ class Directory:
 
 @contextmanager
 def opened(folder: Path, subpath: str = "") -> Generator[Directory]:
-    """Open a folder below one that no container can replace. Raises OSError."""
+    """Open a subpath of a folder, without following links out of it.
+
+    ``folder`` must be one that no container can replace. Raises OSError.
+    """
     with opened_subpath(folder, subpath) as handle, Directory(handle).below(".") as directory:
         yield directory
 

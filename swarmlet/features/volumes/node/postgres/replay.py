@@ -73,7 +73,7 @@ class _LogEnd(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """A time to stop at, and a segment that was begun before it."""
+    """The time at which a replay stops, and a log segment that was begun before that time."""
 
     at: Instant
     segment: str
@@ -156,7 +156,7 @@ class Replay:
         return await self._runner.run(self._database, program)
 
     def _start_of(self, segment: str, timeline: str) -> int | None:
-        """The position at which the prepared log of a timeline begins, from a segment on."""
+        """The log position of the first prepared segment from ``segment`` and ``timeline`` on."""
         with opened(self._work / "log") as log:
             segments = log.written_segments()
         later = (name for name in segments if name >= max(segment, timeline))

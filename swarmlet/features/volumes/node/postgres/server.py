@@ -63,7 +63,7 @@ class DatabaseContainer(NamedTuple):
         return DatabaseFinding(finding.path, "it runs in the host's network, or in a sandbox")
 
     def has_written(self, file: ServerFile) -> bool:
-        """Whether a server's file is of this container, and not left from an earlier one."""
+        """Whether this container wrote this ``postmaster.pid``, and not an earlier one."""
         return file.started_at >= self.started_at // SECOND - 1
 
 

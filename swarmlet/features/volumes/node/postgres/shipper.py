@@ -53,7 +53,7 @@ _FAILURES: Final = (SwarmletError, OSError, msgspec.DecodeError)
 
 
 class _Store(NamedTuple):
-    """What the repositories had when they were last listed, and the pieces saved since."""
+    """The backups and log pieces as last listed, plus the pieces that were saved since."""
 
     repository: LogRepository
     place: tuple[str, str]
