@@ -45,7 +45,7 @@ def received(hosts, tmp_path):
             receiver.terminate()
 
 
-def test_messages_and_heartbeats_arrive_and_a_refusal_shows_no_url(hosts, received):
+def test_notifications_and_heartbeats_arrive_and_no_output_reveals_a_receivers_url(hosts, received):
     notify = partial(hosts.swarmlet, "m1", "notify")
     notify("add", "--cluster-name", "prod", stdin=URL)
     notify("add", "--name=gone", f"{URL}/gone")

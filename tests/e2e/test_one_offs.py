@@ -118,7 +118,7 @@ def test_a_one_off_of_a_crashing_service_has_its_settings_and_leaves_nothing(sho
     assert exit_status_of_a_shell(shop, "m1", "shop_web", client=(*ours(shop), "run")) == 5
 
 
-def test_a_one_off_gets_no_clients_and_stops_in_order_at_ctrl_c(shop):
+def test_a_one_off_is_not_in_its_services_dns_and_is_stopped_and_removed_at_ctrl_c(shop):
     with running(shop, "run", "shop_web", "sh", "-c", WAITS) as (process, _):
         [record] = records(shop)
         names = shop.swarmlet(
@@ -150,7 +150,7 @@ def test_the_data_of_a_running_database_is_read_only_unless_the_user_insists(sho
     assert "x" in shop.swarmlet("m1", "exec", "shop_db", "/busybox", "ls", "/data").stdout.split()
 
 
-def test_tools_see_the_processes_files_and_ports_of_a_task_without_a_shell(shop):
+def test_a_debug_container_sees_the_processes_files_and_ports_of_a_task_without_a_shell(shop):
     script = "cat /proc/1/comm; ls /proc/1/root/busybox; echo hi | nc 127.0.0.1 7; exit 4"
     words = ("exec", "--image", IMAGE, "shop_db", "sh", "-c", script)
     done = shop.swarmlet("m1", *words, check=False)

@@ -103,7 +103,7 @@ def test_a_restart_of_the_clients_daemon_leaves_no_end_open(fresh, open_connecti
     wait_servers_reset(ended)
 
 
-def test_a_server_is_reset_when_its_clients_node_is_given_up_and_the_client_at_its_return(
+def test_a_server_is_reset_when_its_clients_node_is_lost_and_the_client_when_it_returns(
     fresh, open_connections
 ):
     ended, entry = open_connections(), fresh.hosts[1]

@@ -20,7 +20,9 @@ pytestmark = [
 SEED, FAULTS = 299, 6
 
 
-def test_random_faults_lose_no_acknowledged_commit_and_never_leave_two_servers(make_playground):
+def test_random_faults_lose_no_acknowledged_commit_and_no_replaced_server_takes_one(
+    make_playground,
+):
     planned = faults.plan(SEED, FAULTS)
     assert any(fault.forces_failover for fault in planned)
     cluster = Cluster(make_playground(managers=3, workers=0))

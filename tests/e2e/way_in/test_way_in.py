@@ -87,7 +87,7 @@ def test_the_site_comes_back_by_all_ways_after_a_power_cut(site):
     assert site.laptop.playground.host(lost).address not in site.published()
 
 
-def test_the_last_records_stay_when_no_node_is_healthy(site):
+def test_the_last_dns_records_stay_when_no_node_is_healthy(site):
     running = [host.name for host in site.laptop.playground.status() if host.state != "off"]
     for host in running:
         site.laptop.shell(host, "iptables -I INPUT -p tcp --dport 80 -j REJECT")

@@ -146,7 +146,9 @@ async def test_a_copy_takes_over_from_a_node_that_is_lost_while_its_database_is_
 
 
 @story(**THREE, breaks={"complete-before-catching-up": 31})
-async def test_a_copy_is_complete_only_with_the_commits_that_did_not_wait_for_it(world, n2, n3):
+async def test_a_copy_is_complete_only_once_it_has_the_commits_from_before_it_was_synchronous(
+    world, n2, n3
+):
     database = await create(world, n2, n3)
     database.flush_seconds = 3.0
     await world.until(lambda: database.home and database.clients.server.standbys, every=0.005)
@@ -200,7 +202,7 @@ async def test_a_database_that_is_cut_off_acknowledges_no_commit_once_its_copy_h
 
 
 @story(**THREE, breaks={"receiver-outlives-failover": 31})
-async def test_a_copy_stops_receiving_before_it_takes_over(world, n1, n2, n3):
+async def test_a_copy_stops_receiving_the_log_before_it_takes_over(world, n1, n2, n3):
     database = await start(world, n2, n3)
     database.replay_seconds = (4, 4)
     with cut(world, n1, n2):

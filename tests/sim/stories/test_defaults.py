@@ -74,7 +74,7 @@ async def test_a_stall_of_a_node_that_is_being_drained_stops_neither_its_databas
 
 
 @story(workers=2)
-async def test_a_stall_during_a_drain_starts_no_second_copy_of_an_only_task(world, n2):
+async def test_a_stall_during_a_drain_does_not_start_a_single_replica_twice(world, n2):
     await create_on(world, n2, plain_spec("cron"))
     await world.until(lambda: has_state(world, "cron", TaskState.RUNNING))
     await world.admin.edit_node(n2.node_id, Availability="drain")
@@ -100,14 +100,14 @@ async def test_no_task_stops_for_a_release_that_cannot_start(world):
 
 
 @story(workers=2, breaks={"stalled-task-is-replaced": 24}, reaches=("stall",))
-async def test_a_stall_starts_no_second_copy_of_an_only_task(world, n2):
+async def test_a_stall_does_not_start_a_single_replica_twice(world, n2):
     await create_on(world, n2, plain_spec("cron"))
     await world.until(lambda: has_state(world, "cron", TaskState.RUNNING))
     await world.faults.stall(n2, 20)
 
 
 @story(managers=3, breaks={"stalled-task-is-replaced": 24})
-async def test_a_stall_of_the_leader_starts_no_second_copy_of_its_only_task(world, n1):
+async def test_a_stall_of_the_leader_does_not_start_its_single_replica_twice(world, n1):
     await create_on(world, n1, plain_spec("cron"))
     await world.until(lambda: has_state(world, "cron", TaskState.RUNNING))
     await world.faults.stall(n1, 20)
@@ -139,7 +139,7 @@ async def cut_off_while_starting(world, machine, seconds):
 
 
 @story(workers=2, breaks={"stalled-task-is-replaced": 24})
-async def test_a_task_that_starts_as_its_node_is_cut_off_outlasts_a_short_cut(world, n2):
+async def test_a_task_that_was_cut_off_while_starting_is_kept_after_a_short_partition(world, n2):
     await cut_off_while_starting(world, n2, 10)
     assert world.running("db") == [n2]
 

@@ -94,7 +94,9 @@ async def test_the_only_task_of_a_start_first_service_serves_until_its_successor
 
 
 @story(workers=1)
-async def test_a_task_is_replaced_when_it_has_ended_while_another_uses_its_grace(world, n1, n2):
+async def test_in_a_shutdown_an_ended_task_is_replaced_while_another_is_still_in_its_grace_period(
+    world, n1, n2
+):
     await create_on(world, n2, service_spec("web", "serves:1"))
     await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME | LONG_GRACE))
     n2.engine.shutdown_seconds = (200, 200)

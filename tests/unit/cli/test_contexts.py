@@ -480,7 +480,9 @@ def test_inspect_and_rm_of_the_default_context_explain_what_it_is(anywhere, verb
     assert "the daemon of this machine" in result.err
 
 
-def test_an_unreadable_choice_of_context_does_not_lead_to_the_local_daemon(monkeypatch):
+def test_an_unreadable_current_context_is_an_error_and_does_not_select_the_local_daemon(
+    monkeypatch,
+):
     store = contexts.open_context_store(os.environ)
     store.create("lab", ["ssh://lab-1"], "", {})
     store.use("lab")

@@ -28,7 +28,7 @@ def received(error):
         (NotFound("service web not found"), False),
     ],
 )
-def test_an_unknown_route_is_told_from_a_missing_object(error, is_unknown):
+def test_an_unknown_route_is_distinguished_from_a_missing_object(error, is_unknown):
     assert api.is_unknown_route(received(error)) is is_unknown
 
 

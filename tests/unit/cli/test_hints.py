@@ -121,7 +121,7 @@ def test_a_hint_never_suggests_a_command_that_does_something_else(cli, line, adv
 
 
 @pytest.mark.parametrize(("kind", "is_named"), [("service", 1), ("container", 1), ("node", 0)])
-def test_a_name_from_the_compose_file_leads_to_the_full_name(kind, is_named):
+def test_a_not_found_error_hints_that_a_services_name_begins_with_its_stack(kind, is_named):
     error = RemoteError(404, "web not found", code="not-found", advice="", about=About(kind))
     assert render_error(error, color=False).count("begins with its stack") == is_named
 

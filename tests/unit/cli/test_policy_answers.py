@@ -28,7 +28,7 @@ async def test_a_policy_on_a_sidecar_alone_is_refused(cluster, option):
     assert "on vpn" in await run(cluster, f"{SIDECAR} --policy-{option} app:1", fails=True)
 
 
-async def test_a_sidecar_with_a_closed_host_gets_no_open_main_service_later(cluster):
+async def test_a_main_service_must_close_the_host_if_its_existing_sidecar_does(cluster):
     await run(cluster, f"{SIDECAR} --policy-host closed app:1")
     assert "closed on vpn" in await run(cluster, f"{CREATE} vpn app:1", fails=True)
     await run(cluster, f"{CREATE} vpn --policy-host closed app:1")
@@ -58,7 +58,9 @@ async def test_a_closed_host_that_an_older_release_stored_is_reported_and_blocks
         assert "are closed" not in said
 
 
-async def test_a_rule_for_a_sidecar_allows_its_main_service_until_it_leaves(cluster):
+async def test_a_rule_that_names_a_sidecar_allows_its_main_service_as_long_as_it_is_a_sidecar(
+    cluster,
+):
     await run(cluster, f"{CREATE} vpn app:1")
     await run(cluster, f"{SIDECAR} app:1")
     assert "its rule allows vpn" in await run(cluster, f"{CREATE} db --policy-from app app:1")

@@ -70,7 +70,7 @@ def test_a_copy_fails_if_the_node_fails_after_the_archives_end(api, cli, tmp_pat
         "volume restore -y --upload . --into staging_data shop_data",
     ],
 )
-def test_options_that_would_be_overlooked_are_refused(api, cli, words):
+def test_options_that_would_have_no_effect_are_refused_before_any_request(api, cli, words):
     assert (cli(*words.split()).status, api.requests) == (2, [])
 
 

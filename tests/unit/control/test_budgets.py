@@ -257,7 +257,7 @@ def test_a_shared_budget_holds_until_the_last_of_its_services_has_rolled_back():
     assert (world.images(), world.least) == (["app:1"] * 3, 2)
 
 
-def test_a_member_whose_successor_serves_stops_although_the_budget_is_short():
+def test_a_task_whose_successor_serves_is_stopped_although_the_budget_is_not_met():
     options = {"labels": {MIN_AVAILABLE.name: "3"}, "update": UpdateConfig(order="start-first")}
     world = deployed(members(**options))
     old, _, missing = sorted(world.wanted(), key=lambda task: task.slot)
@@ -287,7 +287,7 @@ def test_a_budget_does_not_block_an_update_that_replaces_unready_members(broken)
 
 
 @pytest.mark.parametrize("absence", ["starting", "node down"])
-def test_a_budget_does_not_hold_a_member_that_is_missing_already(absence):
+def test_a_budget_does_not_block_the_stop_of_a_task_that_is_already_unavailable(absence):
     world = deployed(members(placement=ONE_PER_NODE))
     if absence == "starting":
         world.fates["app:1"] = TaskState.STARTING

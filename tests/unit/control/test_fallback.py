@@ -325,7 +325,7 @@ def test_a_drain_does_not_wait_for_a_new_task_whose_health_check_fails():
     assert world.running()[0].node_id != old.node_id
 
 
-def test_versions_that_fit_nowhere_do_not_take_turns_when_the_clock_is_set_back():
+def test_a_clock_that_is_set_back_does_not_make_unschedulable_versions_replace_each_other():
     world = Updating(replicas=1, update=STOP_FIRST)
     world.change(cpus=100)
     world.jump(-3600)

@@ -51,7 +51,7 @@ def test_only_the_record_of_a_task_with_a_host_name_says_whether_it_has_a_proces
     assert not no_process("", state=TaskState.READY)
 
 
-def test_an_alias_can_have_the_number_of_each_task():
+def test_the_slot_template_in_a_network_alias_is_filled_in_for_each_task():
     world = fakes.World()
     world.nodes(fakes.a_node("a"))
     world.networks(fakes.a_network("net"))

@@ -91,7 +91,7 @@ def test_clients_wait_while_a_required_sidecar_is_updated(world):
     assert world.answers == ["served", "waits", "served"]
 
 
-def test_clients_go_on_waiting_when_an_update_replaces_one_that_had_not_come_up(world):
+def test_clients_keep_waiting_when_a_second_update_replaces_a_task_that_had_not_come_up(world):
     world.update(web("slow"))
     world.run()
     world.update(web("app:2"))

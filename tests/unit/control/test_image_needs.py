@@ -153,7 +153,7 @@ def test_the_store_keeps_a_fixed_number_of_releases(world, cached, kept):
     assert numbers(replaced) == list(range(1, 41 - kept))
 
 
-def test_wrong_tags_do_not_push_out_the_releases_that_ran(world):
+def test_mistyped_tags_do_not_displace_the_images_of_earlier_releases_from_the_store(world):
     release(world, 2, cached=True)
     for number in range(needs.RECENT_IMAGES):
         deploy(world, f"{NAME}:typo{number}")
@@ -238,7 +238,7 @@ def taken_by(world, stack):
     return image and numbers([image.id])[0]
 
 
-def test_a_stack_keeps_its_own_build(world):
+def test_a_stack_keeps_its_own_build_when_another_stack_builds_the_same_tag(world):
     build(world, 1, "prod")
     build(world, 2, "staging")
     assert (taken_by(world, "prod"), taken_by(world, "staging")) == (1, 2)

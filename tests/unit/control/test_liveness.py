@@ -552,7 +552,7 @@ def test_nodes_count_as_silent_together_although_their_last_heartbeats_are_a_per
     assert bench.states == {"me": READY, "a": SUSPECT, "b": SUSPECT}
 
 
-def test_a_node_goes_down_as_usual_if_the_leader_hears_another_also_after_it_heard_none():
+def test_a_single_node_goes_down_in_the_usual_time_after_an_earlier_silence_of_all_nodes():
     bench = by_default("a", "b")
     bench.live(dead=["a", "b"], seconds=5)
     bench.live(seconds=1)

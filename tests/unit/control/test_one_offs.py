@@ -79,7 +79,7 @@ def test_a_one_off_does_not_start_empty_while_the_node_of_its_data_is_away(world
         nodes_for(world)
 
 
-def test_before_the_first_task_the_nodes_that_have_the_volume_decide(world):
+def test_a_one_off_of_a_service_that_never_ran_goes_to_the_node_that_has_its_volume(world):
     world.service(with_volumes("db", "data", replicas=0))
     task = one_offs.draft(world.store, world.found("db"), IDENT, "")
     assert one_offs.volumes_to_search(world.store, world.found("db"), task, "") == ["data"]
@@ -132,7 +132,7 @@ def test_a_drain_says_that_it_waits_for_the_one_off_and_not_for_a_node(world):
     assert ("one-off" in wait.message, wait.lacks_target) == (True, False)
 
 
-def test_a_one_off_is_a_member_of_its_service_that_never_serves_and_goes_with_it(world):
+def test_a_one_off_takes_no_clients_of_its_service_and_is_removed_with_the_service(world):
     network = a_network()
     world.networks(network)
     world.service(a_service(networks=(network.id,)))

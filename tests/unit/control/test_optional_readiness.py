@@ -159,7 +159,7 @@ def test_a_failure_in_the_first_run_is_final_and_a_problem(started):
     assert "is down" in problems(started)[0].headline
 
 
-def test_finished_work_is_no_problem_and_is_not_repeated_by_a_drain(started):
+def test_a_completed_task_is_no_problem_and_is_not_run_again_by_a_drain(started):
     home = only_task(started).node_id
     assert not comes_back(started, TaskState.COMPLETE)
     drain(started, home)

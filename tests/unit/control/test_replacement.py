@@ -153,7 +153,7 @@ def test_two_services_swap_full_nodes():
 @pytest.mark.parametrize(
     "second", [{"port": 1, "cpus": 100}, {"port": 3}, {"port": 2, "cpus": 100}]
 )
-def test_no_task_stops_for_a_swap_that_one_side_cannot_finish(second):
+def test_no_task_stops_for_a_swap_of_ports_that_one_of_the_services_cannot_complete(second):
     world = cluster(1, with_port("a", 1, replicas=1))
     world.service(with_port("b", 2, replicas=1))
     world.service(with_port("c", 3, replicas=1))
@@ -218,7 +218,7 @@ def test_a_restart_does_not_take_the_place_of_a_task_whose_successor_fits_nowher
     assert [task.node_id for task in serving(world)] == [first.node_id, second.node_id]
 
 
-def test_the_room_of_the_old_task_goes_to_no_other_service():
+def test_resources_that_an_update_frees_go_to_the_successor_and_not_to_another_service():
     world = cluster(cpus=8)
     world.service(a_service("other", replicas=1, cpus=8))
     world.update(a_service(replicas=1, image=NEW, cpus=8))
@@ -431,7 +431,7 @@ def test_a_drain_moves_one_replica_at_a_time_without_any_setting():
     assert [task.node_id for task in serving(world)] == ["n1"] * 3
 
 
-def test_a_drain_with_nowhere_to_go_empties_its_node():
+def test_a_drain_stops_its_tasks_even_if_no_other_node_can_take_them():
     world = cluster(replicas=2)
     drain(world)
     after(world, 15)
@@ -497,7 +497,7 @@ def test_a_drain_says_why_it_keeps_a_task_and_an_override_ends_that():
     assert world.running() == []
 
 
-def test_no_override_is_advised_for_a_task_that_its_successor_will_relieve():
+def test_no_budget_override_is_advised_while_a_start_first_successor_may_still_come_up():
     world = cluster(update=START_FIRST, labels={MIN_AVAILABLE.name: "1"})
     assert "service override" in waiting(world)[0]  # there is no other node
     world.nodes(a_node("n1"))

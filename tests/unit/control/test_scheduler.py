@@ -105,7 +105,7 @@ def test_a_node_where_the_service_keeps_failing_comes_last():
 
 
 @pytest.mark.parametrize("count", [3, 12])
-def test_the_only_node_that_has_an_image_gets_its_turn_although_it_is_the_busiest(count):
+def test_the_scheduler_tries_the_only_node_that_has_an_image_although_it_is_the_busiest(count):
     world = world_with(a_node("home"))
     world.service(a_service("other", replicas=3))
     world.run()

@@ -99,7 +99,7 @@ def test_a_task_that_may_have_started_unreported_is_waited_for(is_updated):
     assert len(started_in_slot(world, first)) == 1
 
 
-def test_an_update_does_not_wait_for_a_successor_that_was_only_held():
+def test_an_update_does_not_wait_for_a_stalled_node_whose_successor_was_never_started():
     world, first = start()
     node = world.store.node(first.node_id)
     world.nodes(replace(node, spec=replace(node.spec, availability=Availability.PAUSE)))

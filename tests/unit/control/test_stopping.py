@@ -176,7 +176,7 @@ def test_a_start_does_not_repeat_work_that_has_ended(world, service):
     assert list(world.store.tasks_of_service("web")) == [task]
 
 
-def test_a_job_goes_on_with_its_open_slots(world):
+def test_a_job_that_is_stopped_and_started_runs_only_its_unfinished_slots(world):
     create(world, a_job(total=2, at_a_time=2))
     first, second = world.wanted()
     world.report(first.id, TaskState.COMPLETE)
@@ -286,7 +286,7 @@ def test_a_paused_update_comes_back_with_the_version_that_worked(world):
     assert "update-paused/name-web" in problems(world)
 
 
-def test_a_release_goes_on_in_its_step():
+def test_a_canary_release_that_is_stopped_and_started_continues_in_the_same_step():
     world = Releasing("50%:manual,100%", replicas=2).deploy()
     stop(world)
     assert world.running() == []

@@ -29,7 +29,7 @@ def test_a_time_has_the_readers_zone_and_its_day_unless_that_is_today(seconds, t
 @pytest.mark.parametrize(
     ("seconds", "text"), [(298, "in 5 minutes"), (40, "in 40 seconds"), (0, ""), (-5, "")]
 )
-def test_a_deadline_says_how_long_it_is_away(seconds, text):
+def test_a_deadline_is_shown_with_the_time_that_is_left(seconds, text):
     assert time_left(NEW_YORK, ago(-seconds)) == text
 
 

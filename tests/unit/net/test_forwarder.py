@@ -632,7 +632,7 @@ async def test_a_refused_first_load_is_a_fault_until_a_load_succeeds(
     assert faults(rig.forwarder) == {}
 
 
-async def test_rules_that_are_accepted_but_never_held_are_a_fault_without_any_announcement(
+async def test_rules_that_the_kernel_accepts_but_does_not_keep_are_found_and_reported_as_a_fault(
     rig, rules_hold, nursery, autojump_clock
 ):
     rules_hold.is_on = False

@@ -108,7 +108,7 @@ async def test_a_survivor_refuses_while_a_manager_answers_that_the_backup_does_n
 
 
 @scenario()
-async def test_a_manager_takes_a_backup_only_if_it_has_no_state_to_lose(manager):
+async def test_a_halted_manager_accepts_a_restore_only_if_it_has_no_state_to_lose(manager):
     state = backup_of(manager)
     await halt(manager, "it was rolled back", halted_without_state=False)
     assert "a restore would delete" in (await restore(manager, state, Force=True)).body

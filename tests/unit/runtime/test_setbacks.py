@@ -8,7 +8,7 @@ from swarmlet.runtime.setbacks import MAX_GAP, RETURNS, Setbacks
 @pytest.mark.parametrize(
     ("attempts", "pause", "lasts"), [(1, 600, False), (2, 60, False), (9, 1, False), (3, 5, True)]
 )
-async def test_a_failure_lasts_only_after_several_attempts_and_some_time(
+async def test_a_failure_counts_as_lasting_only_after_several_attempts_and_some_time(
     autojump_clock, attempts, pause, lasts
 ):
     setbacks = Setbacks()

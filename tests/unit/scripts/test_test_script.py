@@ -125,7 +125,7 @@ def test_the_real_tier_imports_no_module_without_its_mark(checkout):
     assert "unit real" in passed(run_script(checkout, "--real", user=0))
 
 
-def test_a_test_that_the_real_tier_would_overlook_runs_in_the_first(checkout):
+def test_a_marked_test_that_the_real_tier_would_not_collect_runs_in_the_first_tier(checkout):
     (checkout / "tests/unit/test_imported.py").write_text("from test_unit import test_real")
     assert "imported real" in passed(run_script(checkout))
 

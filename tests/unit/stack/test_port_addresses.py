@@ -70,7 +70,7 @@ def test_each_port_is_published_at_its_own_addresses(ports, expected):
     assert _addresses(ports) == expected
 
 
-def test_the_files_own_label_holds_for_the_ports_without_an_address():
+def test_an_address_label_in_the_file_applies_to_the_ports_without_an_address():
     labels = f"deploy: {{labels: {{{ADDRESS}: 10.0.0.1}}}}"
     [spec] = stack_of(_stack(["80:80", "127.0.0.1:81:81"], labels)).services
     assert spec["Labels"][ADDRESS] == "10.0.0.1,81/tcp=127.0.0.1"

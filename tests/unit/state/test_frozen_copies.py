@@ -29,7 +29,7 @@ def test_a_later_field_that_is_set_is_never_lost(level):
     assert restored.volumes.get("data").stale == (stale,)
 
 
-def test_a_sixteenth_field_changes_no_byte_wherever_the_struct_is(monkeypatch):
+def test_adding_a_sixteenth_field_to_a_struct_changes_no_byte_of_an_older_format(monkeypatch):
     def holder(size):
         fields = [(f"field_{number}", int, 0) for number in range(size)]
         inner = msgspec.defstruct("Inner", fields, omit_defaults=True, frozen=True, rename="pascal")

@@ -81,7 +81,7 @@ def test_a_running_task_that_closes_one_of_two_ports_keeps_the_clients_of_the_ot
     assert [look(judge, 80, rule=rule, runs=True).unready for _ in range(2)] == ["", ""]
 
 
-def test_a_task_stands_by_while_another_listens_in_its_place():
+def test_a_task_that_does_not_listen_counts_as_a_standby_while_another_replica_listens():
     judge, rule = new_judge(), replace(RULE, standby_ports=(80,), standby_after=10 * SECOND)
     standby = Serving((), stands_by=True)
     assert look(judge, rule=rule, now=9).unready == DEAF
@@ -145,7 +145,7 @@ def test_a_timeout_of_the_check_is_reported_at_once_although_other_reasons_are_t
     assert judge.verdict(203).cause is TaskCause.UNREADY
 
 
-def test_a_check_that_fails_and_times_out_in_turn_keeps_one_report():
+def test_a_check_that_alternately_fails_and_times_out_does_not_change_the_report():
     judge, verdicts = new_judge(RUNNING, has_check=True), set()
     judge.see_check("no leader", 0)
     for now in range(1, 600):

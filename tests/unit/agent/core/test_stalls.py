@@ -131,7 +131,7 @@ def test_nodes_that_fail_together_are_avoided_together_although_one_had_no_conne
     assert next(filter(None, network.rounds(10, 2))) == {2, 3}
 
 
-def test_a_stalled_node_is_left_to_the_leader_and_is_not_pinged_for_ever():
+def test_pings_of_a_stalled_node_end_when_the_leader_suspects_it_or_the_stall_is_too_long():
     network = near(2, 3)
     network.dead = {2, 3}
     assert network.rounds(3)[-1] == {2, 3}

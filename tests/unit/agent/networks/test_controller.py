@@ -599,7 +599,7 @@ async def test_a_node_without_managers_uses_its_saved_forwarding_records(fake, d
     [(True, 1, BACK), (True, 60, FRONT), (False, 1, FRONT)],
     ids=["restart", "restart without a leader", "boot"],
 )
-async def test_a_restarted_daemon_does_not_take_the_kernel_back_to_its_saved_records(
+async def test_a_restarted_daemon_does_not_apply_saved_records_older_than_the_kernels_rules(
     fake, directory, autojump_clock, *, is_restart, leader_after, first_applied
 ):
     """Its predecessor may have applied later ones, in the half second before it ended."""

@@ -65,7 +65,7 @@ async def test_the_shutdown_is_on_disk_before_a_task_gets_its_signal(fake, direc
 @pytest.mark.parametrize(
     ("condition", "state"), [("none", TaskState.COMPLETE), ("on-failure", TaskState.RUNNING)]
 )
-async def test_only_a_task_that_runs_once_can_finish_before_its_turn(
+async def test_an_exit_during_a_host_shutdown_counts_as_completion_only_for_a_task_that_runs_once(
     fake, directory, condition, state
 ):
     first, later = task(), with_condition(task(mounts=VOLUME), condition)

@@ -103,7 +103,7 @@ def test_a_database_that_no_program_has_written_to_changes_with_its_journal(volu
         assert files_in(volume) == files
 
 
-def test_a_folder_that_a_program_has_deleted_stays_away(volume):
+def test_a_folder_that_a_program_has_deleted_is_not_created_again(volume):
     place(volume, {"install": {"a": "1"}})
     shutil.rmtree(volume / "install")
     assert not place(volume, {"install": {"a": "1"}})
@@ -112,7 +112,9 @@ def test_a_folder_that_a_program_has_deleted_stays_away(volume):
 
 
 @pytest.mark.parametrize("in_use", [False, True])
-def test_a_file_that_the_user_copies_in_ends_the_conflict_and_is_replaced_again(volume, in_use):
+def test_a_conflict_ends_when_the_user_copies_the_new_file_in_and_later_versions_apply(
+    volume, in_use
+):
     place(volume, {"a": "1"})
     change(volume / "a")
     assert place(volume, {"a": "2"})
@@ -156,7 +158,7 @@ def test_a_fresh_volume_gets_its_owner_also_if_a_subpath_came_first(volume):
     assert details(volume) == (33, 0o750)
 
 
-def test_files_that_were_there_before_any_archive_are_data(volume):
+def test_files_that_were_in_the_volume_before_any_archive_are_never_replaced_or_removed(volume):
     change(volume / "a")
     assert place(volume, {"a": "1", "b": "1"}) == ["a"]
     assert not place(volume, {})
@@ -189,7 +191,9 @@ def test_a_task_gets_its_own_version_of_the_files_if_no_other_task_uses_the_volu
     assert files_in(volume) == {"a": "1"}
 
 
-def test_a_restored_backup_has_its_record_and_gets_the_present_files(volume, tmp_path):
+def test_a_restored_volume_still_knows_its_placed_files_and_gets_their_new_versions(
+    volume, tmp_path
+):
     place(volume, {"a": "1", "b": "1"})
     change(volume / "b")
     subprocess.run(["cp", "--archive", volume, tmp_path / "restored"], check=True)
@@ -197,7 +201,7 @@ def test_a_restored_backup_has_its_record_and_gets_the_present_files(volume, tmp
     assert files_in(tmp_path / "restored") == {"a": "2", "b": "data"}
 
 
-def test_a_crash_halfway_is_made_good_by_the_next_start(volume, monkeypatch):
+def test_placing_that_was_interrupted_is_completed_at_the_next_start(volume, monkeypatch):
     place(volume, {"a": "1", "b": "1"})
     rename = os.rename
 

@@ -566,7 +566,7 @@ async def test_a_deployer_restores_a_removed_volume_from_the_clusters_backups(sh
     assert (await shop.ok("POST", "/swarmlet/volumes/shop_data/restore", body))["ID"]
 
 
-async def test_a_worker_takes_a_deployers_backup_whose_volume_has_no_node(shop, asked):
+async def test_a_deployers_restore_into_a_new_volume_goes_to_a_worker(shop, asked):
     worker = replace(current_node("w9"), status=NodeStatus(state=NodeState.READY, since=0))
     shop.backend.store.put_node(worker)
     await shop.ok("POST", "/swarmlet/volumes/shop_data/restore", {"Name": "shop_old"})

@@ -113,7 +113,9 @@ async def test_patterns_are_refused_while_a_manager_is_older(previews, api):
 
 
 @pytest.mark.parametrize("suffix", ["1_x", "A"])
-async def test_no_stack_can_share_names_of_volumes_or_images_with_a_pattern(previews, api, suffix):
+async def test_a_stack_whose_volume_or_image_names_would_overlap_with_a_pattern_is_refused(
+    previews, api, suffix
+):
     assert "overlaps" in (await create(api, "deployer", f"pr-{suffix}", name="new")).message
     spec = shop_json("other", labels={STACK_LABEL: f"pr-{suffix}"})
     assert "overlaps" in (await ask(api, "POST", "/services/create", spec)).message
@@ -201,7 +203,7 @@ async def test_a_branch_keeps_its_host_name_until_it_is_removed(previews):
     assert "another stack has" in await previews.refused("pr-1", route("demo.pv.test", "/api"))
 
 
-async def test_a_removed_branch_keeps_its_place_for_backups(previews):
+async def test_no_other_branch_can_take_the_backup_location_of_a_removed_branch(previews):
     await previews.grant("pr-*", backup="/srv")
     spec = shop_spec("pr-1_db", labels={STACK_LABEL: "pr-1", "swarmlet.backup.to": "/srv/one"})
     previews.backend.apply(PutService(service=Service(id="db", spec=spec), expect=0))
@@ -220,7 +222,9 @@ async def test_a_branch_cannot_take_a_host_name_that_another_stack_had_or_was_gr
 
 
 @pytest.mark.parametrize("granted", ["*.a.pv.test", "*.pv.test"])
-async def test_a_stack_keeps_its_name_below_a_later_wildcard_route(previews, granted):
+async def test_a_stack_keeps_its_host_name_when_another_later_adds_a_wildcard_route_above_it(
+    previews, granted
+):
     await previews.grant("shop", host=granted)
     await previews.deploy("shop", route("shop.a.pv.test"), by=SHOP)
     await previews.deploy("blog", route("*.a.pv.test"), by=LOCAL_ADMIN)
@@ -285,7 +289,9 @@ async def test_two_branches_at_once_cannot_both_take_the_rest_of_the_quota(previ
     assert "--cpus 2" in await previews.refused("pr-1")
 
 
-async def test_a_write_succeeds_although_many_other_branches_come_first(previews, monkeypatch):
+async def test_a_write_is_retried_until_it_succeeds_while_other_branches_change_the_shared_quota(
+    previews, monkeypatch
+):
     await previews.grant("pr-*", cpus="100")
     rivals = [f"pr-rival-{number}" for number in range(15)]
     propose = previews.backend.propose

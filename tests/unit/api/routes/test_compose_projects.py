@@ -82,7 +82,7 @@ async def refusal(api, spec, imported=""):
         (service("trial", bind("/srv/files", "/other")), False),
     ],
 )
-async def test_the_data_of_a_running_or_stopped_project_is_not_taken(
+async def test_a_stack_may_not_take_the_data_of_a_running_or_stopped_compose_project(
     api, node, state, spec, is_refused
 ):
     node["containers"] = [container(state)]

@@ -152,7 +152,7 @@ async def test_an_old_clients_volume_prune_goes_to_the_engine(api, engine):
 
 
 @pytest.mark.parametrize("trouble", ["locked", "damaged record"])
-async def test_a_node_that_cannot_tell_its_managed_volumes_spares_those_with_a_stamp(
+async def test_a_node_without_its_list_of_managed_volumes_does_not_prune_stamped_volumes(
     api, engine, backend, tmp_path, trouble
 ):
     if trouble == "locked":

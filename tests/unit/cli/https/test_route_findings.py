@@ -30,5 +30,5 @@ WORKING = RouteReport(
         ({"serving_nodes": (), "problems": ("no node serves it",)}, "note"),
     ],
 )
-def test_a_faulty_route_gets_only_a_note(changes, result):
+def test_doctor_reports_a_faulty_route_only_as_a_note(changes, result):
     assert _route_finding(msgspec.structs.replace(WORKING, **changes)).result == result

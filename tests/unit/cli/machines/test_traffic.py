@@ -27,7 +27,9 @@ def test_in_a_large_cluster_each_node_is_checked_against_only_a_few_others_in_bo
 
 
 @pytest.mark.parametrize(("answer", "failure"), [(b"b", ""), (b"c", "wrong answer")])
-def test_only_the_whole_answer_of_the_right_task_counts(monkeypatch, answer, failure):
+def test_the_traffic_check_passes_only_on_the_complete_answer_of_the_expected_task(
+    monkeypatch, answer, failure
+):
     monkeypatch.setattr(remote, "_HOST_ADDRESS", "127.0.0.1")
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]

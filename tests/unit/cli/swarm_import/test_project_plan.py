@@ -124,7 +124,7 @@ def test_the_anonymous_volume_of_a_job_gets_the_slot_0():
     assert moves(result) == [(ANONYMOUS, "x", "state-0", True)]
 
 
-def test_data_goes_to_the_projects_machine_or_the_chosen_node_or_that_with_most_room():
+def test_data_goes_to_the_chosen_node_else_the_projects_machine_else_the_one_with_most_room():
     same = DATA | {"identity": [1]}
     new = {"x": MachineFacts(volumes={"data": same}, free=10), "y": MachineFacts(free=1000)}
     given = (spec(VOLUME), container("db", VOLUME))
@@ -161,7 +161,7 @@ def test_the_import_is_refused_if_a_container_that_is_not_imported_writes_to_the
     assert "the container shop-cron-1 writes to it" in refusals(result)
 
 
-def test_services_stay_with_an_absolute_path_that_they_only_read():
+def test_a_read_only_absolute_path_is_copied_and_ties_its_service_to_that_node():
     media = {"Type": "bind", "Source": "/srv/media", "Target": "/media", "ReadOnly": True}
     facts = {"paths": {"/srv/media": DATA}}
     result = plan(spec(Mounts=[media]), container("db", ("/srv/media", "/media")), old=facts)
@@ -175,7 +175,7 @@ def test_an_external_volume_on_a_file_server_is_defined_on_each_node_and_not_cop
     assert [body["DriverOpts"] for body in result.definitions.values()] == [NFS["Options"]] * 2
 
 
-def test_data_that_the_files_have_no_place_for_is_named():
+def test_data_that_the_compose_files_no_longer_mount_is_reported():
     unused = DATA | {"Labels": {"com.docker.compose.project": "shop"}}
     volumes = {ANONYMOUS: DATA, "shop_old": unused, "foreign": DATA}
     result = plan(spec(), container("db", (ANONYMOUS, "/db")), old={"volumes": volumes})
@@ -202,7 +202,7 @@ def test_a_stack_of_the_projects_name_is_not_deployed_over():
     assert "stack rm shop" in refusals(plan(spec(), container(), survey={"cluster": cluster}))
 
 
-def test_a_container_is_known_by_its_own_name_and_its_state_before_the_import():
+def test_a_container_that_the_import_has_renamed_and_stopped_keeps_its_earlier_name_and_state():
     stopped = details(runs=False) | {"Name": "/shop-db-1.imported"}
     parsed = ProjectContainer.parse(stopped, {"shop-db-1": ContainerBefore(runs=True)})
     assert (parsed.name, parsed.before.runs, parsed.runs_now) == ("shop-db-1", True, False)

@@ -63,7 +63,7 @@ async def send_half(connection):
         await client.serve(work)
 
 
-def test_a_download_that_is_cut_does_not_look_whole(api, tmp_path):
+def test_a_forwarded_connection_that_breaks_is_reset_and_not_closed_cleanly(api, tmp_path):
     talk = Upgraded(lambda connection: trio.run(send_half, connection.dup()))
     api.on("POST /swarmlet/services/db/forward", talk)
     program = [sys.executable, "-m", "swarmlet", "-H", f"unix://{tmp_path}/api.sock"]

@@ -67,7 +67,7 @@ def test_a_stream_that_breaks_off_removes_nothing(lent):
     assert (here / "old").exists()
 
 
-def test_other_content_of_the_same_size_and_time_comes_back(lent):
+def test_a_changed_file_is_copied_back_although_its_size_and_time_are_the_same(lent):
     loan, here, there = lent
     untouched = (here / "notes").stat().st_mtime_ns
     time = (there / "old").stat().st_mtime

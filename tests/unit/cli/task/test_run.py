@@ -71,7 +71,7 @@ def test_an_option_of_run_after_the_service_is_refused(cli, api, words, is_refus
 
 
 @pytest.mark.parametrize("line", ["run --help", "run --interactive=false db", "compose run --help"])
-def test_a_script_is_told_how_to_keep_its_input(cli, line):
+def test_a_script_is_advised_to_redirect_stdin_from_dev_null(cli, line):
     done = cli(*line.split())
     assert "</dev/null" in done.out + done.err
 

@@ -165,7 +165,7 @@ def test_a_volume_that_a_backup_has_stamped_is_kept_from_docker_volume_rm(world)
     assert world.group().protected
 
 
-def test_a_series_of_backups_begins_anew_with_the_clusters_repository(world):
+def test_the_last_backup_record_is_not_used_once_the_clusters_repository_is_replaced(world):
     deploy(world)
     record = BackupRecord(repository="/place/volumes", repository_id="v")
     change_group(world, backups=(record,))
@@ -225,7 +225,7 @@ def test_a_cluster_from_before_the_default_policy_is_told_to_turn_it_on(world):
     assert line.endswith("swarmlet update --default-volume-policy move")
 
 
-def test_an_anchor_alone_gets_no_backups(world):
+def test_a_group_with_only_an_anchor_volume_gets_no_backups(world):
     deploy(world, "web", "srv.anchor", volumes_policy="stay")
     wait(world, HOUR)
     assert world.backups == []

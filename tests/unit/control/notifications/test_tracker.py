@@ -229,7 +229,7 @@ def test_short_returns_of_a_problem_do_not_put_off_the_message_about_its_end(wor
     assert messages == [UP]
 
 
-def test_a_replica_that_starts_slowly_does_not_continue_a_problem_that_has_gone(world):
+def test_a_slowly_starting_new_replica_does_not_keep_a_resolved_problem_open(world):
     world.service(a_service(replicas=1))
     world.run()
     for unready in ("it is busy", "", "it is busy", ""):

@@ -144,7 +144,7 @@ def test_a_job_whose_task_never_runs_is_listed(world, state):
     assert problem.reason.startswith(f"it is still {state.api_name}")
 
 
-def test_a_task_that_waits_for_its_restart_delay_does_not_hang(world):
+def test_a_task_that_waits_for_its_restart_delay_is_not_reported_as_hanging(world):
     world.service(a_job(restart=RestartPolicy(condition="on-failure", delay=7200 * SECOND)))
     world.run()
     world.report(world.running()[0].id, TaskState.FAILED, err="exit 1")

@@ -216,7 +216,7 @@ def test_no_copy_is_advised_that_no_node_could_take():
     ],
     ids=["constraint", "anchor"],
 )
-def test_a_service_is_not_advised_away_from_the_folders_of_its_node(node, mount):
+def test_no_second_copy_is_advised_for_a_service_that_needs_folders_of_its_node(node, mount):
     world = cluster()
     data = Mount(type="volume", source="data", target="/d")
     deploy(world, mounting(service("db", on=node, volumes_policy="stay"), data, mount))
@@ -246,7 +246,7 @@ def test_a_volume_whose_node_is_down_is_a_problem_and_no_risk_of_its_disk():
     assert "one-disk" not in risks(world)
 
 
-def test_a_volume_is_at_risk_while_its_service_rests_but_not_after_its_removal():
+def test_a_volume_is_at_risk_while_its_service_is_scaled_to_zero_but_not_after_its_removal():
     world, _ = with_database()
     deploy(world, service("db", replicas=0))
     assert "volume data" in risks(world)["one-disk"].title

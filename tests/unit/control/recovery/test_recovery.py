@@ -64,7 +64,7 @@ def test_nothing_runs_until_all_machines_have_joined():
     assert {task.node_id for task in world.running("web")} == {"x", "y"}
 
 
-def test_a_stack_waits_for_its_own_data_and_for_no_other():
+def test_a_stack_waits_for_the_restore_of_its_own_volumes_only():
     db = changed(with_volumes("db", "data"), stack="shop")
     web = changed(a_service("web"), stack="shop")
     world = backed_up(db, web, changed(a_service("blog"), stack="blog"))
@@ -208,14 +208,14 @@ def test_a_service_that_had_no_data_to_lose_starts(service):
     assert (world.runs(), world.chores()) == ({"db"}, [])
 
 
-def test_a_service_that_was_scaled_up_does_not_get_its_old_data_on_one_node():
+def test_a_service_that_was_scaled_up_since_its_backup_stays_stopped():
     world = backed_up()
     world.deploy(with_volumes("db", "data", replicas=3))
     world.recover()
     assert not world.runs()
 
 
-def test_a_service_with_its_own_volume_of_that_name_does_not_get_the_data_of_the_other():
+def test_a_service_with_a_separate_volume_of_the_same_name_does_not_get_anothers_backup():
     first = changed(with_volumes("db", "data"), constraints=("node.labels.disk!=slow",))
     world = LostCluster()
     world.nodes(a_node("n2", labels={"disk": "slow"}))
@@ -348,7 +348,7 @@ def test_a_second_recovery_restores_the_volumes_that_the_first_has_not_restored(
     assert (world.runs(), world.data()) == ({"db"}, {"z": (0,)})
 
 
-def test_no_backup_is_overdue_and_no_work_of_the_lost_nodes_raises_an_alarm():
+def test_a_recovery_starts_no_overdue_backup_and_reports_no_failure_of_the_lost_nodes_work():
     world = backed_up()
     world.hanging.add(OperationKind.BACKUP)
     world.back_up()
@@ -359,7 +359,7 @@ def test_no_backup_is_overdue_and_no_work_of_the_lost_nodes_raises_an_alarm():
     assert not any(result.failures for result in world.group().results)
 
 
-def test_the_backups_in_a_copy_of_the_bucket_stay_those_of_their_volumes():
+def test_a_recovery_from_a_copy_of_the_bucket_points_the_backup_records_at_that_copy():
     world = backed_up()
     world.saved = [("/copy/volumes", at) for _, at in world.saved]
     world.lose_all(place=replace(PLACE, place="/copy"))
@@ -428,7 +428,7 @@ def test_a_machine_with_a_lost_nodes_name_takes_its_place():
     assert world.store.node("x").spec.labels == {}
 
 
-def test_volumes_stay_together_and_apart_as_they_were():
+def test_volumes_that_shared_a_node_share_one_again_and_the_others_stay_apart():
     world = LostCluster()
     for name, node in (("a", "n1"), ("b", "n2"), ("c", "n1"), ("d", "n3")):
         world.disks[node].volumes[name] = (name,)

@@ -449,7 +449,7 @@ def test_a_query_names_no_task_that_does_not_serve():
     assert [task.id in query for task in (unready, *serving)] == [False, True, True]
 
 
-def test_a_step_needs_no_clients_if_their_errors_are_not_judged():
+def test_a_release_step_does_not_wait_for_clients_if_any_error_rate_is_allowed():
     world = Releasing("10%:5s,100%", labels={MAX_ERRORS.name: "100%"}).deploy()
     world.traffic[OLD] = TaskTraffic(open=1)
     world.tick(10)

@@ -374,7 +374,7 @@ def test_the_state_is_saved_after_the_volumes(world):
     assert timing.is_requested(world.store)
 
 
-def test_a_backup_that_began_before_a_request_does_not_answer_it(world):
+def test_a_backup_that_began_before_a_request_does_not_satisfy_that_request(world):
     world.hanging = {Kind.BACKUP}
     ask(world, Kind.BACKUP)
     back_up_all(world)

@@ -95,7 +95,7 @@ def test_no_copy_pauses_a_database_whose_data_is_not_found_yet():
     assert problems(world) == ""
 
 
-def test_a_complete_copy_takes_over_after_three_seconds_in_the_same_history_and_loses_nothing():
+def test_a_complete_copy_takes_over_after_three_seconds_without_losing_a_commit():
     world = protected()
     series = world.group().database.series
     wait(world, 590)
@@ -259,7 +259,7 @@ def test_commits_of_a_stopped_service_wait_for_nobody():
 
 
 @pytest.mark.parametrize("how", ["label", "service"])
-def test_the_record_stays_until_the_node_has_removed_the_settings(how):
+def test_a_databases_record_stays_until_its_node_has_removed_swarmlets_settings(how):
     world = protected()
     if how == "label":
         world.service(with_volumes("web", "data", volumes_copies="2"))
@@ -312,7 +312,7 @@ def test_a_database_with_backup_pause_false_is_backed_up_in_backup_mode():
     assert request.backup.pause  # for a task that starts after the node has found none
 
 
-def test_a_gap_in_the_saved_log_is_a_problem_until_the_backup_that_it_causes():
+def test_a_gap_in_the_saved_log_triggers_a_backup_and_is_a_problem_until_that_ends():
     world = protected(**BACKUPS)
     latest = order(world).log_place.backup_id
     world.hanging.add(OperationKind.BACKUP)

@@ -136,7 +136,9 @@ def test_without_the_default_start_first_is_said_to_make_two_writers(policy, is_
         ({"volumes_copies": "2"}, "stay"),
     ],
 )
-def test_the_default_is_for_one_replica_that_writes_and_has_no_settings(how, policy):
+def test_the_default_policy_applies_to_a_single_writing_replica_without_volume_settings(
+    how, policy
+):
     assert volumes.policy_of(cluster().store, service("db", **how)) == policy
 
 
@@ -272,7 +274,7 @@ def test_a_move_that_fails_leaves_the_task_running_on_the_drained_node():
     assert "refused" in problems(world)
 
 
-def test_the_default_asks_nothing_of_a_node_until_data_must_move():
+def test_the_default_policy_does_not_stamp_a_volume_before_it_has_to_move():
     world, home = with_database()
     assert not world.group().protected
     assert not world.disks[home].stamps
@@ -331,7 +333,7 @@ def test_scaling_down_keeps_the_replica_with_the_first_data_even_while_it_restar
     assert nodes_of(world, "db") == [home]
 
 
-def test_a_service_that_began_with_three_replicas_is_kept_where_its_last_one_runs():
+def test_a_service_scaled_from_three_replicas_to_one_is_tied_to_the_node_of_that_one():
     world = cluster()
     deploy(world, service("db", replicas=3))
     assert not world.store.volumes
@@ -494,7 +496,7 @@ def test_two_services_that_constraints_keep_apart_each_get_their_own_volume(is_a
     assert problems(world) == ""
 
 
-def test_parted_services_keep_their_own_data_whichever_is_deployed_again_first():
+def test_services_on_separate_nodes_keep_their_own_data_whichever_is_deployed_again_first():
     world = cluster()
     deploy(world, service("db", on="n1"))
     deploy(world, service("web", on="n2"))
@@ -664,7 +666,7 @@ def test_an_empty_volume_is_not_moved_over_data_that_was_left_behind():
     assert world.disks[home].volumes["data"] == (0,)
 
 
-def test_the_setting_none_releases_a_service_that_waits():
+def test_turning_the_default_policy_off_lets_a_service_with_a_lost_node_start_elsewhere():
     world, home = with_database()
     lose(world, home)
     choose(world, "none")

@@ -178,7 +178,7 @@ def test_a_task_returns_to_the_data_of_its_sidecar():
     assert nodes_by_slot(world) == first
 
 
-def test_another_service_is_not_drawn_to_a_volume_that_is_in_use():
+def test_a_new_service_does_not_prefer_the_node_where_another_uses_a_volume_of_that_name():
     world = crowded(database())
     world.service(with_volumes("second", "data"))
     world.rest()
@@ -253,7 +253,7 @@ def test_data_that_a_drain_leaves_behind_is_listed_with_its_cause_and_the_ways_o
     assert "swarmlet volume rm --node host-n1 data" in problem.advice
 
 
-def test_the_problem_outlasts_the_cause_the_history_and_the_service():
+def test_left_data_is_still_reported_after_crashes_scaling_to_zero_and_a_new_deployment():
     world, node_id = stranded()
     crash(world)
     change(world, database(replicas=0))
@@ -317,7 +317,7 @@ def test_the_problem_ends_with_the_volume_or_its_node():
     ],
     ids=["has-files", "not-asked", "empty", "removed", "shared-storage"],
 )
-def test_only_a_nodes_answer_shows_that_nothing_is_left(listings, is_gone):
+def test_left_data_is_forgotten_only_when_its_node_confirms_that_it_is_gone(listings, is_gone):
     world, _ = stranded()
     command = left_data.note_gone(left_data.find(world.store, "data"), listings)
     assert command == (NoteVolumeData(name="data", gone_from=("n1",)) if is_gone else None)

@@ -158,7 +158,7 @@ def test_a_copy_on_a_down_node_is_replaced_only_when_it_has_missed_a_round():
     assert [copy.node_id for copy in world.group().copies] == ["n3"]
 
 
-def test_the_last_copy_does_not_wait_for_the_backoff_of_earlier_copies():
+def test_the_final_copy_after_a_scale_to_zero_ignores_the_backoff_of_earlier_failures():
     world = deployed(**COPIES)
     change_group(world, results=(failure(Kind.COPY, "n2", world.now, failures=9),))
     world.service(with_volumes("web", "data", replicas=0, **COPIES))

@@ -56,7 +56,7 @@ def test_a_volume_that_a_restore_left_alone_need_not_have_the_new_stamp():
 
 
 @pytest.mark.parametrize(("reported", "recorded"), [(30, 30), (10, 20), (0, 0)])
-def test_a_stamp_only_rises_unless_an_older_node_reports_none(reported, recorded):
+def test_the_recorded_stamp_never_falls_unless_an_older_node_reports_none(reported, recorded):
     assert after(operation(Kind.BACKUP, "n1"), stamp=reported).stamp == recorded
 
 

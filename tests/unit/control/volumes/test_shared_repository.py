@@ -72,7 +72,7 @@ def test_restores_take_turns_while_a_manager_has_format_9(world, monkeypatch):
         finish(world, name)
 
 
-def test_a_backup_waits_for_the_last_reader(world):
+def test_a_backup_waits_until_all_readers_of_its_repository_have_ended(world):
     ask(world, "a", Kind.RESTORE)
     ask(world, "b", Kind.VERIFY)
     ask(world, "c", Kind.BACKUP)

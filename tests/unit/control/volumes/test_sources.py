@@ -142,7 +142,9 @@ def test_a_backup_that_is_gone_is_not_named_and_one_that_cannot_be_read_says_so(
 
 
 @pytest.mark.parametrize(("new_since", "chosen"), [({"data": 5}, "new"), ({}, "earlier")])
-def test_the_command_has_an_id_if_the_latest_backup_is_of_a_new_volume(new_since, chosen):
+def test_the_advised_restore_names_a_backup_id_if_the_latest_backup_is_of_a_new_volume(
+    new_since, chosen
+):
     world = backed_up()
     lose(world)
     change_group(world, new_since=new_since)

@@ -75,7 +75,7 @@ def test_a_volume_that_was_restored_before_the_first_deployment_is_the_stacks(wo
     ]
 
 
-def test_a_stack_has_its_writable_folders_and_its_own_backups(world):
+def test_the_data_of_a_stack_lists_its_writable_folders_and_only_its_own_backups(world):
     for name in ("shop_data", "bank_data"):
         record = BackupRecord(repository=f"/{name}")
         world.ok(operations.write(VolumeGroup(names=(name,), primary="n1", backups=(record,))))

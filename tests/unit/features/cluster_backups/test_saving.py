@@ -170,7 +170,7 @@ async def cluster(tmp_path, nursery):
     return cluster
 
 
-async def test_the_admins_password_opens_both_repositories_and_that_of_nodes_only_one(cluster):
+async def test_the_admins_password_opens_both_repositories_and_the_nodes_password_only_one(cluster):
     assert (await cluster.enable()).password == ""
     settings = cluster.view.cluster_backups
 

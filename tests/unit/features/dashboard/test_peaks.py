@@ -84,7 +84,7 @@ async def test_the_kernels_peak_at_the_first_sample_counts_only_for_a_new_task(b
 
 
 @pytest.mark.parametrize(("before", "after"), [(0, 900), (900, 0)], ids=["grows", "is-dropped"])
-def test_the_page_cache_is_no_spike(before, after):
+def test_the_page_cache_does_not_count_towards_a_memory_peak(before, after):
     old = UsageCounters(at=0, memory=100, page_cache=before, memory_peak=950)
     new = UsageCounters(at=1, memory=100, page_cache=after, memory_peak=1000)
     assert most_memory_between(old, new) == 100

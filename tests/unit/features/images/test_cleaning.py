@@ -89,7 +89,7 @@ async def node(tmp_path, nursery):
     return Node(tmp_path / "pulled.json", nursery)
 
 
-async def test_a_hundred_releases_leave_the_recent_images(node, tmp_path):
+async def test_after_a_hundred_releases_the_engine_has_only_the_five_latest_images(node, tmp_path):
     for number in range(1, 101):
         await node.release(pinned(number))
     assert node.engine.numbers == [96, 97, 98, 99, 100]

@@ -48,7 +48,7 @@ async def test_the_list_is_stale_without_the_leaders_report_or_a_quorum(api, bac
     assert (await ask(api, "GET", "/swarmlet/problems")).headers["swarmlet-stale"] == "no leader"
 
 
-async def test_an_acceptance_outlasts_a_client_that_sends_the_spec_without_labels(api):
+async def test_an_accepted_risk_stays_accepted_when_a_client_sends_the_spec_without_labels(api):
     async def accepted_after(labels):
         swarm = (await ask(api, "GET", "/swarm")).json
         path = f"/swarm/update?version={swarm['Version']['Index']}"

@@ -10,7 +10,7 @@ from swarmlet.features.volumes.node import files
 from swarmlet.model.recovery import RecoveryRequest
 
 
-async def test_no_older_state_is_taken_in_silence_if_the_latest_cannot_be_listed(monkeypatch):
+async def test_a_recovery_refuses_to_use_an_older_state_if_the_latest_cannot_be_listed(monkeypatch):
     async def restic(_program, command, *_, **options):
         assert command == "snapshots", "no state may be read"
         options["warn"]("could not load snapshot bbbbbbbb: invalid data returned\n")

@@ -163,7 +163,7 @@ async def test_reading_a_file_of_a_recreated_volume_needs_the_id_of_a_backup(clu
 
 
 @pytest.mark.parametrize("path", ["out/secret", "out/.", "../../../outside/secret", "a/../.."])
-async def test_no_path_of_a_backup_leads_to_the_files_of_the_node(cluster, tmp_path, path):
+async def test_no_path_in_a_backup_can_be_used_to_read_files_of_the_node(cluster, tmp_path, path):
     put(tmp_path / "outside/secret", "of the node")
     archive = tmp_path / "backup.tar"
     archive.write_bytes(tar_of({"data/_data/out": (str(tmp_path / "outside"),)}))

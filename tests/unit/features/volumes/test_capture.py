@@ -116,7 +116,9 @@ async def test_a_volume_that_is_larger_than_the_free_space_is_backed_up(node, ta
     assert (restored / "cold").read_text() == "cold" * (1 << 20)
 
 
-async def test_a_volume_that_nothing_writes_needs_no_pause_and_no_room(node, task, monkeypatch):
+async def test_the_backup_of_a_volume_that_nothing_writes_needs_no_pause_and_no_free_space(
+    node, task, monkeypatch
+):
     task.write = lambda: None
     leave_room(monkeypatch, -files.RESERVE)
     assert ((await node.back_up()).pause, task.pauses) == (0, 0)

@@ -201,7 +201,7 @@ async def test_a_backup_command_whose_pipe_can_hide_a_failure_gets_a_warning(nod
 
 
 @usual_images
-async def test_a_trap_undoes_the_first_step_of_a_command_that_fails(node):
+async def test_the_exit_trap_of_a_backup_command_runs_when_the_command_fails(node):
     with pytest.raises(FailedPrecondition, match="status 127"):
         await node.back_up("trap 'echo unlock >>log' EXIT; echo lock >log; no_dump | cat")
     assert node.log() == ["lock", "unlock"]

@@ -184,7 +184,9 @@ async def test_the_faults_cover_each_kind_of_request_that_a_backup_makes(rig):
         ([Fault(DENIES, "HEAD"), Fault(CUTS, "LIST", "data")], "it is unknown whether the place"),
     ],
 )
-async def test_no_answer_of_a_store_makes_a_node_create_a_repository_over_one(rig, faults, words):
+async def test_a_node_never_overwrites_an_existing_repository_whatever_the_store_answers(
+    rig, faults, words
+):
     before = {path: path.read_bytes() for path in rig.files()}
     rig.store.requests.clear()
     with rig.failing(*faults), pytest.raises(FailedPrecondition) as failure:

@@ -84,7 +84,7 @@ async def rig(tmp_path, nursery):
     return rig
 
 
-async def test_the_pieces_have_the_log_since_the_backup_without_what_is_left_in_old_files(
+async def test_the_saved_pieces_have_the_log_since_the_backup_without_stale_pages_of_reused_files(
     rig, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(shipper, "_FULL_PIECE", 3 * SIZE)

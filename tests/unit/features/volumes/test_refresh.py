@@ -23,7 +23,7 @@ def sources_into(into, *others, exists=True):
     return refresh.sources_into(group, into, SHOP, "shop_data", SHOP.names)
 
 
-def test_the_volumes_of_a_backup_go_to_those_whose_names_correspond():
+def test_each_volume_of_a_backup_is_restored_into_the_target_with_the_corresponding_name():
     pairs = [("test_data", "shop_data"), ("test_wal", "shop_wal")]
     assert list(sources_into("test_data", "test_cache", "test_wal").items()) == pairs
     assert list(sources_into("test_data", exists=False).items()) == pairs

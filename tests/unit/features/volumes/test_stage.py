@@ -45,7 +45,7 @@ def mtimes(root):
     return {path.relative_to(root): path.lstat().st_mtime_ns for path in [root, *root.rglob("*")]}
 
 
-async def test_a_stage_has_the_links_owners_attributes_and_times_of_its_volume(copy):
+async def test_a_staging_copy_has_the_links_owners_attributes_and_times_of_its_volume(copy):
     fill(copy.source)
     await update(copy)
     change(copy.source)
@@ -118,7 +118,7 @@ async def test_a_file_that_cannot_be_copied_fails_only_the_last_update(copy):
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_a_stage_follows_random_changes(copy, seed):
+async def test_a_staging_copy_equals_its_volume_after_random_changes(copy, seed):
     rng = Random(seed)
 
     def any_path():

@@ -35,7 +35,7 @@ def test_a_word_like_off_or_a_file_name_is_refused_as_a_maintenance_page(text):
 
 
 @pytest.mark.parametrize("text", ["系统维护中", "ปิดปรับปรุง", "Wartungsarbeiten!", "Closed\ntoday"])
-def test_a_maintenance_text_needs_no_space(text):
+def test_a_maintenance_text_without_spaces_is_accepted(text):
     assert MAINTENANCE.parse(text) == text
 
 
@@ -70,7 +70,7 @@ def test_a_malformed_or_circular_redirect_is_refused(text, reason):
         ({"response_headers": "A: noindex, max-snippet: 20"}, "max-snippet is taken as a header"),
     ],
 )
-def test_a_label_that_may_not_do_what_was_meant_is_warned_of(options, reason):
+def test_a_route_label_that_is_probably_a_mistake_gets_a_warning(options, reason):
     ((_, warning),) = GROUP.warnings(routed("web", "a.test", **options).spec)
     assert reason in warning
 

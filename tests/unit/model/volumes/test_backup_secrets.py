@@ -44,7 +44,7 @@ def as_in_0_5(data):
         "#!/bin/sh\nset -a\n  # a note\nRESTIC_PASSWORD=a\nexport RESTIC_PASSWORD",
     ],
 )
-def test_a_password_is_the_one_that_a_shell_gives(line):
+def test_a_password_is_read_exactly_as_a_shell_would_read_it(line):
     script = f'{line}\nprintf %s "$RESTIC_PASSWORD"'
     shell = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=True)
     assert (password_in(line.encode()), doubt_about(line.encode())) == (shell.stdout, "")

@@ -32,7 +32,7 @@ def complaint(text):
         f"s3:https://{ACCOUNT}.eu.r2.cloudflarestorage.com/prod",
     ],
 )
-def test_a_place_that_restic_reads_as_it_is_meant_is_taken_unchanged(place):
+def test_a_correctly_written_place_is_accepted_unchanged(place):
     assert (parse_repository(place), flaw_of(place)) == (place, "")
 
 
@@ -92,7 +92,9 @@ def test_a_bucket_in_the_host_name_gets_the_advice_to_write_it_in_the_path(start
         ("//server/share", "mounted"),
     ],
 )
-def test_a_copied_place_is_refused_with_its_right_form(text, right):
+def test_an_address_copied_from_another_tool_is_refused_with_the_form_that_restic_needs(
+    text, right
+):
     assert re.search(rf"{re.escape(right)}(?![\w/?])", complaint(text))
     assert "s3cret" not in complaint(text)
 

@@ -56,7 +56,7 @@ def test_retention_keeps_the_last_backup_of_each_period(text, positions):
 @pytest.mark.parametrize("keep", ["1", "5", "3d", "2w", "2m", "3,2d", "7d,4w,3m"])
 @pytest.mark.parametrize("times", ["@hourly", "0 3 * * *", "0 3 * * 1"])
 @pytest.mark.parametrize("date", ["2026-03-04T14:10", "2026-05-31T23:30"])
-def test_the_foretold_expiry_is_when_the_schedule_pushes_a_backup_out(keep, times, date):
+def test_the_predicted_expiry_is_when_the_retention_really_removes_the_backup(keep, times, date):
     rule = parse_retention(keep)
     schedule = parse_cron(times)
     made_at = int(dt.datetime.fromisoformat(f"{date}Z").timestamp()) * 10**9
@@ -69,6 +69,6 @@ def test_the_foretold_expiry_is_when_the_schedule_pushes_a_backup_out(keep, time
     assert rule.expires_at(made_at, schedule) == latest
 
 
-def test_no_expiry_is_foretold_without_a_rule_or_for_a_very_long_one():
+def test_no_expiry_is_predicted_without_a_retention_or_for_a_very_long_one():
     assert Retention().expires_at(0, parse_cron("@daily")) == NEVER
     assert Retention(last=10**6).expires_at(0, parse_cron("@daily")) == NEVER

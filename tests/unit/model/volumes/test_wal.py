@@ -8,7 +8,7 @@ NAME = segment_name(3)
 START = 3 * SIZE
 
 
-def test_a_file_that_postgres_has_only_renamed_is_not_written():
+def test_a_segment_that_postgres_has_only_recycled_counts_as_unwritten():
     assert wal.header_of(NAME, segment(3)) == (SYSTEM, START, PAGE)
     for data in (segment(1), bytes(SIZE), b""):
         assert wal.header_of(NAME, data) is None
@@ -25,7 +25,7 @@ def test_a_page_behind_a_hole_counts_so_that_a_replay_cannot_hide_the_hole():
     assert wal.end_of(NAME, data).position == START + 2 * PAGE
 
 
-def test_a_replay_need_not_reach_into_a_record_whose_end_is_missing():
+def test_the_end_of_a_segment_leaves_out_an_unfinished_last_record():
     unfinished = page(START + 2 * PAGE, b"x" * (PAGE - 24), continued=5000)
     data = page(START) + page(START + PAGE, b"end of one" + bytes(6) + b"next", 10) + unfinished
     assert wal.end_of(NAME, data) == (3 * PAGE, START + PAGE + 24 + 16)

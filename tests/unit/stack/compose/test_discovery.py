@@ -35,7 +35,7 @@ def in_shop(*names: str) -> dict[str, str]:
     return {f"/srv/shop/{name}": "" for name in names}
 
 
-def test_the_nearest_folder_with_a_file_gives_the_files_and_the_name():
+def test_the_nearest_folder_with_a_compose_file_decides_the_files_and_the_project_name():
     disk = in_shop("docker-compose.yaml", "compose.override.yml") | {"/srv/compose.yaml": ""}
     found = find(disk, cwd="/srv/shop/src/app")
     assert found.files == ("/srv/shop/docker-compose.yaml", "/srv/shop/compose.override.yml")
@@ -126,7 +126,7 @@ def test_the_swarmlet_file_is_named_after_the_first_file_and_merged_last(files, 
     assert find(disk, ProjectOptions(files=files)).files[-1] == f"/srv/shop/{last}"
 
 
-def test_a_name_is_enough_without_files():
+def test_a_project_can_be_given_by_its_name_alone_without_files():
     assert find({}, ProjectOptions(name="shop")).files == ()
 
 

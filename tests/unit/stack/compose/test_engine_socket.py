@@ -20,7 +20,7 @@ def is_gathered(result, name):
     return any(m.get("Source") == "shop_socket-peers" and m["ReadOnly"] for m in mounts)
 
 
-def test_all_services_share_a_volume_and_the_constraints_of_the_watcher(tmp_path):
+def test_all_services_are_tied_to_the_node_and_constraints_of_the_one_with_the_socket(tmp_path):
     result = project(tmp_path, f"{SOCKET}, {ON_MANAGER}")
     assert is_gathered(result, "proxy")
     assert is_gathered(result, "web")

@@ -183,7 +183,7 @@ def test_a_service_in_the_hosts_network_publishes_no_port(tmp_path):
     assert "EndpointSpec" not in spec
 
 
-def test_the_network_of_a_container_of_this_file_is_that_of_its_service(tmp_path):
+def test_network_mode_container_makes_a_sidecar_of_the_service_with_that_container_name(tmp_path):
     vpn = "vpn: {image: x, container_name: tunnel}"
     text = f"services: {{{vpn}, web: {{image: x, network_mode: 'container:tunnel'}}}}"
     assert rewritten(tmp_path, text).spec("web")["Labels"]["swarmlet.sidecar.of"] == "shop_vpn"

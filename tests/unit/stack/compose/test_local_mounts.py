@@ -232,7 +232,7 @@ def test_nested_paths_share_the_outer_volume(tmp_path):
     assert "it is a part of ./docker" in refusal(tmp_path, text, **facts)
 
 
-def test_an_inner_path_that_comes_later_finds_its_data(tmp_path):
+def test_a_subfolder_that_is_mounted_later_uses_the_volume_of_its_parent_folder(tmp_path):
     write(tmp_path, "app/a.yml")
     first = rewritten(tmp_path, compose(app=["./app:/app"]))
     second = rewritten(tmp_path, compose(web=["./app/uploads:/uploads"]), **after(first))
@@ -241,7 +241,7 @@ def test_an_inner_path_that_comes_later_finds_its_data(tmp_path):
 
 
 @pytest.mark.parametrize("mode", ["ro", "rw"])
-def test_an_outer_path_that_comes_later_shows_the_data_inside_it(tmp_path, mode):
+def test_a_parent_folder_that_is_mounted_later_includes_the_volume_of_its_subfolder(tmp_path, mode):
     first = rewritten(tmp_path, compose(db=["./data/db:/db"]))
     text = compose(db=["./data/db:/db"], backup=[f"./data:/all:{mode}"])
     second = rewritten(tmp_path, text, **after(first))

@@ -49,7 +49,7 @@ networks: {a: , b: }
     assert (aliases(result, "log"), aliases(result, "alone")) == ({}, {"none": set()})
 
 
-def test_a_link_is_a_name_for_one_service_and_a_dependency(tmp_path):
+def test_a_link_adds_a_dependency_and_an_alias_that_only_the_linking_service_resolves(tmp_path):
     text = """
 services:
   one: {image: a, links: ["pg:db"]}

@@ -41,7 +41,7 @@ def test_anonymous_volumes_and_those_of_the_image_get_a_name_for_each_replica(tm
     assert second.decisions == []
 
 
-def test_volumes_from_gives_the_same_data_through_a_chain(tmp_path):
+def test_volumes_from_is_followed_through_a_chain_of_services(tmp_path):
     text = """
         services:
           backup: {image: app, volumes_from: ["web:ro"]}
@@ -89,7 +89,7 @@ def test_services_stay_together_with_a_folder_that_one_of_them_writes(tmp_path):
 
 
 @pytest.mark.parametrize("later", ["/srv/shop:/a:ro", "/srv/shop/part:/a", "/srv:/a"])
-def test_a_changed_mount_stays_with_the_folder(tmp_path, later):
+def test_a_service_keeps_its_anchor_when_its_mount_of_a_nodes_folder_changes(tmp_path, later):
     first = rewritten(tmp_path, compose(db=["/srv/shop:/a"]))
     second = rewritten(tmp_path, compose(db=[later]), deployed=deployed(first))
     assert anchors(first, "db") <= anchors(second, "db")
@@ -103,7 +103,7 @@ def test_mounts_of_system_paths_do_not_tie_a_service_to_a_node(tmp_path):
     assert result.tree["services"]["a"]["volumes"][1] == mounts[1]  # it is not created
 
 
-def test_services_that_meet_in_a_folder_in_memory_run_together(tmp_path):
+def test_services_that_share_a_folder_under_run_are_tied_to_one_node(tmp_path):
     result = rewritten(tmp_path, compose(a=["/run/app:/s"], b=["/run/app:/s"], c=["/run/c:/s"]))
     assert anchors(result, "a") == anchors(result, "b") != set()
     assert anchors(result, "c") == set()

@@ -40,7 +40,7 @@ def go(user, keys):
     return " ".join(user.text.replace("└", " ").split())
 
 
-def test_a_small_screen_leads_to_the_keys_that_its_footer_lacks(user):
+def test_on_a_small_screen_the_help_lists_the_keys_that_the_footer_has_no_room_for(user):
     go(user, "3")
     assert "? help" in user.lines[-1]
     go(user, "?")
@@ -125,7 +125,7 @@ def test_a_narrow_screen_shows_every_view_and_the_keys_that_lead_further(user):
     assert all(hint in user.lines[-1] for hint in ("W why", "/ filter", ": cmd", "? help"))
 
 
-def test_details_that_do_not_fit_are_a_key_away():
+def test_details_that_do_not_fit_the_screen_can_be_opened_with_a_key():
     board = trouble.board()
     notes = tuple(("volume", f"note {number}") for number in range(6))
     services = tuple(replace(row, notes=notes) for row in board.rows.services)
@@ -272,7 +272,7 @@ def test_setting_or_clearing_a_filter_requests_the_log_again(user, query, text):
     ]
 
 
-def test_work_is_cancelled_by_its_id_or_says_why_it_goes_on(user):
+def test_the_dashboard_cancels_work_by_its_id_or_says_why_it_cannot_be_cancelled(user):
     shop = {"ID": "a1", "Kind": "deployment", "Subject": "stack", "Name": "shop"}
     cancellable = shop | {"Cancellation": {"Path": "/cancel", "Effect": "its changes stay"}}
     rollback = shop | {"ID": "b2", "Kind": "rollback", "WhyItGoesOn": "it would leave a mix"}

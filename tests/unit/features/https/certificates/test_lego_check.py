@@ -55,7 +55,7 @@ async def test_a_setting_that_lego_cannot_serve_is_found_without_an_order(code, 
         "rfc2136: some credentials information are missing: OLD_NAME",
     ],
 )
-async def test_a_lego_that_is_too_old_is_passed_over(log):
+async def test_a_lego_that_is_too_old_is_skipped_for_the_next_program(log):
     verdict = await check([printing(log), InstalledLego()], USABLE, wall_clock())
     assert verdict.summary.startswith("orders use the installed lego (the image other: ")
 

@@ -117,7 +117,7 @@ async def test_a_drained_node_keeps_connections_only_without_a_load_balancer(sit
         assert await websocket.echoes()
 
 
-async def test_an_http2_client_that_came_back_is_sent_away_before_the_notice_ends(site):
+async def test_an_http2_client_that_reconnects_to_a_drained_node_gets_a_goaway_in_time(site):
     site.set_peer("other", 2)
     await health(site)
     await site.controller.count_health_checks()
