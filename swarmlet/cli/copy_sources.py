@@ -82,7 +82,7 @@ def _with_dashes(words: Sequence[str]) -> Iterator[str]:
 
 
 def _parse(program: str, words: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Each option with its value, and each other word as the value of the option ""."""
+    """Yield a command line's options with their values, and other words under the option ""."""
     with_value = _WITH_VALUE[program]
     rest = iter(words)
     for word in rest:

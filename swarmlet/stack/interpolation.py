@@ -74,7 +74,10 @@ def variable_use(text: str, variables: Mapping[str, str]) -> VariableUse:
 
 
 def references(text: str) -> Iterator[tuple[str, str, str]]:
-    """Each variable of a text: its name, its sign (``-``, ``?``, ``+`` or none), and its word."""
+    """Yield the name, the operator and the argument of each variable that a text refers to.
+
+    The operator is ``-``, ``?``, ``+`` or "".
+    """
     closings = _matching_braces(text)
     for match in _REFERENCE.finditer(text):
         if not match[1]:

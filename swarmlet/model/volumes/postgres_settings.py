@@ -40,7 +40,7 @@ def receiver_name(term: int) -> str:
 
 
 def standby_names(terms: Collection[int]) -> str:
-    """The value of ``synchronous_standby_names`` by which a commit waits for all of these."""
+    """The ``synchronous_standby_names`` that make commits wait for these terms' receivers."""
     names = ", ".join(map(receiver_name, sorted(terms)))
     return f"FIRST {len(terms)} ({names})" if terms else ""
 

@@ -101,7 +101,7 @@ def _with_image_volumes(name: str, service: YamlNode, facts: ComposeFacts) -> Ya
 
 
 def _lenders(service: YamlNode) -> Iterator[tuple[str, str, YamlNode]]:
-    """Each item of ``volumes_from``: a service's name, what follows its colon, and the node."""
+    """Yield the service's name, the mode and the YAML node of each item of ``volumes_from``."""
     for node in node_at(service, "volumes_from").items:
         name, _, mode = node.text.removeprefix("service:").partition(":")
         yield name, mode, node

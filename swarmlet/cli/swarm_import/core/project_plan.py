@@ -81,7 +81,10 @@ class ProjectSurvey(NamedTuple):
 def data_moves(
     definition: ProjectDefinition, containers: Sequence[ProjectContainer]
 ) -> list[DataMove]:
-    """Each pair of a source and a target once; it is written if any service writes it."""
+    """The data that an import must move, with each pair of a source and a target only once.
+
+    A move counts as written if any service writes to it.
+    """
     moves = list(definition.path_moves)
     for name, spec in definition.specs.items():
         own = [c for c in containers if c.service == name and not c.is_one_off]

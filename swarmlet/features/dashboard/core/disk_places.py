@@ -84,7 +84,10 @@ def _kind_of_volume(volume: Json) -> OwnerKind:
 
 
 class MountPoint(NamedTuple):
-    """``device`` is the same for all mounts of a file system, and for all subvolumes of Btrfs."""
+    """A mounted file system.
+
+    ``device`` is the same for all mounts of one file system, and for all subvolumes of Btrfs.
+    """
 
     path: Path
     device: str

@@ -76,7 +76,7 @@ class LegoResult(NamedTuple):
 
 
 class NoFitLego(Exception):
-    """No program can serve a setting."""
+    """Neither the installed lego nor an image of it can use the DNS challenge's setting."""
 
     def __init__(self, reasons: str, advice: str) -> None:
         super().__init__(f"{reasons}; {advice}")

@@ -187,7 +187,7 @@ class LogShipper:
         )
 
     async def _ship(self, store: _Store, spool: Path, place: LogPlace) -> bool:
-        """Save one piece if there is news. Returns whether more is left."""
+        """Save the next piece of the log, if it has grown. Returns whether more is left."""
         folder = await self._folder()
         last = await files.in_own_thread(folder.last_segment)
         series = last.series(self._order().series)
