@@ -96,7 +96,7 @@ def test_an_import_and_an_upgrade_have_stopped_halfway_when_their_command_is_gon
         assert cluster.get("/configs/swarmlet-upgrade")
 
 
-def test_a_deployers_config_does_not_pass_for_an_upgrade(cluster):
+def test_a_deployers_config_is_not_mistaken_for_the_record_of_an_upgrade(cluster):
     labels = {"swarmlet.work.left": "n1", "com.docker.stack.namespace": "shop"}
     cluster.post("/configs/create", {"Name": "swarmlet-upgrade", "Data": "eA==", "Labels": labels})
     assert states(cluster) == {}
@@ -110,6 +110,6 @@ def test_cancel_refuses_a_name_that_a_stack_shares_with_other_work(cluster):
     assert [work["State"] for work in listed] == ["running", "waiting"]
 
 
-def test_an_older_manager_is_named_as_the_reason_that_there_is_no_list(cluster):
+def test_work_ls_explains_that_an_older_manager_has_no_list_of_work(cluster):
     cluster.script("GET /swarmlet/work", (404, {"message": "page not found"}))
     assert "older release" in cluster.run("work", "ls").err

@@ -123,7 +123,7 @@ def test_a_server_is_reset_when_its_clients_node_is_lost_and_the_client_when_it_
 
 
 @ONE_MODE
-def test_while_a_node_is_awaited_only_the_servers_of_its_replaced_tasks_are_reset(
+def test_during_a_stall_only_the_connections_from_the_nodes_replaced_tasks_are_reset(
     fresh, open_connections
 ):
     connections = open_connections()

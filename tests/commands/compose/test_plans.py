@@ -228,7 +228,7 @@ def test_a_command_suspended_before_its_handover_does_not_undo_a_later_rollback(
     assert site.versions() == {"web": 1, "worker": 1}
 
 
-def test_ctrl_c_of_an_attached_up_that_waits_in_line_spares_the_deployment_before_it(site):
+def test_ctrl_c_of_a_queued_attached_up_does_not_end_the_deployment_ahead_of_it(site):
     first = site.migrating(2)
     attached = site.cluster.start("compose", "up", env={"V": "3"})
     site.cluster.until(lambda: "waiting for the deployment" in attached.err)
@@ -305,7 +305,7 @@ def test_a_restart_that_has_waited_keeps_the_version_that_it_finds_then(site):
     assert site.take_starts().count("web") == 2
 
 
-def test_what_a_remaining_step_needs_cannot_be_removed(site):
+def test_a_config_or_network_that_a_pending_step_needs_cannot_be_removed(site):
     before = site.names("configs")
     site.write(
         FILE.replace("configs: [site]", "configs: [site]\n    networks: [new]")
@@ -644,7 +644,7 @@ def test_a_second_rollback_does_not_return_to_half_a_deployment(site):
 
 
 @pytest.mark.parametrize("exit_code", [0, 1], ids=["mended", "failed again"])
-def test_a_rollback_passes_over_what_succeeded_between_two_tries_of_a_release(site, exit_code):
+def test_a_rollback_skips_a_version_that_succeeded_between_two_tries_of_a_release(site, exit_code):
     command = site.migrating(2)
     site.end_migration(1)
     assert site.status_of(command) == 9

@@ -22,7 +22,7 @@ def deployed(compose, shop):
 
 
 @pytest.mark.usefixtures("deployed")
-def test_a_rollback_passes_over_reruns_and_restarts_and_runs_no_job(compose, shop):
+def test_a_rollback_skips_versions_that_only_reran_or_restarted_and_runs_no_job(compose, shop):
     for line in (UP, UP, "restart app"):
         compose(line, env={"V": "2"})
     shop.take_events()
@@ -42,7 +42,7 @@ def test_a_rollback_returns_to_a_version_whose_up_succeeded_before_it_was_health
     assert "would return to version 2" in compose("rollback --dry-run").err
 
 
-def test_a_rollback_passes_over_a_version_whose_up_only_warned_that_it_is_unhealthy(compose, shop):
+def test_a_rollback_skips_a_version_whose_up_only_warned_that_it_is_unhealthy(compose, shop):
     for service in ("'app:1'", "'deaf:1', healthcheck: {test: check, interval: 2s}", "'app:3'"):
         shop.write(f"services: {{web: {{image: {service}}}}}")
         compose(UP)

@@ -202,7 +202,9 @@ def test_a_script_has_only_its_callers_rights(script, shop):
     assert script("POST /containers/shop-db-1/restart", caller=DEPLOYER).ok
 
 
-def test_what_a_script_stops_stays_stopped_until_it_starts_it(script, shop, cluster):
+def test_a_container_that_a_script_stops_stays_stopped_until_the_script_starts_it(
+    script, shop, cluster
+):
     [before] = shop.containers("db")
     assert script("POST /containers/shop-db-1/stop").ok
     assert shop.containers("db") == []

@@ -118,7 +118,7 @@ def test_a_closed_port_to_a_node_without_a_login_fails_unless_that_node_was_down
     assert (result.status, UNCHECKED in result.err) == (0, False)
 
 
-def test_what_cannot_be_checked_is_a_warning_and_no_success(clients):
+def test_traffic_that_cannot_be_checked_gets_a_warning_and_is_not_reported_as_working(clients):
     for names, clients.refusal, gap in [
         ("n1", None, "needs an ssh login to a second node"),
         ("n1 n2", ("n1", "prepare_task"), "n1: refused"),

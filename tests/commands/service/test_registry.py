@@ -415,7 +415,7 @@ def test_over_ssh_an_older_manager_is_asked_for_each_image(cluster, published):
 
 
 @pytest.mark.usefixtures("_over_ssh")
-def test_over_ssh_a_silent_registry_does_not_cost_the_digest_of_a_private_one(
+def test_over_ssh_a_private_images_digest_is_found_although_another_registry_hangs(
     cluster, registry, published
 ):
     registry.delays[HUB] = math.inf

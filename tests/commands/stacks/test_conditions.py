@@ -118,7 +118,7 @@ def test_the_next_deployment_does_not_interrupt_a_job(shop, up, db, status, star
     assert shop.take_events() == [f"start {name}" for name in starts]
 
 
-def test_a_service_restarts_with_a_dependency_only_if_it_says_so(shop, up):
+def test_a_service_restarts_with_a_dependency_only_with_restart_true(shop, up):
     others = (needs_db("started", "restart: true"), needs_db("started", name="other"))
     up("serving", *others)
     shop.take_events()

@@ -43,7 +43,7 @@ def test_a_new_leader_finishes_the_encryption_of_a_killed_command(make_cluster):
     pass_through(cluster, "true")
 
 
-def test_the_leader_gives_way_to_an_older_command_that_turns_encryption_off(cluster):
+def test_the_leader_stops_encrypting_when_an_older_command_turns_encryption_off(cluster):
     command = cluster.start("update", "--encrypt")
     pass_through(cluster, "send")
     cluster.script("POST /swarmlet/encryption/change", (501, {"message": "an older manager"}))

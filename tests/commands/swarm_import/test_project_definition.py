@@ -169,7 +169,7 @@ def test_a_local_copy_of_the_compose_file_gives_the_same_data_moves_as_the_machi
     assert files.definition.path_moves == [there]
 
 
-def test_a_file_that_is_newer_than_all_containers_is_named(machine):
+def test_a_compose_file_that_is_newer_than_all_containers_is_reported(machine):
     assert not machine.mounting().findings
     (machine.folder / "compose.yml").touch()
     assert [finding.subject for finding in machine.read().findings] == [f"{FOLDER}/compose.yml"]

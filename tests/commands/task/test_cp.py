@@ -108,7 +108,7 @@ def test_a_wrong_copy_changes_no_file(cluster, there, here):
         assert reason in refusal(cluster, here, words).err
 
 
-def test_a_copy_into_one_of_several_replicas_says_so(cluster, cli, here):
+def test_cp_warns_that_only_one_of_several_replicas_got_the_copy(cluster, cli, here):
     roots = start_with_files(cluster, "--replicas 2")
     assert "only one got the copy" in cli("cp", "old", "web:/srv").err
     assert sum((root / "srv/old").exists() for root in roots) == 1

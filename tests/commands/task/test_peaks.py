@@ -125,14 +125,14 @@ def test_invalid_arguments_of_stats_get_one_clear_error(cli, words, status, mess
     assert message in done.err
 
 
-def test_an_older_manager_is_named_as_the_cause(cluster, cli):
+def test_stats_since_explains_that_an_older_manager_keeps_no_peaks(cluster, cli):
     cluster.script("GET /swarmlet/peaks", (404, {"message": "page not found"}))
     done = cli("stats", "--since", "1h")
     assert done.status != 0
     assert "older release of swarmlet, which keeps no peaks" in done.err
 
 
-def test_the_time_before_a_node_joined_is_no_gap(make_cluster):
+def test_the_time_before_a_node_joined_is_not_reported_as_missing_records(make_cluster):
     def gaps(since):
         errors = cluster.ok("stats", "--since", since).err
         return errors.partition("n2 has recorded nothing: 31 Dec ")[2].strip()

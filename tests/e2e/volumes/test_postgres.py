@@ -208,7 +208,7 @@ def test_a_copy_whose_log_lacks_a_file_does_not_take_over(db):
     assert not [task for task in db.cluster.running("app_db") if task["ID"] != db.task_id]
 
 
-def test_without_the_label_or_the_service_the_database_is_an_ordinary_one(db):
+def test_commits_stop_waiting_for_a_copy_once_the_label_or_the_service_is_removed(db):
     db.create("--volume-copies=2")
     db.wait_protected()
     container = db.container

@@ -567,7 +567,7 @@ def test_an_explicit_down_after_applies_even_if_all_nodes_are_silent_and_allows_
     assert not bench.detector.is_awaited("a", bench.now)
 
 
-def test_a_node_is_awaited_for_thirty_seconds_of_silence_unless_it_has_shut_down():
+def test_a_silent_node_counts_as_stalled_for_thirty_seconds_unless_it_has_shut_down():
     bench = by_default("a", "b", "c")
     bench.detector.on_goodbye("b", bench.now, restart=False)
     assert not bench.detector.is_awaited("b", bench.now)

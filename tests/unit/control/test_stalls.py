@@ -64,7 +64,7 @@ def test_a_single_replica_is_replaced_once_its_node_is_silent_for_longer_than_a_
         ),
     ],
 )
-def test_other_tasks_of_an_awaited_node_get_their_successor_at_once(service):
+def test_tasks_that_may_run_twice_are_replaced_at_once_when_their_node_stalls(service):
     world, first = start(service)
     stall(world, first.node_id)
     assert len(started_in_slot(world, first)) == 1
@@ -169,7 +169,7 @@ def test_scaling_down_to_one_during_a_stall_keeps_a_task_on_a_live_node():
     assert not list(stalls.notes(world.store, world.found()))
 
 
-def test_a_job_does_not_run_again_while_its_node_is_awaited():
+def test_a_job_does_not_run_again_while_its_node_may_only_be_stalled():
     world, first = start(a_job())
     stall(world, first.node_id)
     world.pass_time(20)
@@ -181,7 +181,7 @@ def test_a_job_does_not_run_again_while_its_node_is_awaited():
     assert len(started_in_slot(world, first)) == 1
 
 
-def test_no_node_is_awaited_while_a_manager_of_an_older_release_would_not_store_it():
+def test_the_mark_for_a_stalled_node_is_not_stored_while_a_manager_is_older():
     world, first = start()
     change = formats.downgrade(going_down(world, first.node_id), formats.V0_4)
     world.ok(change)

@@ -80,7 +80,7 @@ def test_the_old_version_comes_back_after_a_late_crash(world, how, history_limit
     assert world.states()[1] == "failed"
 
 
-def test_start_first_does_not_give_data_that_the_new_version_used_to_the_old_one(world):
+def test_the_old_version_does_not_return_to_a_volume_that_the_crashed_new_one_has_used(world):
     world.deploy(with_volume(web(update=START_FIRST)))
     world.deploy(with_volume(web(NEW, update=START_FIRST)))
     end_task(world)

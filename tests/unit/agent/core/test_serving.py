@@ -67,7 +67,7 @@ def test_while_another_task_serves_a_new_one_waits_a_limited_time_for_the_images
     assert look(judge, 80, rule=rule, now=100 + LEARNED_WAIT) == Serving((80,))
 
 
-def test_a_declared_port_is_awaited_for_as_long_as_another_task_serves():
+def test_a_task_must_open_all_declared_ports_as_long_as_another_task_serves():
     judge = new_judge()
     rule = ServingRule(declared=(80, 81), inherited=(80, 81), has_stand_in=True)
     for now in (LATER, 200):

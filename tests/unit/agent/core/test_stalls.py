@@ -82,7 +82,7 @@ def test_one_connection_is_enough_to_detect_a_stall_of_a_node_that_never_answere
 @pytest.mark.parametrize("lag", [0, 1, 2, 4])
 @pytest.mark.parametrize("pause", [1, 12])
 @pytest.mark.parametrize("minutes", few_of([15, 120], always=[15]))
-def test_delay_and_lost_packets_are_no_stall(lag, pause, minutes):
+def test_delayed_and_lost_packets_do_not_count_as_a_stall(lag, pause, minutes):
     """With a connection in each round, or so few that each begins a new watch."""
     network = Network(lag=lag, loss=0.02)
     for _ in range(minutes * 600 // pause):

@@ -177,7 +177,7 @@ async def test_one_offs_count_against_the_quota_together(api, backend, engine, o
     assert (reply.status, "quota" in reply.message) == (403, True)
 
 
-async def test_an_older_node_or_manager_is_named_as_the_reason(api, backend, ids):
+async def test_the_refusal_of_a_one_off_says_that_a_node_or_manager_is_too_old(api, backend, ids):
     reply = await post(api, RUN, {}, LOCAL_ADMIN)
     assert "runs an older release" in reply.message
     backend.store.format = formats.V0_4

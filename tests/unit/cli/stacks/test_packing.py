@@ -60,7 +60,7 @@ def test_a_version_depends_on_modes_and_owners_but_not_on_times_or_on_who_deploy
     assert form(owner=501, user=501) == form(owner=1001, user=1001) != form(owner=2000, user=501)
 
 
-def test_what_the_cluster_cannot_take_is_refused(tmp_path):
+def test_files_that_are_too_large_or_too_many_for_the_cluster_are_refused(tmp_path):
     (tmp_path / "noise").write_bytes(random.Random(1).randbytes(600_000))
     with (tmp_path / "sparse").open("wb") as file:
         file.truncate(1 << 40)

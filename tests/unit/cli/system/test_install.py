@@ -62,7 +62,9 @@ def test_install_syncs_the_program_before_writing_the_unit_and_everything_before
     assert machine.places.unit.stat().st_mode & 0o777 == 0o644
 
 
-def test_a_unit_that_does_not_reach_the_disk_leaves_the_earlier_one(cli, machine, monkeypatch):
+def test_the_earlier_unit_file_stays_if_the_new_one_cannot_be_synced_to_disk(
+    cli, machine, monkeypatch
+):
     def fsync(fd):
         if stat.S_ISREG(os.fstat(fd).st_mode):
             raise OSError(errno.EIO, "Input/output error")

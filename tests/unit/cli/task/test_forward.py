@@ -39,7 +39,7 @@ def test_a_local_server_at_the_port_is_an_error(cli, api):
 
 
 @pytest.mark.parametrize("words", [("forward", "db", "0:80"), ("run", "db")])
-def test_an_older_manager_is_named_as_the_reason(cli, api, words):
+def test_the_error_says_so_if_the_manager_is_too_old_for_the_command(cli, api, words):
     api.refuse(f"POST /swarmlet/services/db/{words[0]}", 404, "page not found")
     done = cli(*words)
     assert (done.status, "older release" in done.err) == (16, True)

@@ -31,7 +31,7 @@ async def print_and_go_on(connection):
 
 
 @pytest.mark.parametrize("shares_pipe", [False, True])
-def test_a_one_off_whose_reader_has_gone_is_no_success(api, tmp_path, shares_pipe):
+def test_run_fails_if_the_reader_of_its_output_has_closed_the_pipe(api, tmp_path, shares_pipe):
     talk = Upgraded(lambda connection: trio.run(print_and_go_on, connection.dup()))
     api.on("POST /swarmlet/services/web/run", talk)
     reader, writer = os.pipe()

@@ -231,7 +231,7 @@ def test_a_group_with_only_an_anchor_volume_gets_no_backups(world):
     assert world.backups == []
 
 
-def test_the_scheduled_backup_of_another_volume_gives_way_to_a_restore(world):
+def test_a_restore_interrupts_the_scheduled_backup_of_another_volume(world):
     deploy(world)
     wait(world, HOUR)
     deploy(world, "files", "archive")

@@ -346,7 +346,7 @@ MOVE = {"swarmlet.volumes.policy": "move"}
 
 
 @pytest.mark.parametrize("labels", [None, {"swarmlet.volumes.policy": "none"}])
-def test_a_new_policy_restarts_nothing_and_lists_the_data_that_it_passes_over(labels):
+def test_a_new_policy_restarts_nothing_and_reports_the_data_left_on_another_node(labels):
     world, node_id = stranded(labels=labels)
     [task] = world.running()
     change(world, database(labels=MOVE))

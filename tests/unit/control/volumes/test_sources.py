@@ -132,7 +132,7 @@ def test_a_backup_that_the_record_does_not_know_is_named_in_place_of_an_empty_st
     assert "to start empty" not in problems(world)
 
 
-def test_a_backup_that_is_gone_is_not_named_and_one_that_cannot_be_read_says_so():
+def test_advice_leaves_out_a_vanished_backup_and_mentions_an_unreadable_repository():
     world = backed_up()
     lose(world)
     list_backups(world, None)
@@ -154,7 +154,9 @@ def test_the_advised_restore_names_a_backup_id_if_the_latest_backup_is_of_a_new_
 
 
 @pytest.mark.parametrize("is_of_an_operation", [False, True])
-def test_a_copy_that_the_record_does_not_know_is_named(is_of_an_operation):
+def test_advice_names_a_copy_that_a_node_lists_although_the_cluster_has_no_record_of_it(
+    is_of_an_operation,
+):
     world = backed_up()
     lose(world)
     change_group(world, stale=(StaleData("n3"),) if is_of_an_operation else ())

@@ -97,12 +97,12 @@ async def test_after_a_hundred_releases_the_engine_has_only_the_five_latest_imag
     assert len(PulledImages(tmp_path / "pulled.json").images) == 5
 
 
-def test_a_digest_that_the_containerd_store_lists_among_the_tags_is_no_tag():
+def test_a_digest_that_the_containerd_store_lists_among_the_tags_is_read_as_a_digest():
     entry = {"Id": "1", "RepoTags": [pinned(1), "mine:1"], "RepoDigests": ["<none>@<none>"]}
     assert EngineImage.of(entry) == ("1", ("mine:1",), (pinned(1),))
 
 
-async def test_what_a_person_has_pulled_or_tagged_stays(node):
+async def test_images_that_a_person_has_pulled_or_tagged_are_not_removed(node):
     await node.engine.pull(pinned(1))
     await node.engine.pull(pinned(50))
     for number in range(1, 10):

@@ -271,7 +271,7 @@ async def test_no_state_is_saved_while_an_image_fails_to_load(api, backend, plac
     assert not timing.is_paused(cluster.view)
 
 
-async def test_a_damaged_state_is_not_replaced_in_silence_but_the_newest_whole_one_is_named(
+async def test_a_damaged_latest_state_is_refused_with_the_id_of_the_newest_intact_one(
     api, backend, place
 ):
     whole = await place.save()

@@ -124,7 +124,7 @@ async def test_the_list_shows_a_returned_backup_as_whole_and_names_other_places(
 
 
 @needs("restic")
-async def test_a_damaged_key_is_named(cluster, tmp_path):
+async def test_the_error_for_a_damaged_key_points_to_the_repositorys_keys_folder(cluster, tmp_path):
     await back_up(cluster, tmp_path)
     os.truncate(next(tmp_path.glob("repository/keys/*")), 100)
     assert "a file in the repository's folder keys" in (await read(cluster, "rows")).message

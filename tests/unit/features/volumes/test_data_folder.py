@@ -64,6 +64,6 @@ def test_a_log_or_a_tablespace_elsewhere_is_an_obstacle_and_is_not_read(folder, 
         ("", None),
     ],
 )
-def test_a_server_is_ready_when_its_file_says_so(folder, end, expected):
+def test_the_readiness_of_a_server_is_read_from_its_postmaster_pid_file(folder, end, expected):
     (folder.top / "18/postmaster.pid").write_text(f"1\n/data\n1700\n5433\n/run/postgresql\n{end}")
     assert folder.ready_server() == expected

@@ -57,7 +57,7 @@ def test_a_silent_task_gets_no_new_connection_if_another_serves(node):
 
 
 @pytest.mark.parametrize("change", [LOST, OTHER_TASK], ids=["the wait ends", "another serves"])
-def test_the_connections_to_a_task_of_an_awaited_node_end_at_last(change):
+def test_connections_to_a_stalled_task_end_once_the_task_is_no_longer_waited_for(change):
     before = plan(SERVICE, AWAITED, SILENT_TASK)
     later = tables(NETWORK, ASKER, SERVICE, AWAITED, SILENT_TASK, change)
     after = build_plan(later, HostNetworkFacts(), before)

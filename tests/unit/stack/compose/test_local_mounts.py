@@ -250,7 +250,7 @@ def test_a_parent_folder_that_is_mounted_later_includes_the_volume_of_its_subfol
     assert sent(second, "backup")["/all"]["without"] == ["db/"]
 
 
-def test_a_data_folder_does_not_travel_with_the_files_around_it(tmp_path):
+def test_a_data_folder_is_not_sent_with_the_folder_that_contains_it(tmp_path):
     text = compose(app=[".:/app"], db=["./pgdata:/db"])
     result = rewritten(tmp_path, text)
     assert volumes(result, "app") == {"/app": named("."), "/app/pgdata": named("./pgdata")}

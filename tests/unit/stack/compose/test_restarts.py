@@ -44,7 +44,9 @@ def test_restart_has_composes_effect(tmp_path, keys, policy, restarts_later):
         ("restart: on-failure", "on-failure"),
     ],
 )
-def test_an_awaited_service_is_a_job_that_is_retried_only_if_it_says_so(tmp_path, keys, condition):
+def test_a_service_whose_completion_is_awaited_becomes_a_job_with_its_own_restart_policy(
+    tmp_path, keys, condition
+):
     mode, policy, labels, warnings = init(tmp_path, keys, AWAITS)
     assert (mode, policy, warnings) == ("ReplicatedJob", {"Condition": condition}, [])
     assert LATER not in labels
@@ -56,7 +58,7 @@ def test_a_deployed_service_keeps_its_mode_whoever_awaits_it(tmp_path):
     assert init(tmp_path, "", AWAITS, deployed={"init": ServiceSpec()})[0] == "Replicated"
 
 
-def test_an_awaited_sidecar_is_no_job(tmp_path):
+def test_a_sidecar_whose_completion_is_awaited_does_not_become_a_job(tmp_path):
     others = AWAITS + "  db: {image: a}\n"
     assert init(tmp_path, "network_mode: 'service:db'", others)[0] == "Replicated"
 

@@ -99,7 +99,7 @@ def test_a_deadline_is_shown_uncut_and_in_local_time_even_in_a_row_that_is_not_s
 
 
 @pytest.mark.parametrize("keys", ["1 down", "3 down"])
-def test_healthy_services_give_way_to_the_reason_of_a_failing_one(keys):
+def test_rows_of_healthy_services_are_hidden_to_show_the_whole_reason_of_a_failing_one(keys):
     board = trouble.board()
     healthy = [replace(board.rows.services[0], id=f"svc-{n}", name=f"web{n}") for n in range(30)]
     rows = replace(board.rows, services=(*board.rows.services, *healthy))

@@ -283,7 +283,7 @@ async def test_taken_port_is_reported_and_used_once_it_is_free(rig):
     assert not rig.controller.status().problem
 
 
-async def test_a_proxy_whose_state_folder_was_renamed_gives_way_to_the_new_one(rig):
+async def test_a_proxy_whose_state_folder_was_renamed_is_replaced_by_a_new_one(rig):
     await rig.add_service("web", rig.route("shop.test"))
     await rig.settle()
     rig.stop_daemon()
