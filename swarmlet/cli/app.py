@@ -25,7 +25,6 @@ from swarmlet.cli.errors import (
 from swarmlet.client.api import TIMEOUT, Client, DaemonAddress, SshAddress
 from swarmlet.client.connections import IdleConnections
 from swarmlet.errors import SwarmletError
-from swarmlet.model.json_types import Json
 from swarmlet.model.notices import SpecNotice
 from swarmlet.runtime import console
 from swarmlet.runtime.clock import in_local_zone
@@ -139,19 +138,6 @@ class App:
         """Send the next requests of this command to these daemons."""
         self.close()
         self.addresses, self._client = tuple(addresses), None
-
-    def swarm_info(self) -> Json:
-        """Fetch the ``Swarm`` section of ``/info``: the node's state and role in its cluster."""
-        return self.client.get("/info").get("Swarm") or {}
-
-    def is_rehearsal(self) -> bool:
-        """Ask whether the cluster is a rehearsal. Only a manager knows."""
-        return bool(self.swarm_info().get("Cluster", {}).get("Rehearsal"))
-
-    def update_cluster(self, swarm: Json, **query: str) -> None:
-        """Write back the ``Spec`` of a cluster that was read from ``/swarm``."""
-        version = str(swarm["Version"]["Index"])
-        self.client.post("/swarm/update", swarm["Spec"], {"version": version, **query})
 
     def close(self) -> None:
         self._idle.close()

@@ -47,7 +47,7 @@ COLUMNS: Final = (
 def autoscale(app: App, /, service: str, generated: GeneratedValues, *, dry_run: bool) -> None:
     """Let SERVICE follow its load, or try targets on the load of the past hour."""
     options = edit.ServiceOptions(generated)
-    details = services.get_service(app, service)
+    stored = services.fetch_service(app, service)
     if not dry_run:
         if not edit.changes_spec(options):
             raise UsageError(
@@ -57,8 +57,8 @@ def autoscale(app: App, /, service: str, generated: GeneratedValues, *, dry_run:
         app.out(service)
         return
     # The spec keeps the fields that this release does not know.
-    spec = edit.update_spec(details["Spec"], options)
-    answer = app.client.post(TRY_AUTOSCALING.target(id=details["ID"]), spec)
+    spec = edit.update_spec(stored.spec_json, options)
+    answer = app.client.post(TRY_AUTOSCALING.target(id=stored.details.id), spec)
     report = decode(answer, TRY_AUTOSCALING.reply)
     for note in report.notes:
         app.warn(note)

@@ -9,10 +9,13 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import CliError, UsageError
 from swarmlet.client.api import TlsAddress, if_route_is_unknown
+from swarmlet.client.objects import list_objects
+from swarmlet.client.system import get_info, get_swarm
 from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.api import daemon_ports
 from swarmlet.model.api.daemon_ports import PortLabels, PortOnNode, PortQuery, PortReport
+from swarmlet.model.api.docker.nodes import NODES
 from swarmlet.model.daemon_ports import (
     API,
     API_NAMES,
@@ -50,7 +53,7 @@ def with_switches(
                 switch = f"--{'' if enabled else 'no-'}{port.name}"
                 raise UsageError(f"{switch} contradicts {port.label.flag}", advice="give only one")
         elif enabled:
-            stored = app.client.get("/swarm")["Spec"].get("Labels") or {}
+            stored = get_swarm(app.client).spec.labels
             labels[name] = address_when_on(port, stored)
         else:
             labels[name] = OFF
@@ -132,10 +135,10 @@ def remote_access_urls(app: App) -> list[str]:
     report = (find(app.client, daemon_ports.SHOW, PortQuery(API.name)) or {}).get(API.name)
     managers = report.nodes if report else ()
     advertised = {
-        listed["Description"].get("Hostname"): listed["Status"].get("Addr", "")
-        for listed in app.client.get("/nodes")
+        listed.description.hostname: listed.status.addr
+        for listed in list_objects(app.client, NODES)
     }
-    names = API_NAMES.get(app.swarm_info()["Cluster"]["Spec"].get("Labels") or {}, ())
+    names = API_NAMES.get(get_info(app.client).swarm.cluster_labels, ())
     named, urls = [], []
     for node in (node for node in managers if node.state == "on"):
         host, _, port = node.address.rpartition(":")

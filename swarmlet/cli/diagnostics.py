@@ -10,13 +10,13 @@ from typing import Final, TypeVar
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import CliError
 from swarmlet.client.api import RemoteError
-from swarmlet.client.typed import decode
+from swarmlet.client.objects import list_objects
+from swarmlet.client.system import get_info
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.network_checks import (
@@ -25,6 +25,7 @@ from swarmlet.host.core.network_checks import (
     CheckTarget,
     QueryFailure,
 )
+from swarmlet.model.api.docker.nodes import NODES, ApiNode
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause
 from swarmlet.runtime.plain_text import one_line
@@ -90,13 +91,12 @@ def doctor(app: App, *, fix: bool) -> None:
 
 def check_all_networks(app: App, *, fix: bool = False) -> Sequence[CheckResult]:
     """Check the networks of all nodes on a manager, and only this node's on a worker."""
-    info = app.client.get("/info")
-    swarm_info = info.get("Swarm") or {}
-    if swarm_info.get("ControlAvailable"):
+    info = get_info(app.client)
+    if info.swarm.control_available:
         return check_networks(app, list_check_targets(app), fix=fix)
-    own_id, address = swarm_info.get("NodeID", ""), swarm_info.get("NodeAddr", "")
+    own_id, address = info.swarm.node_id, info.swarm.node_addr
     report = check_network(app, fix=fix)
-    nodes = [CheckTarget(own_id, info.get("Name", ""), address), *map(_peer, report["Peers"])]
+    nodes = [CheckTarget(own_id, info.name, address), *map(_peer, report["Peers"])]
     return network_checks.evaluate_network_checks(nodes, {own_id: report}, {}, fixed=fix)
 
 
@@ -111,7 +111,7 @@ def check_networks(
 
 def list_check_targets(app: App) -> list[CheckTarget]:
     """Fetch all nodes of the cluster as targets for checks. Needs a manager."""
-    return [_node(node) for node in decode(app.client.get("/nodes"), list[ApiNode])]
+    return [_node(node) for node in list_objects(app.client, NODES)]
 
 
 def _node(node: ApiNode) -> CheckTarget:

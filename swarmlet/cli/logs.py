@@ -15,7 +15,6 @@ import click
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services, task_lookup
-from swarmlet.cli.common.api_objects import ApiTask
 from swarmlet.cli.common.log_lines import (
     EVERYTHING,
     LOGS_PATH,
@@ -33,10 +32,11 @@ from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, NoSuchObject, PartialFailure
 from swarmlet.cli.stacks.commands import require_stack_services
-from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
-from swarmlet.client.typed import decode
+from swarmlet.client.api import RemoteError, is_unknown_route
+from swarmlet.client.objects import find_object
 from swarmlet.errors import NotSupported
 from swarmlet.model import older_texts
+from swarmlet.model.api.docker.tasks import TASKS
 from swarmlet.model.dashboard import task_label
 from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import REQUESTS, STDERR
@@ -215,7 +215,7 @@ def route(app: App, /, service: tuple[str, ...], **how: Unpack[_LogFlags]) -> No
 def _task_reference(app: App, name: str) -> str:
     """The ID of a listed task; else the name, for which the nodes search their archives."""
     try:
-        return str(task_lookup.find_latest_task(app, name)["ID"])
+        return task_lookup.find_latest_task(app, name).id
     except NoSuchObject:
         return name
 
@@ -424,8 +424,8 @@ def _read_older_batches(
 
 
 def _describe_task(app: App, names: NameCache, line: TaskLogLine) -> Json:
-    task = app.client.find(f"/tasks/{quote_segment(line.task)}")
-    name = names.task(decode(task, ApiTask)) if task else line.task
+    task = find_object(app.client, TASKS, line.task)
+    name = names.task(task) if task else line.task
     node = names.node(line.node)
     return {"ID": line.task, "Name": name, "Node": node, "Ended": False}
 

@@ -30,7 +30,11 @@ from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, NoSuchObject
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.client.objects import list_objects
+from swarmlet.client.typed import decode
 from swarmlet.errors import AlreadyExists, InvalidInput, SwarmletError
+from swarmlet.model.api.docker.base import Created, Kind
+from swarmlet.model.api.docker.files import ApiFile
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
@@ -81,8 +85,8 @@ def resolve_references(app: App, spec: Json) -> None:
     for kind in (SECRET, CONFIG):
         for reference in container.get(kind.field) or ():
             if not reference.get(kind.ident):
-                stored = get_file_object(app, kind, reference[kind.name])
-                reference |= {kind.ident: stored["ID"], kind.name: stored["Spec"]["Name"]}
+                stored = decode(get_file_object(app, kind, reference[kind.name]), ApiFile)
+                reference |= {kind.ident: stored.id, kind.name: stored.spec.name}
 
 
 def get_file_object(app: App, kind: FileObjectKind, name: str) -> Json:
@@ -174,7 +178,7 @@ def _create(kind: FileObjectKind) -> click.Command:
         warn_of_ignored_labels(app, labels, kind.noun)
         if kind is SECRET and (problem := _backup_problem(data)):
             app.warn(f"if this secret is for the backups of volumes: {problem}")
-        app.out(str(created["ID"]))
+        app.out(decode(created, Created).id)
 
     return create
 
@@ -199,15 +203,15 @@ def _ls(kind: FileObjectKind) -> click.Command:
     @list_options(*FILTERS)
     @pass_app
     def ls(app: App, wanted: FilterValues) -> None:
-        objects = app.client.get(kind.path, encode_filters(**wanted)) or ()
+        objects = list_objects(app.client, Kind(kind.path, ApiFile), encode_filters(**wanted))
         rows = [
             {
-                "ID": obj["ID"],
-                "Name": obj["Spec"]["Name"],
-                "CreatedAt": ago.describe_age(obj["CreatedAt"]),
-                "UpdatedAt": ago.describe_age(obj["UpdatedAt"]),
+                "ID": obj.id,
+                "Name": obj.spec.name,
+                "CreatedAt": ago.describe_age(obj.created_at),
+                "UpdatedAt": ago.describe_age(obj.updated_at),
             }
-            for obj in sorted(objects, key=lambda f: str(f["Spec"]["Name"]))
+            for obj in sorted(objects, key=lambda f: f.spec.name)
         ]
         print_table(app, COLUMNS, rows, key="ID")
 
@@ -235,17 +239,17 @@ def _inspect(kind: FileObjectKind) -> click.Command:
             print_objects(app, objects)
             return
         for obj in objects:
-            _print_pretty(app, obj)
+            _print_pretty(app, decode(obj, ApiFile))
 
     return inspect
 
 
-def _print_pretty(app: App, obj: Json) -> None:
+def _print_pretty(app: App, obj: ApiFile) -> None:
     """Print a secret or a config as readable text; only a config has data to show."""
     for line in describe_file_object(obj):
         app.out(line)
-    if "Data" in obj["Spec"]:
-        data = base64.b64decode(obj["Spec"]["Data"])
+    if obj.spec.data is not None:
+        data = base64.b64decode(obj.spec.data)
         app.out("Data:")
         app.out_lines(data.splitlines(keepends=True))
 

@@ -13,6 +13,7 @@ from swarmlet.cli.common.problems import ProblemReport, fetch_problems
 from swarmlet.cli.common.risks import change_accepted, print_risks
 from swarmlet.cli.common.services import list_services
 from swarmlet.cli.errors import BadValue, DidNotConverge
+from swarmlet.client.system import get_info
 from swarmlet.errors import NoQuorum, Unavailable
 from swarmlet.model import rehearsal
 from swarmlet.model.paths import name_first
@@ -56,7 +57,10 @@ def status(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> None
         return
     is_older = is_before_0_4(app)
     report = fetch_problems(app, is_older=is_older)
-    if not (app.quiet or is_older or report.lacks_leader) and app.is_rehearsal():
+    if (
+        not (app.quiet or is_older or report.lacks_leader)
+        and get_info(app.client).swarm.is_rehearsal
+    ):
         app.note(rehearsal.NOTICE)
     _print(app, report)
     if app.style == "table" and not (app.quiet or is_older or report.doubt):

@@ -12,11 +12,14 @@ from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.daemon_ports import PortsNotApplied, set_ports, with_switches
 from swarmlet.cli.errors import UnsupportedCommand, UsageError
-from swarmlet.client.api import TlsAddress, if_route_is_unknown, quote_segment
+from swarmlet.client.api import TlsAddress, if_route_is_unknown
+from swarmlet.client.objects import get_object
+from swarmlet.client.system import get_info
 from swarmlet.client.typed import ask
 from swarmlet.model.api import daemon_ports, web_sessions
 from swarmlet.model.api.clients import WHOAMI
 from swarmlet.model.api.daemon_ports import PortQuery
+from swarmlet.model.api.docker.nodes import NODES
 from swarmlet.model.api.web_sessions import LinkRequest, WebLink
 from swarmlet.model.daemon_ports import OFF, WEB
 
@@ -76,9 +79,9 @@ def _create_link(app: App, rights: LinkRequest) -> WebLink:
 
 def _listening_address(app: App, link: WebLink) -> tuple[str, str, int]:
     """A serving manager's host for browsers, its own address, and the port; preferably this one."""
-    swarm = app.swarm_info()
+    swarm = get_info(app.client).swarm
     host, port = link.bind, link.port
-    node_id = swarm["NodeID"]
+    node_id = swarm.node_id
     if ask(app.client, WHOAMI).role == "admin":
         managers = ask(app.client, daemon_ports.SHOW, PortQuery(WEB.name))[WEB.name].nodes
         serving = [node for node in managers if node.state == "on"]
@@ -96,10 +99,10 @@ def _listening_address(app: App, link: WebLink) -> tuple[str, str, int]:
     if host in _LOOPBACK:
         return "localhost", "localhost", port
     if not (host.strip("0.:") and (host[0].isdigit() or ":" in host)):
-        host = app.client.get(f"/nodes/{quote_segment(node_id)}")["Status"]["Addr"]
+        host = get_object(app.client, NODES, node_id).status.addr
     if names := [name for name in link.names if "*" not in name]:
         return names[0], host, port
-    if node_id == swarm["NodeID"] and isinstance(app.path, TlsAddress):
+    if node_id == swarm.node_id and isinstance(app.path, TlsAddress):
         return app.path.host, host, port
     return host, host, port
 

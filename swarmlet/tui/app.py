@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, assert_never
 
 import click
+import msgspec
 import trio
 from msgspec.structs import replace
 from rich.console import Console
@@ -31,6 +32,9 @@ from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.display.reads import ApiRead
 from swarmlet.display.resources import tasks
 from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.model.api.docker.nodes import ApiNode
+from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.model.dashboard import Board
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.runtime.wakeup import Wakeup
@@ -110,6 +114,10 @@ class _CapturingApp(App):
 
     def is_terminal(self, *, err: bool = False) -> bool:
         return False
+
+
+#: Commands run in threads, and msgspec can crash if two are the first to use a type.
+_PREPARED: Final = msgspec.json.Decoder(tuple[ApiService, ApiTask, ApiNode])
 
 
 def run_command(path: DaemonAddress, command: Sequence[str]) -> CommandResult:

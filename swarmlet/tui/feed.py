@@ -20,11 +20,13 @@ from swarmlet.client.api import (
     DaemonUnreachable,
     TlsAddress,
     is_unknown_route,
-    quote_segment,
     split_lines,
 )
+from swarmlet.client.objects import get_object
 from swarmlet.display.reads import ApiRead, ReadResult
 from swarmlet.errors import NotSupported, SwarmletError, Unavailable
+from swarmlet.model.api.docker.services import SERVICES
+from swarmlet.model.api.docker.tasks import TASKS
 from swarmlet.model.dashboard import ALL_PROBLEMS, Board, task_label
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime.clock import SECOND
@@ -271,12 +273,9 @@ async def follow_log(
 
 def _log_source(client: Client, effect: FollowLog) -> log_lines.LogSource:
     """Fetch the API path of a log, and whether its containers have terminals."""
-    details = client.get(f"/{effect.kind}s/{quote_segment(effect.id)}")
-    return (
-        log_lines.service_log_source(details)
-        if effect.kind == "service"
-        else log_lines.task_log_source(details)
-    )
+    if effect.kind == "service":
+        return log_lines.service_log_source(get_object(client, SERVICES, effect.id))
+    return log_lines.task_log_source(get_object(client, TASKS, effect.id))
 
 
 def _pager_line(line: log_lines.TaskLogLine, name: TaskNamer) -> PagerLine:

@@ -8,7 +8,6 @@ from swarmlet.api.core import service_status, shapes
 from swarmlet.api.core.json_stream import join_fragments
 from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.service.convergence import parse_progress
 from swarmlet.cli.service.why import explanation_lines
 from swarmlet.client.typed import decode
@@ -16,6 +15,7 @@ from swarmlet.control import health
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import services as dashboard
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.objects import NodeState, Service, TaskState
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig

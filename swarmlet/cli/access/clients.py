@@ -28,6 +28,7 @@ from swarmlet.cli.daemon_ports import (
 from swarmlet.cli.errors import BadValue, UsageError
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.dial import TlsAddress
+from swarmlet.client.system import get_info
 from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.api import clients
@@ -210,7 +211,7 @@ def _manager_url(app: App) -> str:
     with contextlib.suppress(SwarmletError):  # the certificate is issued, so do not fail now
         if urls := remote_access_urls(app):
             return urls[0]
-        host = app.swarm_info().get("NodeAddr")
+        host = get_info(app.client).swarm.node_addr
     return str(TlsAddress(host or "MANAGER", TCP_PORT, Path()))
 
 

@@ -9,6 +9,7 @@ from swarmlet.api.core.messages import LOCKED
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import CliError
 from swarmlet.client.dial import DaemonAddress, DaemonUnreachable
+from swarmlet.client.system import get_editable_swarm, get_info, get_unlock_key, write_swarm
 from swarmlet.runtime import console
 
 
@@ -18,7 +19,7 @@ def print_unlock_key(app: App) -> str:
         "After a restart, a manager is locked until you run  sudo swarmlet unlock  with this key."
     )
     app.note("Keep the key in a password manager: without it, no manager can start again.")
-    return str(app.client.get("/swarm/unlockkey")["UnlockKey"])
+    return get_unlock_key(app.client)
 
 
 @click.command("unlock-key", epilog=example("swarmlet unlock-key", "swarmlet unlock-key --rotate"))
@@ -27,16 +28,16 @@ def print_unlock_key(app: App) -> str:
 @pass_app
 def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
     """Show the key that unlocks managers after a restart, or replace it."""
-    swarm = app.client.get("/swarm")
-    if not (swarm["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
+    swarm = get_editable_swarm(app.client)
+    if not swarm.details.has_autolock:
         raise CliError(
             "autolock is off: there is no unlock key",
             advice="swarmlet update --autolock=true turns it on",
         )
     if rotate:
-        app.update_cluster(swarm, rotateManagerUnlockKey="true")
+        write_swarm(app.client, swarm, rotateManagerUnlockKey="true")
     if quiet or app.quiet:
-        app.out(str(app.client.get("/swarm/unlockkey")["UnlockKey"]))
+        app.out(get_unlock_key(app.client))
         return
     if rotate:
         app.note("The key was replaced. A manager that is off now still needs the old key.")
@@ -64,7 +65,7 @@ def unlock(app: App) -> None:
 def _is_locked(app: App, address: DaemonAddress) -> bool:
     app.use_only([address])
     with suppress(DaemonUnreachable):
-        return bool(app.swarm_info().get("LocalNodeState") == "locked")
+        return get_info(app.client).swarm.local_node_state == "locked"
     return False
 
 

@@ -7,12 +7,13 @@ from typing import Final, TypedDict, Unpack
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_duration_option, parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
-from swarmlet.client.typed import decode
+from swarmlet.client.objects import list_objects
+from swarmlet.client.system import get_editable_swarm, get_swarm, write_swarm
+from swarmlet.model.api.docker.nodes import NODES, ApiNode
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
 from swarmlet.runtime.plain_text import file_text, one_line
@@ -72,12 +73,12 @@ def ca(app: App, /, **given: Unpack[_CaOptions]) -> None:
             _show(app)
         return
     ca_config = _ca_config(given["ca_cert"], given["ca_key"], given["cert_expiry"])
-    swarm = app.client.get("/swarm")
-    config = swarm["Spec"].get("CAConfig") or {}
+    swarm = get_editable_swarm(app.client)
+    config = swarm.spec_json.get("CAConfig") or {}
     if "SigningCACert" not in ca_config:
         ca_config["ForceRotate"] = config.get("ForceRotate", 0) + 1
-    swarm["Spec"]["CAConfig"] = config | ca_config
-    app.update_cluster(swarm)
+    swarm.spec_json["CAConfig"] = config | ca_config
+    write_swarm(app.client, swarm)
     if given["detach"]:
         app.note("The CA is being replaced; swarmlet ca --wait shows the progress.")
         return
@@ -91,7 +92,7 @@ def ca(app: App, /, **given: Unpack[_CaOptions]) -> None:
 
 def _show(app: App) -> None:
     """Print the root certificate to stdout, and the progress of any rotation to stderr."""
-    app.out(str(app.client.get("/swarm")["TLSInfo"]["TrustRoot"]).rstrip())
+    app.out(get_swarm(app.client).tls_info.trust_root.rstrip())
     if line := _rotation_status(app):
         app.note(
             one_line(f"The CA is being replaced; swarmlet ca --wait shows the progress.\n{line}")
@@ -132,12 +133,10 @@ def _wait(app: App, limit: float | None) -> bool:
 
 def _rotation_status(app: App) -> str:
     """Describe the progress of a CA rotation; "" if there is none."""
-    swarm, nodes = app.client.get("/swarm"), app.client.get("/nodes")
-    pending = [
-        node for node in nodes if (node["Description"].get("TLSInfo") or {}) != swarm["TLSInfo"]
-    ]
-    in_progress = pending or swarm["RootRotationInProgress"]
-    return _progress(decode(pending, list[ApiNode]), len(nodes)) if in_progress else ""
+    swarm, nodes = get_swarm(app.client), list_objects(app.client, NODES)
+    pending = [node for node in nodes if node.description.tls_info != swarm.tls_info]
+    in_progress = pending or swarm.root_rotation_in_progress
+    return _progress(pending, len(nodes)) if in_progress else ""
 
 
 def _progress(pending: Sequence[ApiNode], total: int) -> str:

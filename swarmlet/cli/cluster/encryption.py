@@ -8,6 +8,7 @@ from swarmlet.cli.common.following import follow_work
 from swarmlet.cli.diagnostics import ChecksFailed, check_networks, list_check_targets
 from swarmlet.cli.errors import CliError
 from swarmlet.client.api import RemoteError, is_unknown_route
+from swarmlet.client.system import get_editable_swarm, get_swarm, write_swarm
 from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.host.core.network_checks import (
@@ -86,7 +87,7 @@ def _not_encrypted(reason: str, advice: str) -> ChecksFailed:
 
 
 def _step_for_older_managers(app: App, goal: Encryption) -> None:
-    first = stage = encryption_of(app.client.get("/swarm")["Spec"].get("Labels") or {})
+    first = stage = encryption_of(get_swarm(app.client).spec.labels)
     while stage is not goal:
         begins_to_send = goal is Encryption.ON and stage is Encryption.RECEIVE
         if begins_to_send and (failures := _failing_tunnels(app)):
@@ -99,10 +100,9 @@ def _step_for_older_managers(app: App, goal: Encryption) -> None:
 
 
 def _set_stage(app: App, stage: Encryption) -> None:
-    swarm = app.client.get("/swarm")
-    spec = swarm["Spec"]
-    spec["Labels"] = (spec.get("Labels") or {}) | {LABEL.name: stage.text}
-    app.update_cluster(swarm)
+    swarm = get_editable_swarm(app.client)
+    swarm.spec_json["Labels"] = swarm.details.spec.labels | {LABEL.name: stage.text}
+    write_swarm(app.client, swarm)
 
 
 def _failing_tunnels(app: App) -> Sequence[CheckResult]:

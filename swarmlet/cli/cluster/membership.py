@@ -20,17 +20,18 @@ from swarmlet.cli.cluster.settings import (
     ClusterSpecOptions,
     spec_sections,
 )
-from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.node.reports import volume_losses
-from swarmlet.client.api import RemoteError, quote_segment
-from swarmlet.client.typed import decode
+from swarmlet.client.api import RemoteError
+from swarmlet.client.objects import get_object
+from swarmlet.client.system import get_editable_swarm, get_info, get_swarm, write_swarm
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.model import encryption
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.docker.nodes import NODES
+from swarmlet.model.api.docker.system import SwarmInfo
 from swarmlet.model.paths import is_public
 from swarmlet.runtime.clock import Instant
 
@@ -174,10 +175,10 @@ def init(
 
 
 def print_new_cluster(app: App, node_id: str) -> None:
-    node = decode(app.client.get(f"/nodes/{quote_segment(node_id)}"), ApiNode)
-    tokens = app.client.get("/swarm")["JoinTokens"]
+    node = get_object(app.client, NODES, node_id)
+    tokens = get_swarm(app.client).join_tokens
     address, name = node.manager_status.addr, node.description.hostname
-    worker = join_command(tokens["Worker"], address)
+    worker = join_command(tokens.worker, address)
     host = address.rpartition(":")[0].strip("[]")
     if isinstance(app.path, Path) and not _is_local_address(host):
         app.warn(
@@ -190,7 +191,7 @@ def print_new_cluster(app: App, node_id: str) -> None:
             "NodeID": node_id,
             "Hostname": name,
             "Address": address,
-            "JoinTokens": {"Worker": tokens["Worker"], "Manager": tokens["Manager"]},
+            "JoinTokens": {"Worker": tokens.worker, "Manager": tokens.manager},
             "JoinCommand": worker,
         }
         app.out(json.dumps(summary))
@@ -251,16 +252,14 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: Unpack[_JoinO
     with app.note_if_slow(f"joining through {', '.join(remote)} …"):
         app.client_with_timeout(timeout=FORMING).post("/swarm/join", body)
     try:
-        swarm_info = app.swarm_info()
+        swarm_info = get_info(app.client).swarm
     except SwarmletError:  # the join succeeded, even if the daemon is busy now
-        swarm_info = {}
-    role = "a manager" if swarm_info.get("ControlAvailable") else "a worker"
-    app.note(
-        f"This node joined the cluster as {role}."
-        if swarm_info
-        else "This node joined the cluster."
-    )
-    app.out(str(swarm_info.get("NodeID", "")))
+        app.note("This node joined the cluster.")
+        app.out("")
+    else:
+        role = "a manager" if swarm_info.control_available else "a worker"
+        app.note(f"This node joined the cluster as {role}.")
+        app.out(swarm_info.node_id)
     _report_network(app, "join")
 
 
@@ -304,13 +303,14 @@ def _report_network(app: App, command: str) -> None:
 @pass_app
 def leave(app: App, *, force: bool, yes: bool) -> None:
     """Leave the cluster. The tasks of this node move to others."""
-    swarm_info = app.swarm_info() if force else {}
-    if swarm_info.get("ControlAvailable"):
-        if int(swarm_info.get("Managers") or 0) > 1:
+    swarm_info = get_info(app.client).swarm if force else SwarmInfo()
+    if swarm_info.control_available:
+        managers = swarm_info.managers or 0
+        if managers > 1:
             with suppress(RemoteError):  # it may have no quorum
-                for loss in volume_losses(app, swarm_info["NodeID"]):
+                for loss in volume_losses(app, swarm_info.node_id):
                     app.warn(f"{loss.message}; that data leaves the cluster with it")
-        app.confirm(_effect(swarm_info), assume_yes=yes)
+        app.confirm(_effect(managers), assume_yes=yes)
     with app.note_if_slow("waiting until the tasks of this node have stopped …"):
         app.client_with_timeout(timeout=FORMING).post(
             "/swarm/leave", query={"force": str(int(force))}
@@ -318,8 +318,7 @@ def leave(app: App, *, force: bool, yes: bool) -> None:
     app.note("This node left the cluster.")
 
 
-def _effect(swarm_info: Json) -> str:
-    managers = int(swarm_info.get("Managers") or 0)
+def _effect(managers: int) -> str:
     if managers <= 1:
         return "This is the last manager: the cluster is deleted, with all services and secrets."
     return f"This is one of {managers} managers; changes need {managers // 2 + 1} of them."
@@ -335,15 +334,17 @@ def _effect(swarm_info: Json) -> str:
 def join_token(app: App, role: str, *, rotate: bool, quiet: bool) -> None:
     """Show the command for joining as a worker or manager, or replace the join token."""
     if rotate:
-        app.update_cluster(app.client.get("/swarm"), **{f"rotate{role.capitalize()}Token": "true"})
+        swarm = get_editable_swarm(app.client)
+        write_swarm(app.client, swarm, **{f"rotate{role.capitalize()}Token": "true"})
         app.note(
             f"The {role} token was replaced; nodes that joined with the old one are not affected."
         )
-    token = str(app.client.get("/swarm")["JoinTokens"][role.capitalize()])
+    tokens = get_swarm(app.client).join_tokens
+    token = tokens.manager if role == "manager" else tokens.worker
     if quiet or app.quiet:
         app.out(token)
         return
-    node = decode(app.client.get(f"/nodes/{quote_segment(app.client.node_id())}"), ApiNode)
+    node = get_object(app.client, NODES, app.client.node_id())
     address = node.manager_status.addr or f"{node.status.addr}:2377"
     app.note(f"To add a {role}, run on the other machine:\n")
     line = join_command(token, address)

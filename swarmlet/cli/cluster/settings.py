@@ -18,6 +18,7 @@ from swarmlet.cli.common.volume_default import require_default_policy
 from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
 from swarmlet.cli.https.dns_check import check_dns_settings
+from swarmlet.client.system import get_editable_swarm, write_swarm
 from swarmlet.model import daemon_ports, encryption, quantities
 from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.cluster_name import parse_name
@@ -139,13 +140,13 @@ def update(
 
 
 def _update_spec(app: App, sections: Json, labels: dict[str, str], new_name: str) -> None:
-    swarm = app.client.get("/swarm")
-    spec = swarm["Spec"]
+    swarm = get_editable_swarm(app.client)
+    spec = swarm.spec_json
     if new_name:
         spec["Name"] = new_name
     for name, fields in sections.items():
         spec[name] = (spec.get(name) or {}) | fields
-    old_labels = spec.get("Labels") or {}
+    old_labels = swarm.details.spec.labels
     if labels:
         merged = old_labels | labels
         spec["Labels"] = {name: text for name, text in merged.items() if text or name not in labels}
@@ -155,7 +156,7 @@ def _update_spec(app: App, sections: Json, labels: dict[str, str], new_name: str
         services = (service.spec for service in list_services(app))
         for text in loosened_by_settings(old_labels, spec["Labels"], services):
             app.warn(text)
-    app.update_cluster(swarm)
+    write_swarm(app.client, swarm)
     app.note("The cluster's settings were changed.")
     if labels.get(TRUSTED_PROXIES.name):
         for line in removed_headers_note(app):

@@ -18,6 +18,7 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError
+from swarmlet.client.system import get_info
 from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import rehearsal
@@ -226,7 +227,7 @@ def _back_up_all(app: App, limit: float | None, *, detach: bool) -> None:
         raise FailedPrecondition(
             "the cluster's backups are off", advice="swarmlet backup enable PLACE turns them on"
         )
-    if app.is_rehearsal():  # else each volume would be refused on its own
+    if get_info(app.client).swarm.is_rehearsal:  # else each volume would be refused on its own
         raise rehearsal.refusal("saves no backups")
     watch = BackupWatch(app, limit)
     if overview.takes_full_backups:

@@ -15,11 +15,15 @@ from click.shell_completion import CompletionItem
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago, services, tasks
-from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.output import count_of
-from swarmlet.client.typed import ask, decode
+from swarmlet.client.objects import list_objects
+from swarmlet.client.typed import ask
 from swarmlet.display.cells import short_image
 from swarmlet.model.api import clients, https, notifications
+from swarmlet.model.api.docker.base import Kind
+from swarmlet.model.api.docker.files import CONFIGS, SECRETS, ApiFile
+from swarmlet.model.api.docker.networks import NETWORKS
+from swarmlet.model.api.docker.nodes import NODES
 from swarmlet.model.work import LIST_WORK, WorkQuery
 
 #: Seconds for fetching the candidates. They include a first login by ssh, from far away.
@@ -138,7 +142,7 @@ def _scales(app: App) -> Iterable[Completion]:
 
 
 def _nodes(app: App) -> Iterable[Completion]:
-    for node in decode(app.client.get("/nodes"), list[ApiNode]):
+    for node in list_objects(app.client, NODES):
         yield node.name, f"{node.spec.role}, {node.status.state}, {node.spec.availability}"
 
 
@@ -168,14 +172,14 @@ def _stacks(app: App) -> Iterable[Completion]:
 
 
 def _networks(app: App) -> Iterable[Completion]:
-    for network in app.client.get("/networks"):
-        yield network["Name"], f"{network['Driver']}, {network['Scope']}"
+    for network in list_objects(app.client, NETWORKS):
+        yield network.name, f"{network.driver}, {network.scope}"
 
 
-def _files(path: str) -> Callable[[App], Iterable[Completion]]:
+def _files(kind: Kind[ApiFile]) -> Callable[[App], Iterable[Completion]]:
     def read(app: App) -> Iterable[Completion]:
-        for obj in app.client.get(path):
-            yield obj["Spec"]["Name"], f"created {ago.describe_age(obj['CreatedAt'])}"
+        for obj in list_objects(app.client, kind):
+            yield obj.spec.name, f"created {ago.describe_age(obj.created_at)}"
 
     return read
 
@@ -210,7 +214,7 @@ def _contexts(app: App) -> Iterable[Completion]:
 
 def _constraints(app: App) -> Iterable[Completion]:
     yield from (("node.role==manager", ""), ("node.role==worker", ""))
-    nodes = decode(app.client.get("/nodes"), list[ApiNode])
+    nodes = list_objects(app.client, NODES)
     yield from ((f"node.hostname=={node.name}", "") for node in nodes)
     labels = (label for node in nodes for label in node.spec.labels.items())
     for key, value in sorted(set(labels)):
@@ -226,8 +230,8 @@ _KINDS: Final[dict[str, Callable[[App], Iterable[Completion]]]] = {
     "network": _networks,
     "image": _images,
     "volume": _volumes,
-    "secret": _files("/secrets"),
-    "config": _files("/configs"),
+    "secret": _files(SECRETS),
+    "config": _files(CONFIGS),
     "client": _clients,
     "receiver": _receivers,
     "certificate": _certificates,

@@ -11,7 +11,10 @@ from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import LogDecoder
 from swarmlet.cli.app import App
 from swarmlet.client.api import quote_segment, split_lines
+from swarmlet.client.objects import get_object
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.docker.tasks import TASKS, ApiTask
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import shown_text
 
@@ -70,25 +73,20 @@ class LogSource(NamedTuple):
     tty: bool
 
 
-def service_log_source(service: Json) -> LogSource:
-    return LogSource(
-        f"/services/{quote_segment(service['ID'])}/logs", _tty(service["Spec"]["TaskTemplate"])
-    )
+def service_log_source(service: ApiService) -> LogSource:
+    container = service.spec.task_template.container
+    return LogSource(f"/services/{quote_segment(service.id)}/logs", container.tty)
 
 
-def task_log_source(task: Json) -> LogSource:
-    return LogSource(f"/tasks/{quote_segment(task['ID'])}/logs", _tty(task["Spec"]))
-
-
-def _tty(template: Json) -> bool:
-    return bool((template.get("ContainerSpec") or {}).get("TTY"))
+def task_log_source(task: ApiTask) -> LogSource:
+    return LogSource(f"/tasks/{quote_segment(task.id)}/logs", task.spec.container.tty)
 
 
 def last_lines(app: App, task: str, count: int) -> list[str]:
     """Fetch the last log lines of the task with this ID; none if the log is unavailable."""
     query = {**EVERYTHING, "tail": str(count)}
     try:
-        source = task_log_source(app.client.get(f"/tasks/{quote_segment(task)}"))
+        source = task_log_source(get_object(app.client, TASKS, task))
         entries = [
             line for lines in stream_lines(app, source, query) for line in lines if line.task
         ]

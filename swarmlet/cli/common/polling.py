@@ -4,12 +4,12 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Final, TypeVar
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiState
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.errors import OutOfSequence
+from swarmlet.model.api.docker.base import ApiState
 
 T = TypeVar("T")
 

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 
 from swarmlet.cli.common import ago, services
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.display.cells import format_labels, format_mode, mode_of
 from swarmlet.model import quantities
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.docker.files import ApiFile
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import FileTarget, Mount, Resources, RestartPolicy
 from swarmlet.runtime.plain_text import one_line
@@ -53,16 +53,16 @@ def describe_service(service: ApiService) -> list[str]:
     return _format_pairs(values)
 
 
-def describe_file_object(obj: Json) -> list[str]:
+def describe_file_object(obj: ApiFile) -> list[str]:
     """Describe a secret or a config, without its data."""
-    spec = obj["Spec"]
+    spec = obj.spec
     values = {
-        "ID": obj["ID"],
-        "Name": spec["Name"],
-        "Labels": format_labels(spec.get("Labels") or {}),
-        "Template": (spec.get("Templating") or {}).get("Name", ""),
-        "Created": ago.describe_age(obj["CreatedAt"]),
-        "Updated": ago.describe_age(obj["UpdatedAt"]),
+        "ID": obj.id,
+        "Name": spec.name,
+        "Labels": format_labels(spec.labels),
+        "Template": spec.templating.name if spec.templating else "",
+        "Created": ago.describe_age(obj.created_at),
+        "Updated": ago.describe_age(obj.updated_at),
     }
     return _format_pairs(values)
 

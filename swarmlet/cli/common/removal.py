@@ -5,7 +5,9 @@ from contextlib import suppress
 
 from swarmlet.cli.app import App, for_each_name
 from swarmlet.client.api import Client, RemoteError, quote_segment
-from swarmlet.client.typed import ask
+from swarmlet.client.typed import ask, decode
+from swarmlet.model.api.docker.base import ApiObject
+from swarmlet.model.api.docker.networks import ApiNetwork
 from swarmlet.model.api_routes import Nothing, TypedRoute
 from swarmlet.model.json_types import Json
 
@@ -30,9 +32,11 @@ def remove_object(app: App, client: Client, noun: str, reference: str) -> Json:
     client.delete(path)
     app.out(reference)
     if found and noun == "network":
-        note_removal(app, noun, reference, found["Name"], found["Id"])
+        network = decode(found, ApiNetwork)
+        note_removal(app, noun, reference, network.name, network.id)
     elif found:
-        note_removal(app, noun, reference, found["Spec"]["Name"], found["ID"])
+        removed = decode(found, ApiObject)
+        note_removal(app, noun, reference, removed.spec.name, removed.id)
     return found
 
 

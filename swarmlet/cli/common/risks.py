@@ -5,6 +5,7 @@ from collections.abc import Collection
 from swarmlet.cli.app import App
 from swarmlet.cli.common.older_managers import is_before_0_5
 from swarmlet.cli.common.polling import retry_on_conflict
+from swarmlet.client.system import get_editable_swarm, write_swarm
 from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.risks import LIST_RISKS
@@ -37,11 +38,11 @@ def change_accepted(app: App, add: Collection[str], remove: Collection[str]) -> 
     """Change the kinds of risks that the cluster has accepted, and keep the others."""
 
     def write() -> None:
-        swarm = app.client.get("/swarm")
-        labels = swarm["Spec"].get("Labels") or {}
+        swarm = get_editable_swarm(app.client)
+        labels = swarm.details.spec.labels
         kinds = ACCEPTED.get(labels, frozenset()).union(add).difference(remove)
         # The label stays if it is empty: a manager keeps its value when a spec comes without it.
-        swarm["Spec"]["Labels"] = labels | {ACCEPTED.name: ",".join(sorted(kinds))}
-        app.update_cluster(swarm)
+        swarm.spec_json["Labels"] = labels | {ACCEPTED.name: ",".join(sorted(kinds))}
+        write_swarm(app.client, swarm)
 
     retry_on_conflict(write)

@@ -5,17 +5,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import UnsupportedCommand
-from swarmlet.client.api import encode_filters, if_route_is_unknown, quote_segment
-from swarmlet.client.typed import ask, decode, find
+from swarmlet.client.api import encode_filters, if_route_is_unknown
+from swarmlet.client.objects import get_editable, list_editable, write_spec
+from swarmlet.client.typed import ask, find
 from swarmlet.display import ports
 from swarmlet.display.cells import format_mode, mode_of, short_image
 from swarmlet.model import autoscaling
+from swarmlet.model.api.docker.services import SERVICES, ApiService, EditableService
 from swarmlet.model.api.services import CHECK_START, START, STOP, StartQuery
 from swarmlet.model.ids import SHORT_ID
-from swarmlet.model.json_types import Json
+from swarmlet.model.json_types import Json, JsonObject
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.publish_addresses import named_addresses
 from swarmlet.model.specs import PortConfig
@@ -34,33 +35,42 @@ FILTERS: Final = ("id", "label", "mode", "name")
 _LISTED_ROUTES: Final = 3
 
 
-def fetch_services(app: App, query: Mapping[str, str] | None = None) -> list[Json]:
+def fetch_services(app: App, query: Mapping[str, str] | None = None) -> list[EditableService]:
     """Fetch services with their task counts, in natural order of names (web2 before web10)."""
-    services = app.client.get("/services", {"status": "true", **(query or {})})
-    return sorted(services or (), key=lambda s: _natural_sort_key(str(s["Spec"]["Name"])))
+    services = list_editable(app.client, SERVICES, {"status": "true", **(query or {})})
+    return sorted(services, key=lambda service: _natural_sort_key(service.details.spec.name))
 
 
 def list_services(app: App, query: Mapping[str, str] | None = None) -> list[ApiService]:
-    return decode(fetch_services(app, query), list[ApiService])
+    return [service.details for service in fetch_services(app, query)]
 
 
-def list_stack_services(app: App, name: str) -> list[Json]:
+def fetch_stack_services(app: App, name: str) -> list[EditableService]:
     return fetch_services(app, encode_filters(label=[f"{STACK_LABEL}={name}"]))
 
 
-def get_service(app: App, name: str) -> Json:
+def list_stack_services(app: App, name: str) -> list[ApiService]:
+    return [service.details for service in fetch_stack_services(app, name)]
+
+
+def fetch_service(app: App, name: str) -> EditableService:
     """Fetch one service by name, ID or unique ID prefix."""
-    return app.client.get(f"/services/{quote_segment(name)}")
+    return get_editable(app.client, SERVICES, name)
+
+
+def get_service(app: App, name: str) -> ApiService:
+    return fetch_service(app, name).details
 
 
 def write_service(
-    app: App, service: Json, spec: Json, headers: Mapping[str, str] | None = None, **query: str
+    app: App,
+    service: EditableService,
+    spec: JsonObject,
+    headers: Mapping[str, str] | None = None,
+    **query: str,
 ) -> Json:
     """Give a service a new spec, unless it has changed since it was read. Raises RemoteError."""
-    path = f"/services/{quote_segment(service['ID'])}/update"
-    return app.client.post(
-        path, spec, {"version": str(service["Version"]["Index"]), **query}, headers
-    )
+    return write_spec(app.client, SERVICES, service.details, spec, headers, **query)
 
 
 def set_stopped(app: App, service_id: str, *, stopped: bool, force: bool = False) -> None:

@@ -5,10 +5,10 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.services import list_services
 from swarmlet.cli.errors import NoSuchObject, UsageError, missing_service_names
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.paths import name_some

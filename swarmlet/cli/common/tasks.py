@@ -5,13 +5,17 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask
 from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.client.objects import find_object, list_objects
 from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED, short_image
 from swarmlet.display.ports import single_port
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.base import ApiObject
+from swarmlet.model.api.docker.nodes import ApiNode
+from swarmlet.model.api.docker.services import SERVICES
+from swarmlet.model.api.docker.tasks import TASKS, ApiTask
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.json_types import Json
 
@@ -42,7 +46,7 @@ class NameCache:
         services, nodes = (
             _list_or_empty(app, path) if resolve else () for path in ("/services", "/nodes")
         )
-        self.services = {s["ID"]: str(s["Spec"]["Name"]) for s in services}
+        self.services = {each.id: each.spec.name for each in decode(services, list[ApiObject])}
         self.nodes = {node.id: node.name for node in decode(nodes, list[ApiNode])}
 
     def task(self, task: ApiTask) -> str:
@@ -62,7 +66,7 @@ def _list_or_empty(app: App, path: str) -> Sequence[Json]:
 
 
 def fetch_tasks(app: App, query: Mapping[str, str] | None = None) -> list[ApiTask]:
-    return decode(app.client.get("/tasks", query) or (), list[ApiTask])
+    return list_objects(app.client, TASKS, query)
 
 
 def sort_tasks(tasks: Sequence[ApiTask], names: NameCache) -> list[ApiTask]:
@@ -134,7 +138,7 @@ def _errors_with_shortages(app: App, tasks: Sequence[ApiTask]) -> dict[str, str]
     return {
         reason.task_id: "; ".join([reason.message, *reason.lacking])
         for service_id in sorted(pending)[:MAX_DETAILED]
-        if (service := app.client.find(f"/services/{service_id}", {"health": "why"}))
-        for reason in decode(service, ApiService).health.reasons
+        if (service := find_object(app.client, SERVICES, service_id, {"health": "why"}))
+        for reason in service.health.reasons
         if reason.lacking
     }

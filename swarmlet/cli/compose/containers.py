@@ -3,12 +3,13 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.cli.common.api_objects import ApiService, ApiTask
 from swarmlet.cli.common.services import ports_by_address
 from swarmlet.cli.common.task_lookup import RUNNING
 from swarmlet.client.api import Client, encode_filters
 from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
+from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.model.compose_names import container_name
 from swarmlet.model.publish_addresses import ANY_IPV4
 from swarmlet.model.specs import PortConfig, stack_of

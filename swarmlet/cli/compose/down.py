@@ -8,7 +8,6 @@ import click
 
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import is_before_0_5
@@ -25,6 +24,7 @@ from swarmlet.cli.stacks.data_advice import Advice
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove
 from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.hooks import PRE_STOP, hooks_of
 from swarmlet.model.json_types import Json

@@ -4,12 +4,13 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, ApiTask
 from swarmlet.cli.compose.containers import ENDED_BY_ITSELF, exit_status, list_tasks
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.client.api import Client
 from swarmlet.display.cells import ENDED
+from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.docker.tasks import ApiTask
 
 
 class AbortRule(NamedTuple):

@@ -130,7 +130,7 @@ def copy(app: App, /, source: str, destination: str, **how: Unpack[_CopyOptions]
 def _running_places(app: App, task: str, service: str, path: str) -> list[str]:
     """The slots, or the nodes, in which a service runs. Raises NoSuchObject if there is none."""
     if running := task_lookup.running_tasks(app, task.partition(".")[0]):
-        return sorted({str(each.get("Slot") or each["NodeID"]) for each in running})
+        return sorted({str(each.slot or each.node_id) for each in running})
     # Guides have people edit a file that a one-off has generated, before the first start.
     run = "swarmlet compose run -T --no-deps --entrypoint"
     file = shlex.quote(path)

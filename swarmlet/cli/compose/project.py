@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, EditableService
 from swarmlet.cli.errors import NoSuchObject, UsageError
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.services import ApiService, EditableService
 from swarmlet.model.plan_routes import StackTurns
 from swarmlet.stack.compose import discovery
 from swarmlet.stack.compose.discovery import STDIN, FoundProject, ProjectOptions, Surroundings

@@ -10,7 +10,6 @@ from click.core import ParameterSource
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, services, tasks
-from swarmlet.cli.common.api_objects import ApiTask
 from swarmlet.cli.common.options import FilterValues, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.compose import options as flags
@@ -21,6 +20,7 @@ from swarmlet.cli.service.convergence import fetch_all_progress
 from swarmlet.cli.service.logins import read_docker_config
 from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.display.cells import short_image
+from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.model.json_types import Json
 from swarmlet.model.service_health import SlotProblemCause
 

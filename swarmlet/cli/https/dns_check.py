@@ -6,6 +6,7 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.older_managers import is_before_0_5, require_0_5
+from swarmlet.client.system import get_swarm
 from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api import https
@@ -24,7 +25,7 @@ def check_dns_settings(app: App, changes: Mapping[str, str]) -> None:
         return
     if changes.get(LEGO_IMAGE.name):
         require_0_5(app, [LEGO_IMAGE.flag])
-    old = app.client.get("/swarm")["Spec"].get("Labels") or {}
+    old = get_swarm(app.client).spec.labels
     new = {**old, **changes}
     image = LEGO_IMAGE.get(new, "")
     # A domain that was broken before must not keep an admin from mending another one.

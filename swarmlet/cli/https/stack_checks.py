@@ -6,9 +6,9 @@ from typing import NamedTuple, TypeVar
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiRoute, ApiService
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import InvalidSpec
+from swarmlet.model.api.docker.services import ApiRoute, ApiService
 from swarmlet.model.https.options import PASSWORD, password_digests
 from swarmlet.model.https.routes import (
     TLS_SECRET,

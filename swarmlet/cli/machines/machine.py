@@ -12,7 +12,6 @@ from typing import Final, TypeVar
 import msgspec
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.errors import CliError, PartialFailure, render_error
 from swarmlet.cli.machines import bundle, ssh
 from swarmlet.cli.machines.core.facts import (
@@ -28,6 +27,7 @@ from swarmlet.client.dial import SshAddress
 from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import HostCheckResult
+from swarmlet.model.api.docker.nodes import ApiNode
 from swarmlet.model.json_types import Json
 from swarmlet.model.reboots import PROGRESS
 from swarmlet.runtime import console

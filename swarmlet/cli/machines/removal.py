@@ -27,7 +27,7 @@ from swarmlet.cli.machines.machine import (
 )
 from swarmlet.cli.machines.ssh import parse_destination
 from swarmlet.cli.node import reports
-from swarmlet.cli.node.change import NODES, set_spec, wait_until_drained
+from swarmlet.cli.node.change import NODE_NAMES, set_spec, wait_until_drained
 from swarmlet.cli.node.show import get_node
 from swarmlet.client.api import quote_segment
 from swarmlet.client.typed import decode
@@ -58,7 +58,7 @@ class _VolumeList(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 @click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --uninstall mgr-3"))
-@NODES
+@NODE_NAMES
 @click.option("-f", "--force", is_flag=True, help="Also if it is not down, or has the only data.")
 @click.option("--uninstall", is_flag=True, help="Drain it, and remove swarmlet from it over ssh.")
 @YES

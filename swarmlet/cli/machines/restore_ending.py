@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.problems import fetch_problems_or_doubt
 from swarmlet.cli.common.services import list_services
@@ -16,6 +15,7 @@ from swarmlet.client.typed import ask
 from swarmlet.display.cells import HALTED
 from swarmlet.model import rehearsal
 from swarmlet.model.api import clients, recovery
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.https.reports import NameState, ProxyState, RouteReport, RoutesReport
 from swarmlet.model.paths import name_first
 from swarmlet.model.recovery import Chore, RecoveryStatus

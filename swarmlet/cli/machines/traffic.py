@@ -11,7 +11,6 @@ from typing import Final
 from urllib.parse import urlencode
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, ApiTask
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.diagnostics import CHECK_PATH, ChecksFailed
@@ -25,6 +24,8 @@ from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget
+from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.model.json_types import Json
 
 #: Seconds for the tasks to start. A slow start becomes a problem of the cluster only later.

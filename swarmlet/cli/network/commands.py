@@ -21,6 +21,9 @@ from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.client.objects import list_objects
+from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.networks import NETWORKS, CreatedNetwork, PrunedNetworks
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.json_types import Json
@@ -93,10 +96,10 @@ def create(app: App, /, name: str, **given: Unpack[_CreateOptions]) -> None:
         "Labels": parse_pairs("--label", given["labels"]),
         "CheckDuplicate": True,
     }
-    answer = app.client.post("/networks/create", body)
-    if answer.get("Warning"):
-        app.warn(str(answer["Warning"]))
-    app.out(str(answer["Id"]))
+    created = decode(app.client.post("/networks/create", body), CreatedNetwork)
+    if created.warning:
+        app.warn(created.warning)
+    app.out(created.id)
 
 
 def _ranges(options: _CreateOptions) -> list[Json]:
@@ -123,16 +126,16 @@ def _ranges(options: _CreateOptions) -> list[Json]:
 @pass_app
 def ls(app: App, wanted: FilterValues) -> None:
     """List networks: of the cluster, and of this node's engine."""
-    networks = app.client.get("/networks", encode_filters(**wanted)) or ()
+    networks = list_objects(app.client, NETWORKS, encode_filters(**wanted))
     rows = [
         {
-            "ID": network["Id"] if app.no_trunc else network["Id"][:SHORT_ID],
-            "Name": network["Name"],
-            "Driver": network["Driver"],
-            "Scope": network["Scope"],
-            "Internal": "true" if network.get("Internal") else "false",
+            "ID": network.id if app.no_trunc else network.id[:SHORT_ID],
+            "Name": network.name,
+            "Driver": network.driver,
+            "Scope": network.scope,
+            "Internal": "true" if network.internal else "false",
         }
-        for network in sorted(networks, key=lambda n: str(n["Name"]))
+        for network in sorted(networks, key=lambda n: n.name)
     ]
     print_table(app, COLUMNS, rows, key="ID")
 
@@ -190,5 +193,5 @@ def prune(app: App, wanted: FilterValues, *, yes: bool) -> None:
     answer = app.client_with_timeout(timeout=REMOVING).post(
         "/networks/prune", query=encode_filters(**wanted)
     )
-    for name in (answer or {}).get("NetworksDeleted") or ():
-        app.out(str(name))
+    for name in decode(answer, PrunedNetworks).networks_deleted or ():
+        app.out(name)

@@ -8,7 +8,6 @@ import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context, polling, tasks
-from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.labels import warn_of_ignored_labels
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
@@ -16,15 +15,17 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node import reports
 from swarmlet.cli.node.show import get_node, resolve_node
-from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.client.api import encode_filters
+from swarmlet.client.objects import write_spec
 from swarmlet.client.typed import ask, decode
+from swarmlet.model.api.docker.nodes import NODES, ApiNode
 from swarmlet.model.api.nodes import LEAD
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause
 from swarmlet.model.volumes.reports import DrainWait
 from swarmlet.runtime.plain_text import one_line
 
-NODES: Final = click.argument("node", nargs=-1, required=True, type=NODE)
+NODE_NAMES: Final = click.argument("node", nargs=-1, required=True, type=NODE)
 
 
 def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
@@ -35,8 +36,7 @@ def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
         node = decode(document, ApiNode)
         if not edit(document["Spec"]):
             return False
-        query = {"version": str(node.version.index)}
-        app.client.post(f"/nodes/{quote_segment(node.id)}/update", document["Spec"], query)
+        write_spec(app.client, NODES, node, document["Spec"])
         new_role = decode(document, ApiNode).spec.role
         if new_role != node.spec.role:
             current_context.record_role(app, node.id, new_role)
@@ -111,7 +111,7 @@ def _set_roles(app: App, names: tuple[str, ...], role: str) -> None:
 
 
 @click.command(epilog=example("swarmlet node promote wrk-1"))
-@NODES
+@NODE_NAMES
 @pass_app
 def promote(app: App, node: tuple[str, ...]) -> None:
     """Make nodes managers, and wait until they vote."""
@@ -119,7 +119,7 @@ def promote(app: App, node: tuple[str, ...]) -> None:
 
 
 @click.command(epilog=example("swarmlet node demote mgr-3"))
-@NODES
+@NODE_NAMES
 @pass_app
 def demote(app: App, node: tuple[str, ...]) -> None:
     """Make managers workers. A manager that the quorum needs stays a manager."""
@@ -136,7 +136,7 @@ def lead(app: App, node: str) -> None:
 
 
 @click.command(epilog=example("swarmlet node drain wrk-2", "swarmlet node drain --wait wrk-2"))
-@NODES
+@NODE_NAMES
 @click.option("--wait", is_flag=True, help="Wait until the nodes run no tasks and no one-offs.")
 @TIMEOUT
 @pass_app
@@ -297,7 +297,7 @@ LIVE: Final = frozenset({"accepted", "preparing", "ready", "starting", "running"
 
 
 @click.command(epilog=example("swarmlet node activate wrk-2"))
-@NODES
+@NODE_NAMES
 @pass_app
 def activate(app: App, node: tuple[str, ...]) -> None:
     """Let drained or paused nodes run new tasks again."""

@@ -6,13 +6,14 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import tasks
-from swarmlet.cli.common.api_objects import ApiNode
 from swarmlet.cli.common.options import INSPECT_FORMAT, NO_RESOLVE, NODE, FilterValues, list_options
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.client.objects import list_objects
 from swarmlet.client.typed import decode
 from swarmlet.display.cells import format_labels
+from swarmlet.model.api.docker.nodes import NODES, ApiNode
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_some
 
@@ -34,7 +35,7 @@ FILTERS: Final = ("id", "label", "membership", "name", "node.label", "role")
 @pass_app
 def ls(app: App, wanted: FilterValues) -> None:
     """List nodes. The star marks the node that answers this command."""
-    nodes = decode(app.client.get("/nodes", encode_filters(**wanted)) or (), list[ApiNode])
+    nodes = list_objects(app.client, NODES, encode_filters(**wanted))
     own_id = app.client.node_id()
     nodes.sort(key=lambda node: (node.description.hostname, node.id))
     cells = [_row(node, own_id, mark=app.style == "table" and not app.quiet) for node in nodes]
@@ -49,7 +50,7 @@ def _row(node: ApiNode, own_id: str, *, mark: bool) -> TableRow:
         "Status": node.status.state.capitalize(),
         "Availability": node.spec.availability.capitalize(),
         "ManagerStatus": _format_manager_status(node),
-        "EngineVersion": node.description.engine.engine_version,
+        "EngineVersion": node.description.engine.engine_version or "",
         "Self": "true" if node.id == own_id else "false",
         "Network": _format_connectivity(node),
     }
@@ -119,7 +120,7 @@ def inspect(app: App, node: tuple[str, ...], *, pretty: bool) -> None:
             "Availability": details.spec.availability,
             "Address": details.status.addr,
             "Manager": _format_manager_status(details) or "no",
-            "Engine": details.description.engine.engine_version,
+            "Engine": details.description.engine.engine_version or "",
             "Labels": format_labels(details.spec.labels),
         }
         if network := _format_connectivity(details):

@@ -10,7 +10,6 @@ import click
 from swarmlet.cli import secret
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services, values
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.generated_options import GeneratedValues
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
@@ -25,16 +24,19 @@ from swarmlet.cli.headings import CommandWithHeadings
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.service import edit, editor, flags, logins, registry, wait
 from swarmlet.cli.service.edit import ServiceOptions
-from swarmlet.client.api import quote_segment
+from swarmlet.client.objects import find_object, get_editable
 from swarmlet.client.typed import ask, decode
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.docker.base import Created
+from swarmlet.model.api.docker.networks import NETWORKS
+from swarmlet.model.api.docker.services import SERVICES, ApiService, EditableService
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.api.services import OVERRIDE
 from swarmlet.model.https.routes import labels_by_route
-from swarmlet.model.json_types import Json
+from swarmlet.model.json_types import Json, JsonObject
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.spec_diff import comparable, diff_specs
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import Labels, ServiceSpec
 
 
 def _wait_and_report(
@@ -46,8 +48,8 @@ def _wait_and_report(
     wait.print_results(app, statuses)
 
 
-def _print_routes(app: App, service_id: str, spec: Json) -> None:
-    if labels_by_route(spec.get("Labels") or {}):
+def _print_routes(app: App, service_id: str, labels: Labels) -> None:
+    if labels_by_route(labels):
         print_urls(app, service=service_id)
 
 
@@ -107,12 +109,13 @@ def create(
     for warning in edit.route_warnings(spec, options):
         app.warn(warning)
     print_warnings(app, answer)
-    app.out(str(answer["ID"]))
+    service_id = decode(answer, Created).id
+    app.out(service_id)
     if not detach:
         _wait_and_report(
-            app, [answer["ID"]], limit, f"swarmlet service ps {spec.get('Name') or answer['ID']}"
+            app, [service_id], limit, f"swarmlet service ps {spec.get('Name') or service_id}"
         )
-        _print_routes(app, answer["ID"], spec)
+        _print_routes(app, service_id, spec.get("Labels") or {})
 
 
 class _UpdateOptions(_SharedOptions):
@@ -173,19 +176,19 @@ def update(
 def edit_by_hand(app: App, name: str, timeout: str, *, detach: bool) -> None:
     """Change SERVICE in your editor ($EDITOR), and wait until the change is complete."""
     limit = parse_timeout(timeout)
-    opened = services.get_service(app, name)
+    opened = services.fetch_service(app, name)
 
     def write(edited: Json) -> None:
-        service = services.get_service(app, opened["ID"])
-        spec = editor.merge(opened["Spec"], edited, service["Spec"])
-        require_support(app, spec, service["Spec"].get("Labels") or {})
+        service = services.fetch_service(app, opened.details.id)
+        spec = editor.merge(opened.spec_json, edited, service.spec_json)
+        require_support(app, spec, service.details.spec.labels)
         secret.resolve_references(app, spec)
-        if (image := edit.image_of(spec)) != edit.image_of(service["Spec"]):
+        if (image := edit.image_of(spec)) != edit.image_of(service.spec_json):
             pin = _image_pinner(app, ServiceOptions(image=image))
-            pin(spec, service)
+            pin(spec, service.details)
         print_warnings(app, services.write_service(app, service, spec, registryAuthFrom="spec"))
 
-    if not editor.edit_spec(opened["Spec"], lambda spec: retry_on_conflict(partial(write, spec))):
+    if not editor.edit_spec(opened.spec_json, lambda spec: retry_on_conflict(partial(write, spec))):
         app.note("Nothing was changed.")
         return
     app.out(name)
@@ -195,7 +198,7 @@ def edit_by_hand(app: App, name: str, timeout: str, *, detach: bool) -> None:
 def _renew_login(app: App, name: str) -> None:
     """Send the user's registry login to a service, without triggering a service update."""
     service = services.get_service(app, name)
-    image = edit.image_of(service["Spec"])
+    image = service.spec.task_template.container.image
     if not (headers := logins.auth_header(image)):
         server = logins.registry_of(image)
         raise BadValue(f"you have no login for {server}", advice=f"docker login {server}")
@@ -204,7 +207,7 @@ def _renew_login(app: App, name: str) -> None:
     answer = registry.resolve_digests(app, {tag: headers}).get(tag)
     if isinstance(answer, registry.UnresolvedImage):
         registry.require_accepted_login(answer)
-    registry.send_login(app, service["ID"], headers)
+    registry.send_login(app, service.id, headers)
     app.out(name)
     app.note(f"service {name}: login renewed")
 
@@ -213,9 +216,9 @@ def _with_network_ids(app: App, options: ServiceOptions) -> ServiceOptions:
     """Replace the network names in the options with IDs, which the stored spec uses."""
 
     def network_id(name: str) -> str:
-        network = app.client.find(f"/networks/{quote_segment(name)}", {"scope": "swarm"})
+        network = find_object(app.client, NETWORKS, name, {"scope": "swarm"})
         # Any other name is passed on: the daemon explains why a service cannot join that network.
-        return str(network["Id"]) if network else name
+        return network.id if network else name
 
     rename = partial(values.network_renamed, names=network_id)
     lists = dict(options.generated.lists)
@@ -231,18 +234,18 @@ def edit_service(app: App, name: str, options: ServiceOptions) -> None:
     pin = _image_pinner(app, options)
 
     def update() -> None:
-        service = services.get_service(app, name)
-        spec = edit.update_spec(service["Spec"], options)
-        require_support(app, spec, service["Spec"].get("Labels") or {})
+        service = services.fetch_service(app, name)
+        spec = edit.update_spec(service.spec_json, options)
+        require_support(app, spec, service.details.spec.labels)
         secret.resolve_references(app, spec)
         image = edit.image_of(spec)
         headers = edit.registry_headers(image, with_auth=options.with_registry_auth)
-        pin(spec, service)
+        pin(spec, service.details)
         query = {"unpinned": "1"} if options.no_resolve_image else {}
         answer = services.write_service(
             app, service, spec, headers, registryAuthFrom="spec", **query
         )
-        for warning in edit.removal_warnings(service["Spec"], options):
+        for warning in edit.removal_warnings(service.spec_json, options):
             app.warn(warning)
         for warning in edit.route_warnings(spec, options):
             app.warn(warning)
@@ -254,7 +257,7 @@ def edit_service(app: App, name: str, options: ServiceOptions) -> None:
 def force_update(app: App, name: str) -> None:
     """Replace the tasks of a service by a rolling update that changes nothing else."""
     generated = GeneratedValues()
-    labels = services.get_service(app, name)["Spec"].get("Labels") or {}
+    labels = services.get_service(app, name).spec.labels
     if STEPS.name in labels:
         # The version is the same, so no canary need prove it, or wait for a promotion.
         generated.lists["--label-add"] = (f"{PROMOTE.name}=full",)
@@ -263,7 +266,7 @@ def force_update(app: App, name: str) -> None:
 
 def _image_pinner(
     app: App, options: ServiceOptions, *, is_new: bool = False
-) -> Callable[[Json, Json], None]:
+) -> Callable[[Json, ApiService | None], None]:
     """Resolve the digest of a new image once; return a function that writes it into a spec.
 
     That function also takes the existing service, or None. It raises FailedPrecondition.
@@ -281,14 +284,14 @@ def _image_pinner(
         wanted = {} if is_skipped else {image: headers}
         return registry.resolve_digests(app, wanted, queries).get(image)
 
-    def pin(spec: Json, service: Json) -> None:
+    def pin(spec: Json, service: ApiService | None) -> None:
         """Pin the image in ``spec``. A cached digest never replaces the service's own digest."""
-        answer = resolve(service["ID"] if service else "")
+        answer = resolve(service.id if service else "")
         cached = answer.cached if isinstance(answer, registry.UnresolvedImage) else None
-        before = edit.image_of(service["Spec"]) if service else ""
+        before = service.spec.task_template.container.image if service else ""
         has_digest = registry.is_pinned(before) and registry.same_name(before, image)
         if isinstance(answer, registry.UnresolvedImage):
-            pinned = decode(service, ApiService) if has_digest else None
+            pinned = service if has_digest else None
             option = "leaving out --image" if has_digest else "--no-resolve-image"
             registry.require_accepted_login(answer, option="--no-resolve-image")
             registry.require_no_release(app, answer, pinned, option=option)
@@ -308,8 +311,8 @@ def _image_pinner(
 def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | None) -> None:
     if not detach:
         service = services.get_service(app, name)
-        _wait_and_report(app, [str(service["ID"])], timeout, f"swarmlet service ps {name}")
-        _print_routes(app, service["ID"], service["Spec"])
+        _wait_and_report(app, [service.id], timeout, f"swarmlet service ps {name}")
+        _print_routes(app, service.id, service.spec.labels)
 
 
 @click.command(epilog=example("swarmlet service scale shop_web=5 shop_worker=2"))
@@ -335,7 +338,7 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
     def scale_service(name: str) -> None:
         edit_service(app, name, ServiceOptions(replicas=replicas[name]))
         app.out(f"{name} scaled to {replicas[name]}")
-        done.append(str(services.get_service(app, name)["ID"]))
+        done.append(services.get_service(app, name).id)
 
     require_allowed(app, Changes(replicas={name: int(count) for name, count in replicas.items()}))
     for_each_name(app, list(replicas), scale_service)
@@ -355,17 +358,17 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
 def promote(app: App, service: str, timeout: str, *, full: bool, detach: bool) -> None:
     """Take the release of a service to its next step, and wait for the outcome."""
     limit = parse_timeout(timeout)
-    document = app.client.get(f"/services/{quote_segment(service)}", {"health": "true"})
-    details = decode(document, ApiService)
+    stored = get_editable(app.client, SERVICES, service, {"health": "true"})
+    details = stored.details
     if details.health.release is None:
         raise FailedPrecondition(
             f"service {service} has no release in progress",
             advice=f"swarmlet service why {service}",
         )
     labels = details.spec.labels | {PROMOTE.name: "full" if full else "next"}
-    spec = document["Spec"] | {"Labels": labels}
+    spec = stored.spec_json | {"Labels": labels}
     # Not repeated after a conflict: the other change may be a promotion, or another version.
-    services.write_service(app, document, spec)
+    services.write_service(app, stored, spec)
     app.out(service)
     _wait_for_service(app, service, detach=detach, timeout=limit)
 
@@ -394,20 +397,24 @@ def rollback(app: App, service: str, to: int | None, timeout: str, *, detach: bo
 def _roll_back(
     app: App, name: str, revision: int | None = None, *, with_auth: bool = False
 ) -> None:
-    service = services.get_service(app, name)
+    service = services.fetch_service(app, name)
     if revision is None and _was_only_restarted(service):
         app.warn(
             f"the last change of {name} was a restart, so it keeps its version; for an earlier "
             f"one: swarmlet service history {name}, then service rollback --to VERSION {name}"
         )
     target = "previous" if revision is None else str(revision)
-    spec = service.get("PreviousSpec", service["Spec"]) if with_auth else service["Spec"]
+    spec = (_previous_spec(service) or service.spec_json) if with_auth else service.spec_json
     headers = edit.registry_headers(edit.image_of(spec), with_auth=with_auth)
     print_warnings(app, services.write_service(app, service, spec, headers, rollback=target))
 
 
-def _was_only_restarted(service: Json) -> bool:
-    changes = diff_specs(comparable(service.get("PreviousSpec")), comparable(service["Spec"]))
+def _previous_spec(service: EditableService) -> JsonObject | None:
+    return service.document.get("PreviousSpec")
+
+
+def _was_only_restarted(service: EditableService) -> bool:
+    changes = diff_specs(comparable(_previous_spec(service)), comparable(service.spec_json))
     return [change.path for change in changes] == ["TaskTemplate.ForceUpdate"]
 
 
@@ -420,7 +427,7 @@ def override(app: App, service: str) -> None:
     So does a drain that waits because no other node can start a task. This may take the
     application down. Later work waits again.
     """
-    names = ask(app.client, OVERRIDE, id=services.get_service(app, service)["ID"]).tasks
+    names = ask(app.client, OVERRIDE, id=services.get_service(app, service).id).tasks
     app.out(f"{', '.join(dict.fromkeys(names))} may stop now.")
 
 

@@ -5,12 +5,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.service import older_health
-from swarmlet.client.api import Client, encode_filters, quote_segment
-from swarmlet.client.typed import decode
+from swarmlet.client.api import Client, encode_filters
+from swarmlet.client.objects import get_editable, list_editable
 from swarmlet.model import autoscaling
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.docker.services import SERVICES, ApiService, EditableService
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import (
     HealthReport,
@@ -20,6 +19,7 @@ from swarmlet.model.service_health import (
     SlotReport,
 )
 from swarmlet.model.sidecars import main_name_in
+from swarmlet.model.specs import ServiceSpec
 
 _UPDATE_STATES: Final = (ServiceState.UPDATING, ServiceState.PAUSED)
 
@@ -215,7 +215,7 @@ def fetch_progress(
 ) -> tuple[ApiService, ServiceProgress]:
     """Fetch a service and its progress; ``detailed`` adds why tasks cannot be scheduled."""
     query = {"health": "why" if detailed else "true"}
-    return _progress_of(client, client.get(f"/services/{quote_segment(name)}", query))
+    return _progress_of(client, get_editable(client, SERVICES, name, query))
 
 
 def fetch_all_progress(
@@ -224,8 +224,9 @@ def fetch_all_progress(
     """Fetch services and their progress in the order of ``ids``, in one round trip if possible."""
     listed = {}
     if len(ids) > 1:
-        documents = client.get("/services", {"health": "true", **encode_filters(id=list(ids))})
-        listed = {document["ID"]: document for document in documents if "Health" in document}
+        query = {"health": "true", **encode_filters(id=list(ids))}
+        fetched = list_editable(client, SERVICES, query)
+        listed = {each.details.id: each for each in fetched if each.details.health.state}
     for service_id in ids:
         if service_id in listed:
             yield _progress_of(client, listed[service_id])
@@ -233,10 +234,10 @@ def fetch_all_progress(
             yield fetch_progress(client, service_id)
 
 
-def _progress_of(client: Client, document: Json) -> tuple[ApiService, ServiceProgress]:
-    service = decode(document, ApiService)
+def _progress_of(client: Client, fetched: EditableService) -> tuple[ApiService, ServiceProgress]:
+    service = fetched.details
     if not service.health.state:
-        service = replace(service, health=older_health.compute_health(client, document))
+        service = replace(service, health=older_health.compute_health(client, fetched))
     return service, parse_progress(service)
 
 
@@ -292,5 +293,5 @@ def _problem_of_slot(slot: SlotReport) -> TaskProblem:
 
 def _is_rolled_out(service: ApiService) -> bool:
     """Whether an update or rollback has completed, and did not add replicas."""
-    grown = service.spec.replicas > service.previous_spec.replicas
+    grown = service.spec.replicas > (service.previous_spec or ServiceSpec()).replicas
     return service.update_status.state in ("completed", "rollback_completed") and not grown

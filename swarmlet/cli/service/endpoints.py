@@ -8,14 +8,17 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask
 from swarmlet.cli.common.options import FORMAT, SERVICE
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.client.api import encode_filters
-from swarmlet.client.typed import decode
+from swarmlet.client.objects import list_objects
 from swarmlet.display.cells import ENDED
 from swarmlet.display.ports import port_ranges
+from swarmlet.model.api.docker.networks import NETWORKS
+from swarmlet.model.api.docker.nodes import NODES, ApiNode
+from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.model.basic_labels import WEIGHT
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.json_types import Json
@@ -41,9 +44,9 @@ def endpoints(app: App, service: str) -> None:
     CONNECTIONS is the present number of TCP connections of a task, or "?" if its node does not
     answer.
     """
-    details = decode(services.get_service(app, service), ApiService)
-    names = {str(n["Id"]): str(n["Name"]) for n in app.client.get("/networks") or ()}
-    nodes = {node.id: node for node in decode(app.client.get("/nodes"), list[ApiNode])}
+    details = services.get_service(app, service)
+    names = {network.id: network.name for network in list_objects(app.client, NETWORKS)}
+    nodes = {node.id: node for node in list_objects(app.client, NODES)}
     tasks = fetch_tasks(app, encode_filters(service=[details.id]))
     answer = app.client.get(f"/swarmlet/services/{details.id}/connections")
     rows = list(_service_rows(details, names))

@@ -6,22 +6,21 @@ manager's own rules.
 
 from msgspec.structs import replace
 
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.client.api import Client, encode_filters
 from swarmlet.client.typed import decode
 from swarmlet.model import older_texts
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.docker.services import ApiService, EditableService
 from swarmlet.model.objects import UpdateCause, UpdateState, UpdateStatus
 from swarmlet.model.service_health import HealthReport, ServiceVerdict, SlotProblemCause, SlotReport
 from swarmlet.model.service_verdict import Findings, verdict_on
 from swarmlet.runtime.clock import Instant
 
 
-def compute_health(client: Client, document: Json) -> HealthReport:
+def compute_health(client: Client, fetched: EditableService) -> HealthReport:
     """Compute a service's health from tasks and nodes, for a manager of 0.1, which sends none."""
     from swarmlet.api.core.legacy_health import health_of  # noqa: PLC0415 - a manager's code
 
-    service = decode(document, ApiService)
+    service, document = fetched
     owned = {"service": [service.id]}
     # Outdated tasks count only during an update, and after one that failed.
     is_settled = service.update_status.state in ("", UpdateState.COMPLETED)

@@ -11,11 +11,11 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.service.image_lookups import LOGIN_HEADER, look_up, look_up_one
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.services import RENEW_LOGIN
 from swarmlet.model.image_lookups import Answer, Lookup, Question
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference, refuses_login

@@ -6,7 +6,6 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, services, tasks
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.history import HistoryView, describe_origin, diff_option
 from swarmlet.cli.common.options import (
@@ -21,7 +20,6 @@ from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_service
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.client.api import encode_filters, quote_segment
-from swarmlet.client.typed import decode
 from swarmlet.display.changes import (
     NOT_STORED,
     author_cells,
@@ -50,7 +48,7 @@ def ls(app: App, wanted: FilterValues) -> None:
 @pass_app
 def ps(app: App, service: tuple[str, ...], wanted: FilterValues, *, no_resolve: bool) -> None:
     """List the tasks of services, earlier ones included. For all services: swarmlet task ls."""
-    ids = [str(services.get_service(app, name)["ID"]) for name in service]
+    ids = [services.get_service(app, name).id for name in service]
     service_tasks = tasks.fetch_tasks(app, encode_filters(**wanted, service=ids))
     tasks.print_tasks(app, service_tasks, no_resolve=no_resolve)
 
@@ -66,14 +64,14 @@ def ps(app: App, service: tuple[str, ...], wanted: FilterValues, *, no_resolve: 
 @pass_app
 def inspect(app: App, service: tuple[str, ...], *, pretty: bool) -> None:
     """Show details of services."""
-    documents = [services.get_service(app, name) for name in service]
+    fetched = [services.fetch_service(app, name) for name in service]
     if not pretty:
-        print_objects(app, documents)
+        print_objects(app, [each.document for each in fetched])
         return
-    for details in documents:
-        for line in describe_service(decode(details, ApiService)):
+    for details, _ in fetched:
+        for line in describe_service(details):
             app.out(line)
-        for number, line in enumerate(recent_changes(app, details["ID"])):
+        for number, line in enumerate(recent_changes(app, details.id)):
             app.out(f"{'' if number else 'Changed:':<14}{line}")
 
 

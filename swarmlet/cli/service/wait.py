@@ -11,7 +11,6 @@ from typing import Final, Protocol
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import POLL, RetryingPoller
@@ -25,6 +24,7 @@ from swarmlet.cli.service.convergence import (
     with_failing_checks,
 )
 from swarmlet.display.last_lines import LAST_LINES, failing_task
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import CRASH_LOOP, SlotProblemCause
 from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT, is_optional

@@ -8,7 +8,6 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, task_lookup
-from swarmlet.cli.common.api_objects import ApiObject, ApiService, ApiTask
 from swarmlet.cli.common.options import SERVICE, TASK
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.problems import fetch_problems_or_doubt
@@ -18,6 +17,8 @@ from swarmlet.cli.service.wait import failure_log_tail
 from swarmlet.client.api import encode_filters
 from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
+from swarmlet.model.api.docker.base import ApiObject
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import SIDECAR_LABEL
 from swarmlet.model.problems import ProblemKind
@@ -226,7 +227,7 @@ def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:
 @pass_app
 def task(app: App, name: str) -> None:
     """Explain the state of a task."""
-    details = decode(task_lookup.find_latest_task(app, name), ApiTask)
+    details = task_lookup.find_latest_task(app, name)
     names = NameCache(app)
     status = details.status
     node_name = names.node(details.node_id)

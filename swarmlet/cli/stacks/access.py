@@ -4,7 +4,6 @@ import copy
 from collections.abc import Mapping, Sequence
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiObject
 from swarmlet.cli.common.limited_access import ask_first, is_limited
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.services import list_stack_services
@@ -28,7 +27,7 @@ def check_stack(app: App, loaded: LoadedStack, name: str, *, prune: bool) -> dic
     files = config.desired_files(stack.files, loaded.data)
     references = {(file.kind, file.stack_key): file.reference("") for file in files}
     specs = secrets.with_file_references(stack.services, references)
-    deployed = decode(list_stack_services(app, name), list[ApiObject]) if prune else []
+    deployed = list_stack_services(app, name) if prune else []
     names = [decode(spec, ServiceSpec).name for spec in specs]
     body: dict[str, list[Json]] = {
         "Services": specs,

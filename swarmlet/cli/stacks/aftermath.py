@@ -6,7 +6,6 @@ from datetime import datetime
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, ApiTask
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.common.tasks import fetch_tasks
@@ -15,11 +14,11 @@ from swarmlet.cli.service.wait import print_failure_log
 from swarmlet.cli.stacks import rollback
 from swarmlet.cli.stacks.history import read_history
 from swarmlet.client.api import encode_filters
-from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.display.changes import OPEN_STATES
 from swarmlet.errors import SwarmletError
 from swarmlet.model import older_texts
+from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_reports import RollbackPlan
@@ -124,7 +123,7 @@ class Aftermath:
         add_outcome(error, f"{result}; {rollback.describe_jobs(plan) or rollback.LIMITS}", rest)
 
     def _warn_of_guards_taken_back(self) -> None:
-        members = decode(list_stack_services(self._app, self._stack), list[ApiService])
+        members = list_stack_services(self._app, self._stack)
         restored = [member.spec for member in members if member.spec.name in self._written]
         written = self._written.values()
         warn_of_loosened_guards(self._app, written, restored, when="after the rollback, ")

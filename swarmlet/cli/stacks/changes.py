@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.older_managers import require_idle_creation, require_support
 from swarmlet.cli.common.services import ports_by_address
@@ -13,6 +12,7 @@ from swarmlet.cli.stacks.effects import find_effects
 from swarmlet.client.typed import decode
 from swarmlet.display.cells import HALTED
 from swarmlet.display.ports import port_ranges
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.json_types import Json

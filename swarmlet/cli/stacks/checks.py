@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiService, EditableService
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stacks import (
     compose_projects,
@@ -18,6 +17,7 @@ from swarmlet.client.typed import decode, find
 from swarmlet.errors import SwarmletError
 from swarmlet.model import sidecars
 from swarmlet.model.api import cluster_backups
+from swarmlet.model.api.docker.services import ApiService, EditableService
 from swarmlet.model.network_policies.groups import had_closed_host, host_problem
 from swarmlet.model.network_policies.labels import HOST
 from swarmlet.model.specs import ServiceSpec

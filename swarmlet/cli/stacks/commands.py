@@ -7,7 +7,6 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services as listing
 from swarmlet.cli.common import tasks
-from swarmlet.cli.common.api_objects import ApiObject, ApiService, EditableService
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.options import NO_RESOLVE, STACK, TIMEOUT, YES, FilterValues, list_options
@@ -19,9 +18,8 @@ from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stacks import data, networks, removal, secrets
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.client.api import encode_filters
-from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import ApiService, EditableService
 from swarmlet.model.api.grants import Changes
-from swarmlet.model.json_types import Json
 from swarmlet.model.stack_plans import Cleanup
 from swarmlet.model.volumes.reports import DataKind
 
@@ -31,11 +29,11 @@ _STATE: Final = Column("STATE", "State")
 
 def editable_services(app: App, name: str) -> dict[str, EditableService]:
     """The services of a stack by name, ready to be compared and updated."""
-    members = map(EditableService.of, list_stack_services(app, name))
+    members = listing.fetch_stack_services(app, name)
     return {service.details.spec.name: service for service in members}
 
 
-def require_stack_services(app: App, name: str) -> list[Json]:
+def require_stack_services(app: App, name: str) -> list[ApiService]:
     """Fetch the services of a stack. Raises NoSuchObject if it has none."""
     stack_services = list_stack_services(app, name)
     if not stack_services:
@@ -72,7 +70,7 @@ def _describe_stopped(members: list[ApiService]) -> str:
 @pass_app
 def services(app: App, /, stack: str, wanted: FilterValues) -> None:
     """List the services of a stack."""
-    members = decode(require_stack_services(app, stack), list[ApiService])
+    members = require_stack_services(app, stack)
     if wanted:
         fit = {service.id for service in listing.list_services(app, encode_filters(**wanted))}
         members = [service for service in members if service.id in fit]
@@ -86,7 +84,7 @@ def services(app: App, /, stack: str, wanted: FilterValues) -> None:
 @pass_app
 def ps(app: App, stack: str, wanted: FilterValues, *, no_resolve: bool) -> None:
     """List the tasks of a stack."""
-    ids = [service.id for service in decode(require_stack_services(app, stack), list[ApiObject])]
+    ids = [service.id for service in require_stack_services(app, stack)]
     stack_tasks = tasks.fetch_tasks(app, encode_filters(**wanted, service=ids))
     tasks.print_tasks(app, stack_tasks, no_resolve=no_resolve)
 
@@ -124,7 +122,7 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: Unpack[_RemoveO
         # After an interrupted removal, a stack has no services but still has other objects.
         may_have_leftovers = nets or files or how["volumes"]
         fetch = list_stack_services if may_have_leftovers else require_stack_services
-        stack_services = decode(fetch(app, name), list[ApiService])
+        stack_services = fetch(app, name)
         count = count_of(len(stack_services), "service")
         with_data = ", and all their data" if how["volumes"] else ""
         question = f"This removes the stack {name} with {count} and all containers{with_data}."

@@ -9,7 +9,6 @@ import msgspec
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import tasks
-from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.service import registry
@@ -18,6 +17,7 @@ from swarmlet.cli.stacks.absolute_paths import local_names
 from swarmlet.client.api import encode_filters
 from swarmlet.client.typed import find
 from swarmlet.model.access import grants, stack_patterns
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.grants import LIST as LIST_GRANTS
 from swarmlet.model.api.grants import GrantsQuery
 from swarmlet.model.naming import AS_COMPOSE_LABEL

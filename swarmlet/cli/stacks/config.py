@@ -18,7 +18,6 @@ from typing import Final, NamedTuple, TypedDict, Unpack
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.common.options import ENV_FILE, FILE, PROFILE
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import BadValue, InvalidSpec, UsageError, parse_option
@@ -33,6 +32,7 @@ from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.plan_routes import StackTurns

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from swarmlet.cli import git
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.errors import BadValue, NotConfirmed
 from swarmlet.cli.stacks import data_marks, packing, volume_export
 from swarmlet.cli.stacks.absolute_paths import missing_on_nodes
@@ -21,6 +20,7 @@ from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.data_advice import Advice, Doubt, FormerData
 from swarmlet.cli.stacks.data_marks import DataMarks, Mark
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.system_paths import is_within
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.compose.data_paths import (

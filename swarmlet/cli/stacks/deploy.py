@@ -8,7 +8,6 @@ import click
 from click.core import ParameterSource
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.common.options import DETACH, ENV_FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_timeout
@@ -32,6 +31,7 @@ from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.stacks.turn import Turn, describe, read_turns
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.stack_plans import Goal
 
 REPLACE: Final = click.option(

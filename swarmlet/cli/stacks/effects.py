@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.client.api import quote_segment
 from swarmlet.display.changes import FORCED, author_cells, parse_fields, summarize_fields
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs

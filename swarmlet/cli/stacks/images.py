@@ -4,12 +4,12 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.specs import ServiceSpec
 
 

@@ -8,7 +8,6 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import targets
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT, ObjectNameType
 from swarmlet.cli.common.services import require_startable, set_stopped
@@ -21,6 +20,7 @@ from swarmlet.cli.stacks import ordered
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.turn import Turn
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.dependencies import deployment_stages
 from swarmlet.model.plan_routes import PlanRequest

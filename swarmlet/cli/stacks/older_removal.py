@@ -5,13 +5,14 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import polling
-from swarmlet.cli.common.api_objects import ApiObject, ApiService
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import DidNotConverge, PartialFailure
 from swarmlet.cli.stacks import idempotent, networks, secrets
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.client.api import quote_segment
 from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.base import ApiObject
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.stack_plans import Cleanup
 from swarmlet.model.volumes.reports import (
     VOLUME_REMOVAL_TIMEOUT,

@@ -10,11 +10,10 @@ from functools import partial
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, EditableService
 from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.common.polling import poll, retry_on_conflict
 from swarmlet.cli.common.services import (
-    get_service,
+    fetch_service,
     list_stack_services,
     set_stopped,
     write_service,
@@ -42,9 +41,9 @@ from swarmlet.cli.stacks.secrets import list_stack_files, remove_files
 from swarmlet.cli.stacks.steps import StackChange, writing_order
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.client.api import RemoteError, quote_segment
-from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
+from swarmlet.model.api.docker.services import ApiService, EditableService
 from swarmlet.model.dependencies import Dependency, DependencyCondition, deployment_stages
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.notices import NoticeCause
@@ -110,7 +109,7 @@ def roll_out(app: App, name: str, change: StackChange, options: DeployOptions) -
             if not in_release(statuses):
                 _remove(app, record, last)
                 record.mark_succeeded()
-    deployed = decode(list_stack_services(app, name), list[ApiService])
+    deployed = list_stack_services(app, name)
     _prune_files(app, name, deployed)
     return Outcome(statuses, unsettled, deployed)
 
@@ -134,7 +133,7 @@ def _prune_files(app: App, stack: str, services: Sequence[ApiService]) -> None:
     of_routes: set[str] = set()
     for service in services:
         # Without the files of the previous spec, ``service rollback`` would fail.
-        for spec in (service.spec, service.previous_spec):
+        for spec in service.specs:
             used_ids.update(secret.secret_id for secret in spec.task_template.container.secrets)
             used_ids.update(config.config_id for config in spec.task_template.container.configs)
             of_routes.update(route_secrets(spec.labels).values())
@@ -337,10 +336,10 @@ class RecordedDeployment:
             add_outcome(error, f"the state of {self.stack} is not known")
 
     def _explain_without_history(self, error: SwarmletError) -> None:
-        documents = list_stack_services(self._app, self.stack) if self.updated else []
+        members = list_stack_services(self._app, self.stack) if self.updated else []
         changed = [
             service.spec.name
-            for service in decode(documents, list[ApiService])
+            for service in members
             if service.spec.name in self.updated
             and service.update_status.state not in _ROLLBACK_STATES
         ]
@@ -530,7 +529,7 @@ class Rollout:
             if unused:
                 self._update(name, change, unused.pop())
             else:  # after a conflict
-                self._update(name, change, EditableService.of(get_service(self._app, service_id)))
+                self._update(name, change, fetch_service(self._app, service_id))
 
         retry_on_conflict(update)
         if change.needs_start:  # after the update, or the old version would run once more
@@ -551,7 +550,7 @@ class Rollout:
         if change.is_as_compose and not status.job and has_final_exit(status):
             # While it was stopped, its health did not show that its task had ended before.
             self._unchanged_ids.discard(service_id)
-            service = EditableService.of(get_service(self._app, service_id))
+            service = fetch_service(self._app, service_id)
             self._update(name, change._replace(reruns=True), service)
 
     def _create(self, name: str, change: DesiredService) -> idempotent.Created | EditableService:
@@ -576,7 +575,7 @@ class Rollout:
             return
         query = {"registryAuthFrom": "spec", **self._record.query}
         effects = find_effects(app, service, desired)
-        print_warnings(app, write_service(app, service.document, desired, change.headers, **query))
+        print_warnings(app, write_service(app, service, desired, change.headers, **query))
         self._record.written[name] = change.spec
         if service.details.job_status is None:
             self._record.updated.append(name)

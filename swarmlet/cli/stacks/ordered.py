@@ -8,13 +8,12 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import PlanWatcher
-from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.dependencies import Dependency, dependencies_in, deployment_stages
 from swarmlet.model.plan_routes import PlanRequest, StepReport, StepRequest
 from swarmlet.model.quantities import NANOS
@@ -88,7 +87,7 @@ def ends_all(app: App, turn: Turn, names: Container[str]) -> bool:
     """
     if not turn.ahead or turn.follows_removal:
         return False
-    members = decode(list_stack_services(app, turn.stack), list[ApiService])
+    members = list_stack_services(app, turn.stack)
     return all(s.spec.name in names or s.stopped or is_sidecar(s.spec) for s in members)
 
 

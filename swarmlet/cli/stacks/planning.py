@@ -3,7 +3,6 @@
 from collections.abc import Collection, Mapping, Sequence
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiObject, EditableService
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import NoSuchObject
@@ -40,6 +39,8 @@ from swarmlet.cli.stacks.treatments import (
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.client.api import quote_segment
 from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.base import ApiObject
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.dependencies import DEPENDS_ON, Dependency, label_text
 from swarmlet.model.json_types import Json
 from swarmlet.model.publish_addresses import ADDRESS

@@ -5,9 +5,9 @@ from graphlib import CycleError
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.display.ports import port_ranges
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.dependencies import Dependency, deployment_stages
 from swarmlet.model.specs import PortConfig, ServiceSpec
 

@@ -4,6 +4,7 @@ import copy
 from collections.abc import Sequence
 
 from swarmlet.cli.app import App
+from swarmlet.client.system import get_info
 from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import host_access
@@ -58,5 +59,4 @@ def _privileged_labels(spec: Json) -> list[str]:
 
 
 def _allows_privileges(app: App) -> bool:
-    spec = (app.swarm_info().get("Cluster") or {}).get("Spec") or {}
-    return host_access.is_allowed(spec.get("Labels") or {})
+    return host_access.is_allowed(get_info(app.client).swarm.cluster_labels)

@@ -12,7 +12,6 @@ from itertools import pairwise
 import msgspec
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.secret import create_body
 from swarmlet.cli.service import registry
@@ -22,6 +21,7 @@ from swarmlet.cli.stacks import changes, idempotent, secrets
 from swarmlet.cli.stacks.history import read_history
 from swarmlet.client.api import quote_segment
 from swarmlet.display.changes import parse_fields
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.stacks import DeploymentState

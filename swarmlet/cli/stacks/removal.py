@@ -4,7 +4,6 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.errors import DidNotConverge, PartialFailure
@@ -14,6 +13,7 @@ from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import going_on_alone
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
 from swarmlet.model import plan_routes
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.origins import dotenv_config
 from swarmlet.model.plan_routes import FailureReport, PlanProgress, PlanRequest, ProgressQuery
 from swarmlet.model.quantities import NANOS

@@ -7,12 +7,13 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiObject, ApiService
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stacks import idempotent
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.client.typed import decode
 from swarmlet.errors import NotAllowed
+from swarmlet.model.api.docker.base import ApiObject
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.https.routes import TLS_SECRET, route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import PATH_MEMORY, STACK_LABEL, VERSION_LABEL

@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks.changes import DesiredService, replaces_tasks
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.dependencies import Dependency, DependencyCondition, reachable

@@ -5,7 +5,6 @@ from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.output import print_notices
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.errors import DidNotConverge
@@ -18,6 +17,7 @@ from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.client.typed import decode
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
 from swarmlet.model import plan_routes
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.plan_routes import (
     FailureReport,
     PlanProgress,

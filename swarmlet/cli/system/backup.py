@@ -19,6 +19,7 @@ from swarmlet.cli.common.options import FILE, FORMAT, YES
 from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import BadValue, NotConfirmed
 from swarmlet.client.api import quote_segment
+from swarmlet.client.system import get_swarm
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
 from swarmlet.runtime.clock import utc_now
@@ -119,7 +120,7 @@ def restore(app: App, /, file: str, secret: str | None, **rest: Unpack[_RestoreO
     for volume in done.get("Volumes") or ():
         _keep_volume(app, volume, str(done["NodeID"]))
     print_new_cluster(app, str(done["NodeID"]))
-    if (app.client.get("/swarm")["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
+    if get_swarm(app.client).has_autolock:
         app.note(f"\n    {print_unlock_key(app)}")
 
 

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple, TypeVar
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.options import FORMAT, NODE
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.tasks import fetch_tasks
@@ -19,9 +18,11 @@ from swarmlet.cli.diagnostics import list_check_targets, query_nodes
 from swarmlet.cli.errors import PartialFailure
 from swarmlet.cli.system.disk_owners import note_largest_owners, print_owners
 from swarmlet.client.api import Client, RemoteError, quote_segment
-from swarmlet.client.typed import decode
+from swarmlet.client.objects import list_objects
+from swarmlet.client.system import get_info
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
+from swarmlet.model.api.docker.services import SERVICES
 from swarmlet.model.compose_projects import CREATED_LABEL, PROJECT_LABEL
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.images.store import STORE_ADDRESSES
@@ -286,10 +287,10 @@ def _query_nodes(
     app: App, ask: Callable[[Client, str], T], done: str
 ) -> tuple[dict[str, T], dict[str, QueryFailure]]:
     """Run the request ``ask`` against every node; return replies and failures by node name."""
-    info = app.client.get("/info")
+    info = get_info(app.client)
     client = app.client_with_timeout(timeout=DISK_TIMEOUT)
-    if not (info.get("Swarm") or {}).get("ControlAvailable"):
-        return {str(info.get("Name", "")): ask(client, "")}, {}
+    if not info.swarm.control_available:
+        return {info.name: ask(client, "")}, {}
     nodes = sorted(list_check_targets(app), key=lambda node: (node.name, node.id))
     replies, failures = query_nodes(
         app,
@@ -340,13 +341,11 @@ def _ask_store(client: Client, method: str, path: str) -> Json:
 
 def _images(app: App) -> frozenset[str]:
     """Return the engine's names for all images that services use or can roll back to."""
-    if not app.swarm_info().get("ControlAvailable"):
+    if not get_info(app.client).swarm.control_available:
         return frozenset()
     images = set[str]()
-    for service in decode(app.client.get("/services") or (), list[ApiService]):
-        for image in {
-            spec.task_template.container.image for spec in (service.spec, service.previous_spec)
-        } - {""}:
+    for service in list_objects(app.client, SERVICES):
+        for image in {spec.task_template.container.image for spec in service.specs} - {""}:
             name, _, digest = image.partition("@")
             images.add(familiar_image_name(name))
             if digest:
@@ -361,7 +360,7 @@ def _images(app: App) -> frozenset[str]:
 
 def _live(app: App) -> frozenset[str]:
     """Return the IDs of tasks that have not ended; none on a worker, which cannot list them."""
-    if not app.swarm_info().get("ControlAvailable"):
+    if not get_info(app.client).swarm.control_available:
         return frozenset()
     return frozenset(task.id for task in fetch_tasks(app) if task.status.state not in ENDED)
 

@@ -37,6 +37,7 @@ from swarmlet.client.api import (
     TlsAddress,
     quote_segment,
 )
+from swarmlet.client.system import get_info
 from swarmlet.client.typed import ask
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.errors import SwarmletError
@@ -182,7 +183,7 @@ def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) 
 
 def check_hosts(app: App) -> Sequence[CheckResult]:
     """Run all checks: of all nodes on a manager, and otherwise of this node."""
-    if app.swarm_info().get("ControlAvailable"):
+    if get_info(app.client).swarm.control_available:
         return _check_cluster(app, (), fetch_problems_or_doubt(app))
     return [*_check_local(app, (), ()), *check_all_networks(app)]
 

@@ -10,8 +10,9 @@ from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option
 from swarmlet.cli.common.output import print_each
 from swarmlet.cli.common.times import period_query
 from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import format_labels
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.docker.events import ApiEvent
 from swarmlet.runtime.plain_text import one_line
 
 FILTERS: Final = (
@@ -42,15 +43,14 @@ def events(app: App, since: str, until: str, wanted: FilterValues) -> None:
         print_each(app, stream)
         return
     for event in stream:
-        app.out(one_line(format_event(event)))
+        app.out(one_line(format_event(decode(event, ApiEvent))))
 
 
-def format_event(event: Json) -> str:
+def format_event(event: ApiEvent) -> str:
     """Format an event as Docker does: time, type, action, ID and attributes."""
-    actor = event.get("Actor") or {}
-    attributes = format_labels(actor.get("Attributes") or {})
-    seconds, nanos = divmod(int(event["timeNano"]), 1_000_000_000)
+    attributes = format_labels(event.actor.attributes or {})
+    seconds, nanos = divmod(event.time_nano, 1_000_000_000)
     when = dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone().isoformat()
     zone = when[19:].replace("+00:00", "Z")
-    head = f"{when[:19]}.{nanos:09}{zone} {event['Type']} {event['Action']} {actor.get('ID', '')}"
+    head = f"{when[:19]}.{nanos:09}{zone} {event.type} {event.action} {event.actor.id}"
     return f"{head} ({attributes})" if attributes else head

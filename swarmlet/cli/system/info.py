@@ -8,7 +8,10 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.errors import rewrite_docker_message
+from swarmlet.client.system import get_info
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.system import ApiVersions
 from swarmlet.model.json_types import Json
 
 
@@ -17,28 +20,27 @@ from swarmlet.model.json_types import Json
 @pass_app
 def info(app: App) -> None:
     """Show the state of this node and its cluster."""
-    system_info = app.client.get("/info")
     if app.style != "table":
-        print_object(app, system_info)
+        print_object(app, app.client.get("/info"))
         return
-    swarm = system_info.get("Swarm") or {}
-    cluster = swarm.get("Cluster") or {}
+    system_info = get_info(app.client)
+    swarm = system_info.swarm
     facts = [
-        ("Node", f"{system_info.get('Name', '')} ({swarm.get('NodeID') or 'none'})"),
-        ("Address", swarm.get("NodeAddr") or "-"),
-        ("Swarm", swarm.get("LocalNodeState", "inactive")),
-        ("Manager", "yes" if swarm.get("ControlAvailable") else "no"),
-        ("Cluster", cluster.get("ID") or "-"),
-        ("Managers", swarm.get("Managers", "-") if swarm.get("ControlAvailable") else "-"),
-        ("Nodes", swarm.get("Nodes", "-") if swarm.get("ControlAvailable") else "-"),
-        ("Error", rewrite_docker_message(swarm.get("Error") or "")),
-        ("Engine", system_info.get("ServerVersion") or "does not answer"),
+        ("Node", f"{system_info.name} ({swarm.node_id or 'none'})"),
+        ("Address", swarm.node_addr or "-"),
+        ("Swarm", swarm.local_node_state),
+        ("Manager", "yes" if swarm.control_available else "no"),
+        ("Cluster", swarm.cluster.id if swarm.cluster else "-"),
+        ("Managers", "-" if swarm.managers is None else swarm.managers),
+        ("Nodes", "-" if swarm.nodes is None else swarm.nodes),
+        ("Error", rewrite_docker_message(swarm.error)),
+        ("Engine", system_info.server_version or "does not answer"),
     ]
     for name, value in facts:
         if value != "":
             app.out(f"{name + ':':<10} {value}")
-    for warning in system_info.get("Warnings") or ():
-        app.warn(str(warning).removeprefix("WARNING: "))
+    for warning in system_info.warnings or ():
+        app.warn(warning.removeprefix("WARNING: "))
 
 
 @click.command(epilog=example("swarmlet version"))
@@ -59,10 +61,11 @@ def version(app: App) -> None:
         app.out("Server: does not answer")
         app.note(problem)
         return
-    parts = {str(c.get("Name")): str(c.get("Version")) for c in daemon.get("Components") or ()}
-    app.out(f"Server: swarmlet {parts.get('swarmlet', '?')}, API {daemon.get('ApiVersion', '?')}")
-    if "Engine" in parts:
-        app.out(f"Engine: {parts['Engine']}")
+    versions = decode(daemon, ApiVersions)
+    release = versions.version_of("swarmlet") or "?"
+    app.out(f"Server: swarmlet {release}, API {versions.api_version or '?'}")
+    if engine := versions.version_of("Engine"):
+        app.out(f"Engine: {engine}")
 
 
 @click.command(

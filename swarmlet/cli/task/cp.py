@@ -21,7 +21,7 @@ from swarmlet.cli.common.options import FILE, NODE, ObjectNameType
 from swarmlet.cli.errors import CliError, NoSuchObject, UsageError
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.client.duplex import CHUNK
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.runtime import console
 
 #: In place of a local path: a tar archive on stdin or stdout.
@@ -154,13 +154,13 @@ def _in_container(task: str, container: str, path: str) -> _RemotePath:
     return _RemotePath(task, f"/containers/{quote_segment(container)}/archive", path)
 
 
-def _container_of(app: App, task: str, running: Json | None) -> str:
+def _container_of(app: App, task: str, running: ApiTask | None) -> str:
     """The ID of a task, or else of a plain container. Raises RemoteError if there is none.
 
     Later, a missing container could not be told from a missing path.
     """
     if running:
-        return str(running["ID"])
+        return running.id
     with task_lookup.advising_full_name(task):
         return str(app.client.get(f"/containers/{quote_segment(task)}/json")["Id"])
 
@@ -184,11 +184,11 @@ def _resolve(app: App, remote: _RemotePath) -> tuple[str, int | None]:
     return path, None
 
 
-def _require_on_disk(running: Json | None, task: str, path: str, way_out: str) -> None:
+def _require_on_disk(running: ApiTask | None, task: str, path: str, way_out: str) -> None:
     """Docker would copy to or from the folder that a tmpfs hides, and report success."""
-    mounts = (running["Spec"]["ContainerSpec"].get("Mounts") or ()) if running else ()
+    mounts = running.spec.container.mounts if running else ()
     in_memory = dict.fromkeys(_KERNEL_FOLDERS, True)
-    in_memory |= {_absolute(mount["Target"]): mount.get("Type") == "tmpfs" for mount in mounts}
+    in_memory |= {_absolute(mount.target): mount.type == "tmpfs" for mount in mounts}
     folders = (path, *map(str, PurePosixPath(path).parents))
     nearest = next((folder for folder in folders if folder in in_memory), None)
     if nearest and in_memory[nearest]:
@@ -332,8 +332,8 @@ def copy_in(app: App, source: str, task: str, destination: str, options: CopyOpt
         if "resource busy" in error.message:  # the engine's only sign of a mounted file
             error.advice = f"cp cannot replace a file that is mounted by itself; {way_out}"
         raise
-    if running and "." not in task and task != running["ID"]:
-        _note_other_tasks(app, task, running["ServiceID"], running["ID"])
+    if running and "." not in task and task != running.id:
+        _note_other_tasks(app, task, running.service_id, running.id)
 
 
 def _pack_for(
@@ -377,7 +377,7 @@ def _require_folder(app: App, remote: _RemotePath) -> None:
 
 
 def _note_other_tasks(app: App, reference: str, service_id: str, task_id: str) -> None:
-    others = [t for t in task_lookup.running_tasks(app, service_id) if t["ID"] != task_id]
+    others = [t for t in task_lookup.running_tasks(app, service_id) if t.id != task_id]
     if others:
         app.warn(
             f"{reference} has {len(others) + 1} tasks, and only one got the copy; "

@@ -119,7 +119,7 @@ def _create(app: App, task: str, command: RemoteCommand, settings: Json) -> str:
         "Cmd": list(command.words or SHELL),
     }
     running_task = task_lookup.find_running_task(app, task)
-    exec_path = f"/containers/{quote_segment(running_task['ID'] if running_task else task)}/exec"
+    exec_path = f"/containers/{quote_segment(running_task.id if running_task else task)}/exec"
     with task_lookup.advising_full_name(task):
         return f"/exec/{quote_segment(str(app.client.post(exec_path, body)['Id']))}"
 
@@ -142,7 +142,7 @@ def run_beside(
         image=image,
         privileged=privileged,
     )
-    path = f"/swarmlet/tasks/{quote_segment(running_task['ID'])}/exec"
+    path = f"/swarmlet/tasks/{quote_segment(running_task.id)}/exec"
     return one_off.attend(app, path, request, passes_input=interactive)
 
 

@@ -34,20 +34,18 @@ def restart(app: App, task: tuple[str, ...]) -> None:
 
     def restart_task(name: str) -> None:
         latest = task_lookup.find_latest_task(app, name)
-        if "." not in name and not latest["ID"].startswith(name):
+        if "." not in name and not latest.id.startswith(name):
             raise UsageError(
                 f"{name} is a service, not one of its tasks",
                 advice=f"swarmlet service update --force {name} replaces all of them",
             )
-        ask(app.client, RESTART_TASK, id=latest["ID"])
+        ask(app.client, RESTART_TASK, id=latest.id)
         app.out(name)
 
     if len(task) > 1 and is_limited(app):
         require_allowed(
             app,
-            Changes(
-                services=tuple(task_lookup.find_latest_task(app, t)["ServiceID"] for t in task)
-            ),
+            Changes(services=tuple(task_lookup.find_latest_task(app, t).service_id for t in task)),
         )
     for_each_name(app, task, restart_task)
 
@@ -60,5 +58,5 @@ def restart(app: App, task: tuple[str, ...]) -> None:
 @pass_app
 def inspect(app: App, task: tuple[str, ...]) -> None:
     """Show details of tasks."""
-    documents = [task_lookup.find_latest_task(app, reference) for reference in task]
+    documents = [task_lookup.fetch_latest_task(app, reference).document for reference in task]
     print_objects(app, documents)

@@ -4,9 +4,9 @@ import msgspec
 import pytest
 from swarmlet.api.core import service_status, shapes
 from swarmlet.api.core.json_stream import join_fragments
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.service.convergence import ServiceProgress, parse_progress
 from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import RestartPolicy
 

@@ -1,10 +1,10 @@
 """The progress of a service, as a command computes it from tasks."""
 
 from swarmlet.api.core.legacy_health import health_of
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.service import convergence
 from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm

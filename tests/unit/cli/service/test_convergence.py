@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.service import convergence
 from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem
 from swarmlet.cli.service.progress import render_progress
 from swarmlet.cli.service.wait import PlainProgress
 from swarmlet.cli.service.why import explanation_lines
 from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import HealthReport
 

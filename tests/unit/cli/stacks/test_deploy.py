@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 from swarmlet.api.core.shapes import service_spec_to_json, strip_client_defaults
-from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.stacks.changes import preserve_unmanaged_fields, runs_again
 from swarmlet.cli.stacks.ports import describe_published_ports
 from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.spec_diff import comparable
 from swarmlet.model.specs import ServiceSpec
 

@@ -2,10 +2,11 @@
 
 import pytest
 from swarmlet.api.routes import port_conflicts
-from swarmlet.cli.common.api_objects import ApiService, EditableService
 from swarmlet.cli.common.services import format_replicas
 from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.client.objects import as_editable
 from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import SERVICES, ApiService
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.objects import ScalingStatus
 from swarmlet.state.commands import ScaleService
@@ -54,7 +55,7 @@ async def test_a_deploy_keeps_the_autoscaled_replicas_within_the_new_range(
 
 async def test_stack_deploy_ignores_autoscaled_replicas_and_service_ls_shows_the_range(grown, api):
     [listed] = await get(api, "/services?status=true")
-    assert DesiredService(from_file(), EditableService.of(listed), None, {}).changed is None
+    assert DesiredService(from_file(), as_editable(SERVICES, listed), None, {}).changed is None
     assert format_replicas(decode(listed, ApiService)) == "6/6 (auto 2-9)"
 
 

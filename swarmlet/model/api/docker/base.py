@@ -1,0 +1,106 @@
+"""What the objects of Docker's API have in common.
+
+Fields are sent in the order of their declaration. They have defaults, and the word of an enum is a
+plain string, so that a command also reads the answers of earlier and later releases.
+"""
+
+from copy import copy
+from typing import Generic, NamedTuple, TypeVar
+
+import msgspec
+
+from swarmlet.model.json_types import JsonObject
+from swarmlet.model.naming import docker_name
+
+T = TypeVar("T")
+
+#: The form of an object's spec. Commands read it as a struct of :mod:`swarmlet.model.specs`. The
+#: daemon sends JSON, because Docker's clients expect empty values which those structs leave out.
+SpecForm = TypeVar("SpecForm")
+
+
+class Part(msgspec.Struct, frozen=True, omit_defaults=True, rename=docker_name):
+    """Base of the objects and their parts. A field that holds its default is not sent.
+
+    For a default that is a struct, this means the very same object, and not an equal one.
+    """
+
+
+def always(default: T, *, name: str | None = None) -> T:
+    """Declare a field that is sent even if it holds its default."""
+    return msgspec.field(default_factory=lambda: copy(default), name=name)
+
+
+class ObjectVersion(Part, frozen=True):
+    index: int = always(0)
+
+
+class JobIteration(Part, frozen=True):
+    index: int = 0
+
+
+class Stored(Part, frozen=True):
+    """The first fields of each object that the cluster stores."""
+
+    id: str = always("")
+    version: ObjectVersion = ObjectVersion()
+    created_at: str = ""
+    updated_at: str = ""
+
+
+class Created(Part, frozen=True):
+    """The answer to the creation of a service, a secret or a config."""
+
+    id: str
+
+
+class NamedSpec(Part, frozen=True):
+    name: str = always("")
+    labels: dict[str, str] = always({})
+
+
+class ApiObject(Stored, frozen=True):
+    """A service, secret or config, for a reader who needs only its name and its labels."""
+
+    spec: NamedSpec = NamedSpec()
+
+
+class _State(Part, frozen=True):
+    state: str = ""
+
+
+class ApiState(Part, frozen=True):
+    """Only the state of a node or a task, so that it also fits whatever a Docker Swarm answers."""
+
+    id: str = ""
+    service_id: str = ""
+    node_id: str = ""
+    status: _State = _State()
+
+
+class TlsInfo(Part, frozen=True):
+    trust_root: str = ""
+    cert_issuer_subject: str = ""
+    cert_issuer_public_key: str = ""
+
+
+class Kind(NamedTuple, Generic[T]):
+    """The path under which the API lists the objects of one type."""
+
+    path: str
+    type: type[T]
+
+
+class Editable(NamedTuple, Generic[T]):
+    """An object to decide on, and its whole JSON to print, to compare or to write back.
+
+    ``details`` lacks the fields that only a later release knows. Writing it back would erase them.
+    """
+
+    details: T
+    document: JsonObject
+
+    @property
+    def spec_json(self) -> JsonObject:
+        spec: JsonObject = self.document["Spec"]
+        return spec
