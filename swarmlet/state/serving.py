@@ -52,22 +52,37 @@ def remember_standbys(store: Store, service_id: str) -> None:
     """
     if store.effective_format < formats.V0_5 or store.service(service_id) is None:
         return
-    is_small = len(store.active_tasks(service_id)) <= MAX_COMPARED
-    tasks = list(serving_tasks(store, service_id)) if is_small else []
     before = store.exclusive_ports.get(service_id, ())
-    ports = set(before) if is_small else set()
-    for port in {port for task in tasks for port in task.status.listens or ()}:
-        listening = [task for task in tasks if port in (task.status.listens or ())]
-        silent = [task for task in tasks if port not in (task.status.listens or ())]
+    after = _exclusive_ports(store, service_id, before)
+    if after == before:
+        return
+    if after:
+        store.put(store.exclusive_ports, service_id, after)
+    else:
+        store.delete(store.exclusive_ports, service_id)
+
+
+def _exclusive_ports(view: StoreView, service_id: str, known: tuple[int, ...]) -> tuple[int, ...]:
+    """The ports that only one replica opens at a time: the ``known`` ones, brought up to date."""
+    if len(view.active_tasks(service_id)) > MAX_COMPARED:
+        return ()
+    tasks = list(serving_tasks(view, service_id))
+    listeners: dict[int, list[Task]] = {}
+    for task in tasks:
+        for port in set(task.status.listens or ()):
+            listeners.setdefault(port, []).append(task)
+    # A port on which no task listens stays, or it would be forgotten during each failover.
+    ports = set(known)
+    for port, listening in listeners.items():
         if len(listening) > 1:
             ports.discard(port)
-        elif any(task.spec_version == listening[0].spec_version for task in silent):
+            continue
+        # Only the same version counts, or an update that adds a port would make standbys.
+        others = (task for task in tasks if task is not listening[0])
+        has_standby = any(task.spec_version == listening[0].spec_version for task in others)
+        if has_standby:
             ports.add(port)
-    after = tuple(sorted(ports)[:MAX_PORTS])
-    if after and after != before:
-        store.put(store.exclusive_ports, service_id, after)
-    elif before and not after:
-        store.delete(store.exclusive_ports, service_id)
+    return tuple(sorted(ports)[:MAX_PORTS])
 
 
 def inherited_ports(view: StoreView, task: Task) -> tuple[int, ...]:

@@ -132,30 +132,37 @@ def _begin_deployment(store: Store, command: BeginDeployment, now: Instant) -> O
 
 @applies
 def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outcome:
-    last = latest(store, command.stack)
-    if rollback := _rollback_under_way(store, command.stack):
-        if rollback.id == command.id:
-            last = rollback
-    if last is not None and last.id != command.id and store.effective_format >= formats.V0_5:
+    stack = command.stack
+    newest = latest(store, stack)
+    old = newest
+    # A change by hand makes a newer version, and the rollback before it must still be able to end.
+    rollback = _rollback_under_way(store, stack)
+    if rollback and rollback.id == command.id:
+        old = rollback
+    if old is None:
+        return STALE
+    if old.id != command.id:
+        if store.effective_format < formats.V0_5:
+            return STALE
         return _fail_earlier(store, command, now)
-    if last is None or last.id != command.id or command.expect not in {None, last.version}:
-        return STALE
-    if last.needs_rollback:
-        return STALE
-    new = _with_state(last, command, now)
-    earlier = store.deployments[command.stack][:-1]
-    is_repetition = earlier and earlier[-1].state is DeploymentState.SUCCEEDED
-    is_newest = last is latest(store, command.stack)
-    if not is_newest and new.state in {DeploymentState.MONITORING, DeploymentState.SUCCEEDED}:
+    if command.expect not in {None, old.version}:
+        return STALE  # decided before the version's last write
+    if old.needs_rollback:
+        return STALE  # a late report would call off the rollback of a failed atomic deployment
+    new = _with_state(old, command, now)
+    has_come_up = new.state in {DeploymentState.MONITORING, DeploymentState.SUCCEEDED}
+    if has_come_up and old is not newest:
         return STALE  # decided before a change by hand, after which the rollback is not whole
-    if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
+    earlier = store.deployments[stack][:-1]
+    follows_success = bool(earlier) and earlier[-1].state is DeploymentState.SUCCEEDED
+    if new.state is DeploymentState.SUCCEEDED and follows_success and not new.has_changes:
         # Repeated deployments must not push out real versions.
-        _put_history(store, command.stack, earlier)
-        record_origins(store, command.stack, new.service_origins)
+        _put_history(store, stack, earlier)
+        record_origins(store, stack, new.service_origins)
     else:
-        _replace_version(store, command.stack, new)
-    if new.state is DeploymentState.FAILED and last.state is not DeploymentState.FAILED:
-        _announce_failure(store, command.stack, new)
+        _replace_version(store, stack, new)
+    if new.state is DeploymentState.FAILED and old.state is not DeploymentState.FAILED:
+        _announce_failure(store, stack, new)
     return None
 
 
@@ -356,25 +363,17 @@ def _record_unannounced(
     """Record a change made outside a deployment, grouped with the same client's recent ones."""
     last = latest(store, stack)
     name = _service_name(old, new)
-    joins = (
-        last is not None
-        and last.inferred
-        and last.author == author
-        and name not in last.changes
-        and 0 <= store.at - last.written_at <= SAME_DEPLOYMENT
-    )
+    joins = last is not None and _continues(last, author, name, store.at)
     if old and new and is_same_version(*(as_format_reads(store, s) for s in (old.spec, new))):
         # Docker's client also sends the unchanged services of its file. A rollback must know them,
         # or it would take a part of that deployment back.
         is_deployed = joins or _adjusts_nothing(old.spec, new)
         if not (is_deployed and _rollback_under_way(store, stack)):
-            return
-    plan = running_plan(store, stack)
-    if new and plan and last and plan.id == last.id:
-        if any(step.writes and step.service == name for step in plan.pending()):
-            # The plan will replace this spec, so it still ends with the version that was asked for.
-            _add_change(store, stack, last, old, new)
-            return
+            return  # scaling and restarts would push real versions out of the history
+    if new and last and _will_write(store, stack, last, name):
+        # The plan will replace this spec, so it still ends with the version that was asked for.
+        _add_change(store, stack, last, old, new)
+        return
     if not joins:
         existed = old is not None or any(s.spec.name != name for s in stack_services(store, stack))
         deployment = Deployment(
@@ -382,6 +381,27 @@ def _record_unannounced(
         )
         _append_deployment(store, stack, deployment, store.at, existed=existed)
     _add_change(store, stack, store.deployments[stack][-1], old, new)
+
+
+def _continues(version: Deployment, author: Author, name: str, now: Instant) -> bool:
+    """Whether a write of a service belongs to a deployment that its client has not announced.
+
+    Docker's client writes one service after the other. If each made a version, a rollback would
+    take back only the last.
+    """
+    if not version.inferred or version.author != author:
+        return False
+    if name in version.changes:
+        return False  # a deployment writes each service once, so this is the next one
+    return 0 <= now - version.written_at <= SAME_DEPLOYMENT
+
+
+def _will_write(view: StoreView, stack: str, version: Deployment, name: str) -> bool:
+    """Whether the plan of a version runs, and has yet to write the service of this name."""
+    plan = running_plan(view, stack)
+    if plan is None or plan.id != version.id:
+        return False
+    return any(step.writes and step.service == name for step in plan.pending())
 
 
 def _adjusts_nothing(old: ServiceSpec, new: ServiceSpec) -> bool:

@@ -66,18 +66,21 @@ def _begin_plan(store: Store, command: BeginPlan, _now: Instant) -> Outcome:
     stack = command.stack
     plan = command.plan
     known = find_plan(store, stack, plan.id)
-    if known is not None and known.state is not PlanState.WAITING:
-        return None
+    has_begun = known is not None and known.state is not PlanState.WAITING
+    if has_begun:
+        return None  # a repeated handover must not run the steps again
     if store.effective_format < formats.V0_6 or _is_outdated(store, command):
         return STALE
     line = open_plans(store, stack)
-    others = [each for each in line if each.id not in command.replaced]
-    if others and others[0].id != plan.id:
-        return STALE
+    staying = [each for each in line if each.id not in command.replaced]
+    has_turn = not staying or staying[0].id == plan.id
+    if not has_turn:
+        return STALE  # two plans at once would leave a mix of their versions
     for other in line:
         if other.id in command.replaced and other.id != plan.id:
             _replace_plan(store, stack, other, plan)
-    if plan.cleanup and plan.cleanup.is_whole:
+    removes_stack = plan.cleanup is not None and plan.cleanup.is_whole
+    if removes_stack:
         plan = _with_all_services(store, stack, plan)
         _supersede_version(store, stack)
     if command.deployment is not None:
