@@ -38,22 +38,12 @@ async def plan_mounts(
     engine: Engine, start: StartOneOff, spec: ContainerSpec, image_config: Json
 ) -> MountPlan:
     """Decide on the mounts of a service's ``spec``, whose templates are filled in."""
-    written = one_offs.written_mounts(spec)
-    if one_offs.runs_own_program(spec, start.request, image_config.get("Cmd") or ()):
-        data = written
-    else:
-        declared = image_config.get("Volumes") or ()
-        data = [mount for mount in written if one_offs.is_image_data(mount, declared)]
+    own_data = _own_data(start, spec, image_config)
     if start.request.write_volumes:
-        return MountPlan(spec.mounts, bool(data), [])
-    counts_tasks = not start.request.shares_volumes
-    is_twin = one_offs.may_run_own_program(spec, start.request, image_config)
-    if start.has_tasks and (counts_tasks or is_twin):
-        live = written
-    else:
-        live = await _written_by_others(engine, written, counts_tasks=counts_tasks)
-    guarded = [mount for mount in data if mount in live]
-    shared = [mount for mount in live if mount not in guarded]
+        return MountPlan(spec.mounts, owns_data=bool(own_data), notes=[])
+    in_use = await _mounts_in_use(engine, start, spec, image_config)
+    guarded = [mount for mount in own_data if mount in in_use]
+    shared = [mount for mount in in_use if mount not in guarded]
     notes = []
     if guarded:
         notes.append(_guard_warning(start, guarded))
@@ -62,7 +52,30 @@ async def plan_mounts(
         text = f"this one-off can write to {_sources(shared)} beside the service"
         notes.append(OneOffNote(text, is_warning=True))
     mounts = tuple(replace(m, read_only=True) if m in guarded else m for m in spec.mounts)
-    return MountPlan(mounts, len(data) > len(guarded), notes)
+    # A task that started later would be the second program on the data that stays writable.
+    owns_data = len(own_data) > len(guarded)
+    return MountPlan(mounts, owns_data, notes)
+
+
+def _own_data(start: StartOneOff, spec: ContainerSpec, image_config: Json) -> Sequence[Mount]:
+    """The writable mounts whose files a second writer could destroy."""
+    written = one_offs.written_mounts(spec)
+    if one_offs.runs_own_program(spec, start.request, image_config.get("Cmd") or ()):
+        return written
+    declared = image_config.get("Volumes") or ()
+    return [mount for mount in written if one_offs.is_image_data(mount, declared)]
+
+
+async def _mounts_in_use(
+    engine: Engine, start: StartOneOff, spec: ContainerSpec, image_config: Json
+) -> Sequence[Mount]:
+    """The writable mounts that have another writer, of those that count against this one-off."""
+    written = one_offs.written_mounts(spec)
+    counts_tasks = not start.request.shares_volumes
+    may_be_second_copy = one_offs.may_run_own_program(spec, start.request, image_config)
+    if start.has_tasks and (counts_tasks or may_be_second_copy):
+        return written  # the engine would not show a task that is between two containers
+    return await _written_by_others(engine, written, counts_tasks=counts_tasks)
 
 
 async def _written_by_others(

@@ -341,13 +341,14 @@ class _Placing:
             _set_details(folder, entry.mode, *ids_for(entry, self._owner))
 
     def _place(self, folder: int, record: Record, name: str, entry: ArchiveEntry) -> None:
+        """Bring one file or folder up to date, or note a conflict with a program's writes."""
         key = key_of(name)
         wanted = self._archive.digests[entry.path]
         placed = record.get(key)
         is_folder = entry.kind is EntryKind.FOLDER
-        if placed and placed.content == wanted.content and not is_folder:
-            if placed == wanted or self._only_looks:
-                return  # nothing to do whatever the file is now, so it is not even read
+        is_same_file = not is_folder and placed is not None and placed.content == wanted.content
+        if is_same_file and (placed == wanted or self._only_looks):
+            return  # nothing to do whatever the file is now, so it is not even read
         present = _present_content(folder, name)
         verdict = placed_files.judge(wanted.content, placed.content if placed else None, present)
         if verdict is FileVerdict.KEEP:
@@ -357,26 +358,33 @@ class _Placing:
         if verdict is FileVerdict.WRITE:
             if self._only_looks:
                 return
-            is_data = not is_folder and _has_changed_partner(folder, record, name)
-            if is_data or not _make_way(folder, name, present, for_folder=is_folder):
+            # An entry that looks untouched may hold data: in its journal, or in files below it.
+            is_database = not is_folder and _has_changed_partner(folder, record, name)
+            if is_database or not _make_way(folder, name, present, for_folder=is_folder):
                 verdict = FileVerdict.CONFLICT
         if verdict is FileVerdict.CONFLICT:
             self.conflicts.append(entry.path)
-            return
+            return  # the record stays as it is, or the next run would take the entry for placed
         if is_folder:
-            if verdict is FileVerdict.WRITE:
-                os.mkdir(name, 0o700, dir_fd=folder)
-            with _opened(name, folder) as inner:
-                self._fill(inner, entry)
+            self._place_folder(folder, name, entry, is_new=verdict is FileVerdict.WRITE)
         elif verdict is FileVerdict.WRITE:
             keeps_details = placed is not None and placed.details == wanted.details
             self._write_file(folder, name, entry, keeps_details=keeps_details)
         elif placed is not None:
             # Only its mode or owner has changed, or a user has copied it in, perhaps as root.
-            with _opened_file(folder, name) as file:
-                if file is not None:
-                    _set_details(file, entry.mode, *ids_for(entry, self._owner))
+            self._set_mode_and_owner(folder, name, entry)
         record[key] = wanted
+
+    def _place_folder(self, folder: int, name: str, entry: ArchiveEntry, *, is_new: bool) -> None:
+        if is_new:
+            os.mkdir(name, 0o700, dir_fd=folder)
+        with _opened(name, folder) as inner:
+            self._fill(inner, entry)
+
+    def _set_mode_and_owner(self, folder: int, name: str, entry: ArchiveEntry) -> None:
+        with _opened_file(folder, name) as file:
+            if file is not None:
+                _set_details(file, entry.mode, *ids_for(entry, self._owner))
 
     def _write_file(
         self, folder: int, name: str, entry: ArchiveEntry, *, keeps_details: bool
