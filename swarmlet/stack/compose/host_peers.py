@@ -3,6 +3,7 @@
 Services that mount one volume run on one node and move together, so each gets an empty one.
 """
 
+from collections.abc import Mapping
 from typing import Final
 
 from swarmlet.stack.compose.facts import ComposeFacts, Rewriting
@@ -18,14 +19,10 @@ _TARGET: Final = "/run/swarmlet-host-peers"
 
 
 def gather_at_host(root: YamlNode, rewriting: Rewriting) -> YamlNode:
-    services = node_at(root, "services").fields
-    servers = [name for name, service in services.items() if _is_in_host_network(service)]
-    clients = [name for name, service in services.items() if _calls_host(service)]
-    peers = sorted(name for name in {*servers, *clients} if not is_global(services[name]))
-    if len(peers) < 2 or set(servers).isdisjoint(peers):
+    """Give the services that need each other's host a common volume, and say so once."""
+    peers = _peers_to_gather(node_at(root, "services").fields)
+    if not peers:
         return root
-    if any(node_at(services[name], "deploy", "placement").fields for name in peers):
-        return root  # the user says where they run
     names = ", ".join(peers)
     running = [name for name in peers if name in rewriting.facts.deployed]
     apart = [name for name in running if not _is_gathered(name, rewriting.facts)]
@@ -33,7 +30,8 @@ def gather_at_host(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         # Their data may lie on different nodes by now.
         rewriting.decisions.append(f"{names} reach each other only if a constraint joins them")
         return root
-    if apart or running != peers:
+    is_gathered_already = running == peers and not apart
+    if not is_gathered_already:  # or every deployment would repeat the note
         rewriting.decisions.append(f"{names} stay on one node, whose network they share")
 
     def gathered(name: str, service: YamlNode) -> YamlNode:
@@ -43,6 +41,22 @@ def gather_at_host(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         return with_key(service, ["volumes"], [*node_at(service, "volumes").items, mount])
 
     return with_key(map_entries(root, "services", gathered), ["volumes", _VOLUME], {})
+
+
+def _peers_to_gather(services: Mapping[str, YamlNode]) -> list[str]:
+    """The names of the services that would lose each other on different nodes."""
+    # A global service is on every node, and so is found from anywhere.
+    movable = {name: service for name, service in services.items() if not is_global(service)}
+    servers = {name for name, service in movable.items() if _is_in_host_network(service)}
+    if not servers:
+        return []  # what the clients call on their host is no service that could move away
+    clients = {name for name, service in movable.items() if _calls_host(service)}
+    peers = sorted(servers | clients)
+    if len(peers) < 2:
+        return []
+    if any(node_at(services[name], "deploy", "placement").fields for name in peers):
+        return []  # the user says where they run, and a common volume could contradict that
+    return peers
 
 
 def _is_in_host_network(service: YamlNode) -> bool:
