@@ -12,7 +12,7 @@ from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
-from swarmlet.model.stack_plans import PlanKind, StepAction
+from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
 from swarmlet.model.start_order import ends_wait
 from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.store import StoreView
@@ -127,26 +127,36 @@ def running_migrations(view: StoreView, stack: str) -> list[str]:
 
 def abandoned_migrations(view: StoreView, stack: str, services: Container[str]) -> set[str]:
     """The jobs behind which failed deployments have left these services on their old version."""
-    rollbacks = (d for d in view.deployments.get(stack, ()) if d.is_rollback)
-    undone_at = max((rollback.started_at for rollback in rollbacks), default=0)
-    jobs: dict[str, set[str]] = {}
-    for plan in view.plans.get(stack, ()):
-        if plan.kind is not PlanKind.DEPLOYMENT or plan.began_at < undone_at:
-            continue
+    jobs_by_service: dict[str, set[str]] = {}
+    for plan in _deployments_since_rollback(view, stack):
         pending = {step.service for step in plan.pending()}
         written = {step.service for step in plan.steps if step.writes} - pending
         for step in plan.steps:
-            if step.service not in services or step.action is not StepAction.RUN:
+            follows_files = step.action is StepAction.RUN and not step.keeps_settings
+            if step.service not in services or not follows_files:
                 continue
-            if step.keeps_settings:
-                continue
-            if step.service not in pending:
-                jobs.pop(step.service, None)
-                continue
-            awaited = set(step.stops_for)
-            if step.writes:  # a service that was stopped already has not had to stop for its job
-                completed = DependencyCondition.COMPLETED
-                awaited.update(need.service for need in step.after if need.condition is completed)
-            jobs.setdefault(step.service, set()).update(awaited & written)
+            if step.service in pending:
+                # A job that the plan has not reached has changed no data.
+                begun = _migrations_before(step) & written
+                jobs_by_service.setdefault(step.service, set()).update(begun)
+            else:
+                jobs_by_service.pop(step.service, None)  # it has caught up with the earlier jobs
+    jobs = set[str]().union(*jobs_by_service.values())
     # A start must still wait for one that runs on after a cancellation.
-    return {job for names in jobs.values() for job in names} - set(running_migrations(view, stack))
+    return jobs - set(running_migrations(view, stack))
+
+
+def _deployments_since_rollback(view: StoreView, stack: str) -> list[Plan]:
+    """The plans of deployments since the last rollback, which has asked for the old versions."""
+    rollbacks = (version for version in view.deployments.get(stack, ()) if version.is_rollback)
+    undone_at = max((rollback.started_at for rollback in rollbacks), default=0)
+    later = (plan for plan in view.plans.get(stack, ()) if plan.began_at >= undone_at)
+    return [plan for plan in later if plan.kind is PlanKind.DEPLOYMENT]
+
+
+def _migrations_before(step: PlanStep) -> set[str]:
+    """The jobs after which the old version of a step's service may no longer suit its data."""
+    jobs = set(step.stops_for)
+    if step.writes:  # a service that was stopped already has not had to stop for its job
+        jobs |= step.awaited_completions()
+    return jobs

@@ -138,26 +138,34 @@ class PlanRunner:
         """Take the steps that are due. Only the last may write, since it may free a port."""
         taken: list[TakenStep] = []
         for step in self._due_steps():
+            # An old program must not work on data that this step's job is changing.
             bystanders = self._bystanders(step)
             if running := [s for s in bystanders if s.id not in self._view.stopped]:
                 taken += (TakenStep(service.spec.name, StepEffect.HELD) for service in running)
                 stops = [SetStopped(id=s.id, is_stopped=True, for_job=True) for s in running]
                 return self._record(taken, stops)
-            if any(self._judge.of_ending(s.id).progress > Readiness.RUNNING for s in bystanders):
-                continue
+            if any(map(self._is_still_stopping, bystanders)):
+                continue  # their tasks may write until they have ended
             try:
                 effect, writes = self._writes_of(step, new_id)
             except SwarmletError as error:
+                # The cluster has changed since the handover. Each further try would be refused too.
                 refusal = PlanFailure(
                     FailureCause.REFUSED, error.message, step.service, code=error.code
                 )
                 return self._end(DeploymentState.FAILED, refusal)
-            verdicts = {need.service: self._judge.of_dependency(need) for need in step.after}
-            without = (name for name in verdicts if verdicts[name].progress is Readiness.FAILED)
-            taken.append(TakenStep(step.service, effect, tuple(without)))
+            taken.append(TakenStep(step.service, effect, self._failed_dependencies(step)))
             if writes:
                 return self._record(taken, writes)
         return self._record(taken, ()) if taken else None
+
+    def _is_still_stopping(self, service: Service) -> bool:
+        return self._judge.of_ending(service.id).progress > Readiness.RUNNING
+
+    def _failed_dependencies(self, step: PlanStep) -> tuple[str, ...]:
+        """The optional dependencies without which a step that is due goes ahead."""
+        verdicts = {need.service: self._judge.of_dependency(need) for need in step.after}
+        return tuple(name for name in verdicts if verdicts[name].progress is Readiness.FAILED)
 
     def _due_steps(self) -> Iterator[PlanStep]:
         for position, step in enumerate(self._judge.pending.values()):
@@ -329,44 +337,54 @@ class PlanRunner:
 
     def _wait(self, awaited: Sequence[Verdict]) -> EndPlan | None:
         """Wait for some services, unless one has failed or the plan's time is up."""
-        plan = self._plan
         idle = Verdict(Readiness.RUNNING, "the tasks have not settled")
         worst = max(
             awaited, key=lambda v: (v.progress is Readiness.FAILED, v.is_stuck), default=idle
         )
         if worst.progress is Readiness.FAILED:
             return self._fail(worst)
-        is_wanted = len(open_plans(self._view, self._stack)) > 1
+        another_waits = len(open_plans(self._view, self._stack)) > 1
         is_releasing = bool(awaited) and all(v.progress is Readiness.IN_RELEASE for v in awaited)
-        if is_releasing and is_wanted and not self._judge.pending:
+        if is_releasing and another_waits and not self._judge.pending:
+            # The release goes on without the plan, and would block the stack for hours.
             return self._give_way("another command began during the steps of its release")
 
+        stuck_for = self._stuck_for(awaited)
+        blocks_correction = worst.is_stuck and another_waits and stuck_for > GIVES_WAY_AFTER
+        # An atomic deployment would be taken back before its time is up.
+        if blocks_correction and not self._judge.is_atomic:
+            return self._fail(worst.with_ending("; another command waits for the stack"))
+
+        if timeout := self._plan.timeout:
+            is_late = self._time_used(is_releasing=is_releasing) > timeout
+            return self._time_out(worst, timeout) if is_late else None
+        # Without these two limits, a plan that has no timeout could hold its stack for ever.
+        if worst.is_stuck and stuck_for > STUCK_LIMIT:
+            return self._time_out(worst, STUCK_LIMIT)
+        if self._hindered_for(awaited) > DEFAULT_TIMEOUT:
+            return self._time_out(worst, DEFAULT_TIMEOUT)
+        return None
+
+    def _stuck_for(self, awaited: Sequence[Verdict]) -> int:
+        """For how long, since the last step, no awaited service has been on its way up."""
         # A service may crash only because another one still starts. Between its crashes it runs
         # for a moment, which must not count as progress.
         is_stuck = all(v.is_stuck or v.progress is Readiness.RUNNING for v in awaited)
-        phase = len(plan.taken)
-        stuck_for = self._timers.lasted(f"stuck at {phase}", self._now, holds=is_stuck)
-        if (
-            worst.is_stuck
-            and is_wanted
-            and stuck_for > GIVES_WAY_AFTER
-            and not self._judge.is_atomic
-        ):
-            return self._fail(worst.with_ending("; another command waits for the stack"))
+        return self._timers.lasted(f"stuck at {len(self._plan.taken)}", self._now, holds=is_stuck)
 
+    def _hindered_for(self, awaited: Sequence[Verdict]) -> int:
+        """For how long, since the last step, some awaited service has been hindered."""
+        is_hindered = any(v.progress is Readiness.HINDERED for v in awaited)
+        timer = f"hindered at {len(self._plan.taken)}"
+        return self._timers.lasted(timer, self._now, holds=is_hindered)
+
+    def _time_used(self, *, is_releasing: bool) -> int:
+        """The time that counts towards the plan's timeout."""
         # Nobody has chosen the default limit. To end by it would leave the old program on the
         # schema of a long migration, or take back a release that is meant to last for hours.
         is_meant_to_last = is_releasing or (self._runs_job() and not self._judge.is_atomic)
-        counts = not (plan.is_default_timeout and is_meant_to_last)
-        if 0 < plan.timeout < self._timers.lasted("time counts", self._now, holds=counts):
-            return self._time_out(worst, plan.timeout)
-        if not plan.timeout and worst.is_stuck and stuck_for > STUCK_LIMIT:
-            return self._time_out(worst, STUCK_LIMIT)
-        is_hindered = any(v.progress is Readiness.HINDERED for v in awaited)
-        hindered_for = self._timers.lasted(f"hindered at {phase}", self._now, holds=is_hindered)
-        if not plan.timeout and hindered_for > DEFAULT_TIMEOUT:
-            return self._time_out(worst, DEFAULT_TIMEOUT)
-        return None
+        counts = not (self._plan.is_default_timeout and is_meant_to_last)
+        return self._timers.lasted("time counts", self._now, holds=counts)
 
     def _runs_job(self) -> bool:
         """Whether a job of the plan is at work, and has not failed before."""

@@ -96,16 +96,26 @@ def _may_start_again(view: StoreView, stack: str) -> bool:
 
 
 def _end_further_tries(view: StoreView, stack: str, held: list[Service]) -> Iterator[PutService]:
-    """A migration that waits for a node or a restart must not run beside the old programs."""
-    ids = {service.id for service in held}
-    steps = (step for plan in view.plans.get(stack, ()) for step in plan.steps)
-    names = {name for step in steps if step.service_id in ids for name in step.stops_for}
-    for job in filter(None, map(view.service_by_name, sorted(names))):
+    """Stop the unfinished jobs for which the ``held`` services were stopped."""
+    for job in _jobs_awaited_by(view, stack, held):
         if job.job_status is None or job.is_stopped or has_completed(view, job):
             continue
-        if view.active_tasks(job.id) or restart_policy(job.spec.task_template).condition != "none":
+        # A migration that waits for a node or a restart would later run beside the old programs.
+        may_restart = restart_policy(job.spec.task_template).condition != "none"
+        if view.active_tasks(job.id) or may_restart:
             stopped = replace(job, job_status=replace(job.job_status, is_stopped=True))
             yield PutService(service=stopped, expect=job.version, keeps_execution=True)
+
+
+def _jobs_awaited_by(view: StoreView, stack: str, held: list[Service]) -> Iterator[Service]:
+    """The jobs for which any plan of the stack stops one of these services."""
+    held_ids = {service.id for service in held}
+    names: set[str] = set()
+    for plan in view.plans.get(stack, ()):
+        for step in plan.steps:
+            if step.service_id in held_ids:
+                names.update(step.stops_for)
+    return filter(None, map(view.service_by_name, sorted(names)))
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:

@@ -55,23 +55,30 @@ def all_pulls(view: StoreView) -> Iterator[Pull]:
 
 def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Verdict]:
     """A verdict on each pull that is under way, has failed on all its nodes, or can have none."""
+    # The plan goes on without an optional dependency, so the failure of one must not end it.
     optional = {need.service for step in plan.steps for need in step.after if not need.required}
     for step in _steps_to_prepare(plan):
-        if step.service not in optional and (reason := why_no_node_suits(view, plan, step)):
+        if step.service in optional:
+            continue
+        if reason := why_no_node_suits(view, plan, step):
             yield Verdict(Readiness.FAILED, reason).of(step.service)
     for pull in pulls_of(view, plan):
         name = pull.service.spec.name
         keys = [(pull.id, node_id) for node_id in pull.node_ids]
-        if any(key not in results for key in keys):
+        is_under_way = any(key not in results for key in keys)
+        if is_under_way:
             yield Verdict(Readiness.STARTING, "its image is being pulled").of(name)
-        elif all(results[key] for key in keys) and name not in optional:
-            yield Verdict(Readiness.FAILED, results[keys[0]]).of(name)
+            continue
+        # One success shows that the image exists. One node's full disk must not end the plan.
+        errors = [results[key] for key in keys]
+        if all(errors) and name not in optional:
+            yield Verdict(Readiness.FAILED, errors[0]).of(name)
 
 
 def _steps_to_prepare(plan: Plan) -> list[PlanStep]:
     """The steps of services that stop for a job, and all that they wait for; none after a step."""
     if plan.taken:
-        return []
+        return []  # services may be stopped by now, and a wait would keep them down for longer
     steps = {step.service: step for step in plan.steps}
     to_run = {name for name in steps if steps[name].action is StepAction.RUN}
 
@@ -79,7 +86,9 @@ def _steps_to_prepare(plan: Plan) -> list[PlanStep]:
         needed = (need.service for need in steps[name].after if need.required)
         return [other for other in (*steps[name].stops_for, *needed) if other in to_run]
 
-    names = reachable((name for name in steps if steps[name].stops_for), awaited_by)
+    # A stopped service returns only after all of these, so each of their pulls would delay it.
+    stopping = (step.service for step in plan.steps if step.stops_for)
+    names = reachable(stopping, awaited_by)
     return [step for step in plan.steps if step.service in names]
 
 

@@ -10,7 +10,7 @@ from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.releases import PROMOTE
 from swarmlet.model.specs import ServiceSpec, decode_spec
-from swarmlet.model.stack_plans import Goal, PlanKind, PlanState, StepAction
+from swarmlet.model.stack_plans import Goal, Plan, PlanKind, PlanState, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.state.plans import find_plan
 from swarmlet.state.stacks.deployments import last_announced
@@ -37,16 +37,7 @@ def default_target(view: StoreView, stack: str) -> int:
     rollback = last_announced(history)
     if rollback and rollback.returns_to and _has_crossed(last, rollback):
         return rollback.returns_to  # the newest version that has succeeded may be the undone one
-    worked = [d.number for d in reversed(earlier) if d.state in _WORKED]
-    superseded = (d for d in reversed(earlier) if d.state is DeploymentState.SUPERSEDED)
-    # What was cut short is a mix of two versions, which nobody has asked for.
-    undecided = [
-        d.number
-        for d in superseded
-        if not d.is_rollback and not _has_unwritten_changes(view, stack, d)
-    ]
-    halfway = halfway_versions(view, stack)
-    candidates = [number for number in worked + undecided if number not in halfway]
+    candidates = _candidates(view, stack, earlier)
     if not candidates:
         raise FailedPrecondition(
             f"stack {stack} has no earlier version that succeeded",
@@ -55,9 +46,29 @@ def default_target(view: StoreView, stack: str) -> int:
     if _has_unwritten_changes(view, stack, last):
         return candidates[0]  # to go further would also undo the good version before it
     for number in candidates:
-        if _make_a_difference(view, stack, [d for d in history if d.number > number]):
+        # After a restart or a repeated job, one version back would leave the bad release in place.
+        undone = [version for version in history if version.number > number]
+        if _make_a_difference(view, stack, undone):
             return number
     return candidates[0]
+
+
+def _candidates(view: StoreView, stack: str, earlier: Sequence[Deployment]) -> list[int]:
+    """The numbers of the versions that worked, the newest first; then those that nobody judged."""
+    halfway = halfway_versions(view, stack)
+    worked = []
+    unjudged = []
+    for version in reversed(earlier):
+        if version.number in halfway:
+            continue
+        if version.state in _WORKED:
+            worked.append(version.number)
+        elif version.state is DeploymentState.SUPERSEDED:
+            # What was cut short is a mix of two versions, which nobody has asked for.
+            may_be_cut_short = version.is_rollback or _has_unwritten_changes(view, stack, version)
+            if not may_be_cut_short:
+                unjudged.append(version.number)
+    return worked + unjudged
 
 
 def _has_crossed(change: Deployment, rollback: Deployment) -> bool:
@@ -85,21 +96,32 @@ def halfway_versions(view: StoreView, stack: str) -> set[int]:
 
 def _with_steps_left(view: StoreView, stack: str, history: Sequence[Deployment]) -> Iterator[int]:
     """The versions at which a service had yet to get the release of an earlier deployment."""
-    left: set[str] = set()
-    left_at: dict[int, set[str]] = {}
+    # The services that are behind: at this point of the history, and after each version so far.
+    behind: set[str] = set()
+    behind_at: dict[int, set[str]] = {}
     for version in history:
         plan = find_plan(view, stack, version.id)
-        unwritten: set[str] = set()
-        if plan is not None and plan.kind is PlanKind.DEPLOYMENT:
-            unwritten = {step.service for step in plan.pending() if step.writes and step.service_id}
-        if left:
+        unwritten = _updates_left(plan)
+        if behind:
             deployed = plan.deployed() if plan else {*version.services, *released_in(version)}
+            # A version is a mix only once a deployment turns to a service that was behind in it.
+            # Otherwise a service that the files have dropped would spoil all later versions.
             tried = deployed | unwritten
-            yield from (number for number, names in left_at.items() if names & tried)
-            left = left - deployed if not version.is_rollback else set()
+            yield from (number for number, names in behind_at.items() if names & tried)
+            behind -= deployed
+        if version.is_rollback:
+            behind.clear()  # nobody wants the unfinished release any more
+        # A deployment that has only run its jobs has left all programs on one release.
         if unwritten and _changed_programs(version):
-            left = left | unwritten
-        left_at[version.number] = left
+            behind |= unwritten
+        behind_at[version.number] = behind.copy()
+
+
+def _updates_left(plan: Plan | None) -> set[str]:
+    """The existing services that a deployment's plan was to update, and has not."""
+    if plan is None or plan.kind is not PlanKind.DEPLOYMENT:
+        return set()
+    return {step.service for step in plan.pending() if step.writes and step.service_id}
 
 
 def _with_failed_update(history: Sequence[Deployment]) -> Iterator[int]:

@@ -1,5 +1,6 @@
 """Decides what a plan must wait for, so that a stack has one writer at a time."""
 
+from collections.abc import Iterator
 from itertools import takewhile
 from typing import Final
 
@@ -63,26 +64,32 @@ def later_deployment(
     """
     if not plan.asked_at:
         return None
-    changed = {
-        s.service for s in plan.steps if brings_version(view, s) or s.action is StepAction.REMOVE
-    }
+    # A step that only restarts or scales its service undoes nobody's version.
+    replaced = {step.service for step in plan.steps if brings_version(view, step)}
+    replaced |= {step.service for step in plan.steps if step.action is StepAction.REMOVE}
 
     def is_later(time: Instant) -> bool:
         # A time ahead of now is from a wrong clock, and would refuse every deployment until then.
         return plan.asked_at + AT_ONCE < time <= now
 
     for other in view.plans.get(stack, ()):
-        is_version = other.kind in {PlanKind.DEPLOYMENT, PlanKind.REMOVAL}
-        if is_later(other.asked_at) and is_version and other.state is PlanState.SUCCEEDED:
-            steps = (s for s in other.steps if s.changes_service)
-            if any(step.service in changed for step in steps):
-                return other
+        if is_later(other.asked_at) and replaced & _settled_by(other):
+            return other
     for version in view.deployments.get(stack, ()):
         # The cluster's own rollback is nobody's wish, and the next deployment may be the cure.
-        is_rollback = version.is_rollback and version.author != THE_CLUSTER
-        if is_rollback and is_later(version.started_at) and changed & version.changes.keys():
+        is_users_rollback = version.is_rollback and version.author != THE_CLUSTER
+        if is_users_rollback and is_later(version.started_at) and replaced & version.changes.keys():
             return version
     return None
+
+
+def _settled_by(plan: Plan) -> set[str]:
+    """The services that a successful deployment or removal has changed."""
+    if plan.kind not in {PlanKind.DEPLOYMENT, PlanKind.REMOVAL}:
+        return set()
+    if plan.state is not PlanState.SUCCEEDED:
+        return set()  # a newer version that has failed must not keep an older good one out
+    return {step.service for step in plan.steps if step.changes_service}
 
 
 def brings_version(view: StoreView, step: PlanStep) -> bool:
@@ -121,16 +128,24 @@ def _only_runs_again(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 def awaited_one_offs(view: StoreView, plan: Plan) -> list[str]:
     """The jobs that a plan is to run, and that somebody runs by hand, as with ``compose run``."""
-    written = filter(
-        None, (view.service(step.service_id) for step in plan.pending() if step.writes)
-    )
-    jobs = {s.id: s.spec.name for s in written if is_unscheduled_job(s.spec)}
+    jobs: dict[str, str] = {}
+    for step in plan.pending():
+        service = view.service(step.service_id)
+        if step.writes and service and is_unscheduled_job(service.spec):
+            jobs[service.id] = service.spec.name
     if not jobs:
-        return []
-    live = (node for node in view.nodes() if node.id not in view.down_nodes())
-    containers = (each for node in live for each in view.containers_on_node(node.id))
-    by_hand = {each.one_off.service_id for each in containers if each.one_off}
-    return sorted(jobs[ident] for ident in by_hand & jobs.keys())
+        return []  # a short cut for most plans: no container need be read
+    return sorted(jobs[service_id] for service_id in jobs.keys() & _services_with_one_offs(view))
+
+
+def _services_with_one_offs(view: StoreView) -> Iterator[str]:
+    """The IDs of the services of which a one-off runs."""
+    for node in view.nodes():
+        if node.id in view.down_nodes():
+            continue  # it reports no one-off's end, and would hold the plan up until it returns
+        for container in view.containers_on_node(node.id):
+            if container.one_off:
+                yield container.one_off.service_id
 
 
 def awaited_restores(view: StoreView, plan: Plan) -> list[str]:

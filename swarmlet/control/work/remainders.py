@@ -89,32 +89,44 @@ def _is_taken_back(history: Sequence[Deployment], version: Deployment) -> bool:
 def _of_deployment(
     view: StoreView, stack: str, version: Deployment, plan: Plan | None
 ) -> Iterator[Remainder]:
-    if plan is not None:
-        pending = plan.pending() if plan.failure else ()
-        steps = [step for step in pending if step.changes_service]
-    elif version.state is DeploymentState.FAILED and not verdict.failed_service(version):
-        # Its client has left. Had a service failed, that service's problem would tell.
-        names = (name for name in version.services if name not in version.changes)
-        steps = [PlanStep(service=name) for name in names]
-    else:
-        return
-    if not steps:
+    """What a deployment that was cut short has changed, and what no later one has made up for."""
+    untaken = _untaken_steps(version, plan)
+    if not untaken:
         return
     reached, completed = _deployed_since(view, stack, version)
     # A version also records what others have written to the services of its remaining steps.
-    unwritten = {step.service for step in steps}
+    # That may mend a step, but must not pass for this deployment's own work.
     reached.update(released_in(version))
-    steps = [step for step in steps if step.service not in reached]
+    unmended = [step for step in untaken if step.service not in reached]
+    if not unmended:
+        return
+    unwritten = {step.service for step in untaken}
     written = (name for name in version.changes if name not in unwritten)
-    done = [name for name in written if _is_changed(view, version, name)] if steps else []
+    done = [name for name in written if _is_changed(view, version, name)]
     is_redeployed = completed.issuperset(done)
-    left = [step.service for step in steps if _is_missed(view, step, is_redeployed=is_redeployed)]
+    missed = (step for step in unmended if _is_missed(view, step, is_redeployed=is_redeployed))
+    left = [step.service for step in missed]
     advice = "deploy it again"
     if target := last_good_before(view, stack, version.number):
         # Without --to, a rollback after further changes would return to the mix.
         undo = f"swarmlet stack rollback --to {target} {stack}"
         advice += f"; or, if the earlier version suits its data: {undo}"
     yield Remainder(version.id, "changed", done, left, advice, is_uncertain=plan is None)
+
+
+def _untaken_steps(version: Deployment, plan: Plan | None) -> list[PlanStep]:
+    """The changes that a failed deployment has not made. Without its plan, they are a guess."""
+    if plan is not None:
+        if not plan.failure:
+            return []
+        return [step for step in plan.pending() if step.changes_service]
+    # Had a service failed, that service's problem would tell, and this would be a second one.
+    has_client_left = version.state is DeploymentState.FAILED and not verdict.failed_service(
+        version
+    )
+    if not has_client_left:
+        return []
+    return [PlanStep(service=name) for name in version.services if name not in version.changes]
 
 
 def _deployed_since(view: StoreView, stack: str, version: Deployment) -> tuple[set[str], set[str]]:
@@ -129,10 +141,17 @@ def _deployed_since(view: StoreView, stack: str, version: Deployment) -> tuple[s
             if not any(plan.pending()):
                 completed |= plan.deployed()
     for later in view.deployments[stack]:
-        if later.number > version.number and later.id not in plans and not later.is_rollback:
-            reached.update(released_in(later) if later.inferred else later.changes)
-            if later.state is DeploymentState.SUCCEEDED:
-                completed.update(later.services)
+        if later.number <= version.number or later.is_rollback:
+            continue
+        if later.id in plans:
+            continue  # counted above; only its plan knows which services kept their settings
+        if later.inferred:
+            # A variable that was set by hand must not pass for the missing release.
+            reached.update(released_in(later))
+        else:
+            reached.update(later.changes)
+        if later.state is DeploymentState.SUCCEEDED:
+            completed.update(later.services)
     return reached | completed, completed
 
 
@@ -157,15 +176,19 @@ def _is_missed(view: StoreView, step: PlanStep, *, is_redeployed: bool) -> bool:
 
 
 def _of_rollback(view: StoreView, stack: str, version: Deployment) -> Iterator[Remainder]:
+    """What a rollback that was cut short has taken back, and what still runs the undone version."""
     history = view.deployments[stack]
     earlier = [each for each in history if each.number < version.number]
     target = version.returns_to
-    if target is None or not earlier or version != last_announced(history):
+    if target is None or not earlier:
         return
-    is_automatic = version.author == THE_CLUSTER
+    if version != last_announced(history):
+        return  # to try again would undo a later deployment or rollback
     changed = changed_since(view, stack, version)
     done = [name for name in version.changes if name not in changed]
-    steps = rollback.untaken_steps(view, stack, version) if done else []
+    if not done:
+        return
+    steps = rollback.untaken_steps(view, stack, version)
     reached, completed = _deployed_since(view, stack, version)
     # A service whose variable or port somebody has set still runs the program that was undone.
     mended = completed | (reached - changed) | set(_with_other_image(history, version))
@@ -174,6 +197,8 @@ def _of_rollback(view: StoreView, stack: str, version: Deployment) -> Iterator[R
     advice = "deploy the version that you want"
     if target:
         advice += f"; or try again: swarmlet stack rollback --to {target} {stack}"
+    # The cluster's own rollback is listed as a part of the deployment that has failed.
+    is_automatic = version.author == THE_CLUSTER
     ident = earlier[-1].id if is_automatic else version.id
     yield Remainder(ident, "taken back", done, left, advice)
 
@@ -192,31 +217,64 @@ def _with_other_image(history: Sequence[Deployment], since: Deployment) -> Itera
 
 
 def _of_lifecycle(view: StoreView, stack: str, plan: Plan) -> Remainder:
-    later = (each for each in view.plans[stack] if each.began_index > plan.began_index)
-    decided = {
-        name for each in later if each.kind is not PlanKind.RESTART for name in each.reached()
-    }
-    steps = [step for step in plan.steps if step.service not in decided]
+    """What a failed start, stop or removal has done and left."""
+    decided_later = _decided_later(view, stack, plan)
     reached = plan.reached()
-    taken = [step for step in steps if step.service in reached]
-    pending = [step for step in steps if step not in taken and view.service(step.service_id)]
-
-    def is_still_stopped(step: PlanStep) -> bool:
-        """A later stop is somebody's wish, and must not bring this plan's problem back."""
-        return step.service_id in view.stopped and view.stopped[step.service_id] <= plan.ended_at
-
+    taken: list[PlanStep] = []
+    pending: list[PlanStep] = []
+    for step in plan.steps:
+        if step.service in decided_later:
+            continue  # the advice would undo what somebody has asked for since
+        if step.service in reached:
+            taken.append(step)
+        elif view.service(step.service_id):  # nothing is left to do for a service that is gone
+            pending.append(step)
     if plan.kind is PlanKind.START:
-        done = [s.service for s in taken if s.starts and s.service_id not in view.stopped]
-        left = [step.service for step in pending if is_still_stopped(step)]
-        advice = f"swarmlet start {' '.join(left)}; or: swarmlet stop {' '.join(done)}"
-        return Remainder(plan.id, "started", done, left, advice)
+        return _of_start(view, plan, taken, pending)
     if plan.kind is PlanKind.STOP:
-        done = [step.service for step in taken if is_still_stopped(step)]
-        services = filter(None, (view.service(step.service_id) for step in pending))
-        left = [service.spec.name for service in services if not is_stopped(view, service)]
-        advice = f"swarmlet stop {' '.join(left)}; or: swarmlet start {' '.join(done)}"
-        return Remainder(plan.id, "stopped", done, left, advice)
+        return _of_stop(view, plan, taken, pending)
+    return _of_removal(view, plan, pending)
+
+
+def _decided_later(view: StoreView, stack: str, plan: Plan) -> set[str]:
+    """The services that a later plan has deployed, started, stopped or removed."""
+    names: set[str] = set()
+    for other in view.plans[stack]:
+        if other.began_index > plan.began_index and other.kind is not PlanKind.RESTART:
+            names |= other.reached()
+    return names
+
+
+def _of_start(
+    view: StoreView, plan: Plan, taken: list[PlanStep], pending: list[PlanStep]
+) -> Remainder:
+    # The advice must not stop a service that ran before the plan.
+    started = (step for step in taken if step.starts)
+    done = [step.service for step in started if step.service_id not in view.stopped]
+    left = [step.service for step in pending if _is_still_stopped(view, plan, step)]
+    advice = f"swarmlet start {' '.join(left)}; or: swarmlet stop {' '.join(done)}"
+    return Remainder(plan.id, "started", done, left, advice)
+
+
+def _of_stop(
+    view: StoreView, plan: Plan, taken: list[PlanStep], pending: list[PlanStep]
+) -> Remainder:
+    done = [step.service for step in taken if _is_still_stopped(view, plan, step)]
+    services = filter(None, (view.service(step.service_id) for step in pending))
+    left = [service.spec.name for service in services if not is_stopped(view, service)]
+    advice = f"swarmlet stop {' '.join(left)}; or: swarmlet start {' '.join(done)}"
+    return Remainder(plan.id, "stopped", done, left, advice)
+
+
+def _is_still_stopped(view: StoreView, plan: Plan, step: PlanStep) -> bool:
+    """Whether a step's service has been stopped without a break since the plan ended."""
+    # A later stop is somebody's wish, and must not bring this plan's problem back.
+    return step.service_id in view.stopped and view.stopped[step.service_id] <= plan.ended_at
+
+
+def _of_removal(view: StoreView, plan: Plan, pending: list[PlanStep]) -> Remainder:
     removed = (each.service for each in plan.taken if each.effect is StepEffect.REMOVED)
+    # By name, since a service that is deployed again has another ID.
     done = [name for name in removed if view.service_by_name(name) is None]
     left = [step.service for step in pending]
     return Remainder(plan.id, "removed", done, left, "repeat the removal, or deploy it again")
