@@ -162,19 +162,15 @@ def choose_nodes(
     """
     name = service.spec.name
     homes = _nodes_with_data(view, service, task, slot, holders)
-    if slot and not slot.isdecimal():
+    if _names_node(slot):
         chosen = lookup.find_node(view, slot).id
+        # On any other node, a managed volume is empty or only a copy.
         if _home_of_groups(view, task) not in {"", chosen}:
             home = lookup.node_name(view, homes[0])
             raise FailedPrecondition(f"the volumes of {name} are on node {home}, not on {slot}")
         homes = [chosen]
-    if homes:
-        nodes = list(filter(None, map(view.node, homes)))
-    else:
-        # Where its tasks have run, the image is at hand.
-        used = [each.node_id for each in tasks_in(view, service, slot)]
-        others = sorted(view.nodes(), key=lambda node: (confinement.is_manager(node), node.id))
-        nodes = list(filter(None, map(view.node, dict.fromkeys([*used, *(n.id for n in others)]))))
+    node_ids = homes or _by_preference(view, service, slot)
+    nodes = list(filter(None, map(view.node, node_ids)))
     reasons = {node.id: _obstacle(view, task, node) for node in nodes}
     if fit := [node for node in nodes if reasons[node.id] is None]:
         return fit
@@ -211,19 +207,39 @@ def _nodes_with_data(
     if not has_local_data(task.spec, {}):
         return []
     tasks = [each for each in tasks_in(view, service, slot) if each.slot == task.slot]
-    if current := [each.node_id for each in tasks if each.is_active and each.running_at]:
+    # A task that has never run has written nothing, and would lead to an empty volume.
+    have_run = [each for each in tasks if each.running_at]
+    if current := [each.node_id for each in have_run if each.is_active]:
         return current
-    if earlier := next((each for each in tasks if each.running_at), None):
-        return [earlier.node_id]
+    if have_run:
+        return [have_run[0].node_id]
+    # The history of tasks is short, and goes with a service that is removed and created again.
     if used := list(_recorded_nodes(view, task)):
         return used[-1:]
-    if len(holders) > 1 and (not slot or slot.isdecimal()):
+    if len(holders) > 1 and not _names_node(slot):
+        # A guess could run a migration or a dump on stale data.
         names = sorted(lookup.node_name(view, node_id) for node_id in holders)
         raise FailedPrecondition(
             f"several nodes have a volume of {task.service_name}: {', '.join(names)}",
             advice=f"choose one: swarmlet run {task.service_name}.{names[0]}",
         )
-    return [*holders] or [each.node_id for each in tasks[:1]]
+    if holders:
+        return [*holders]
+    # There is no data yet. The service must find what the one-off writes.
+    return [tasks[0].node_id] if tasks else []
+
+
+def _names_node(slot: str) -> bool:
+    """Whether the user has chosen a node, as in ``db.node2``, and not a slot's number."""
+    return bool(slot) and not slot.isdecimal()
+
+
+def _by_preference(view: StoreView, service: Service, slot: str) -> list[str]:
+    """The IDs of all nodes, the best first, for a one-off that no data binds to a node."""
+    # Where its tasks have run, the image is at hand.
+    used = [task.node_id for task in tasks_in(view, service, slot)]
+    workers_first = sorted(view.nodes(), key=lambda node: (confinement.is_manager(node), node.id))
+    return list(dict.fromkeys(used + [node.id for node in workers_first]))
 
 
 def _recorded_nodes(view: StoreView, task: Task) -> Iterator[str]:

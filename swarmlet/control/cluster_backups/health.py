@@ -10,6 +10,7 @@ from swarmlet.control.volumes import checks, settings
 from swarmlet.model.paths import name_first
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck, rebuild_advice
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.repositories import check_of
@@ -91,7 +92,9 @@ def _name_backups(names: Sequence[str], backups: Sequence[DamagedBackup]) -> str
 
 
 def _remedy(view: StoreView, check: RepositoryCheck, damage: Damage) -> str:
+    """What to do about a damaged repository. Giving backups up is always named last."""
     if damage.altered:
+        # While restic takes an altered file for good, no new backup saves its data again.
         return (
             f"put back an earlier version of {name_first(damage.altered, _NAMED)}, or move it out "
             f"of the repository, so that its data can be saved again; then: {CHECK_COMMAND}"
@@ -102,15 +105,11 @@ def _remedy(view: StoreView, check: RepositoryCheck, damage: Damage) -> str:
             f"damaged: {rebuild_advice(check.repository)}"
         )
     # Nobody must give up backups that the live data can still mend.
-    # A new backup brings lost data back, but not the file that lists an earlier backup.
-    mendable = [backup for backup in damage.backups if not backup.missed_at]
-    names = {name for backup in mendable for name in backup.names}
-    affected = [group for group, _ in checks.users_of(view, check) if names & set(group.names)]
-    if any(awaits_backup(view, group) for group in affected):
+    mendable = _mendable_groups(view, check, damage)
+    if any(awaits_backup(view, group) for group in mendable):
         return f"wait for the backup that is under way, which may mend them; then: {CHECK_COMMAND}"
     advice = f"if the store can bring its files back, do that, then: {CHECK_COMMAND}"
-    reachable = [group for group in affected if not settings.is_lost(view, group.primary)]
-    by_hand = [g.id for g in reachable if not settings.is_backed_up_to(view, g, check.repository)]
+    by_hand = [group.id for group in mendable if _needs_backup_by_hand(view, group, check)]
     if by_hand:
         advice = (
             f"one new backup of {name_first(by_hand)} may mend them: swarmlet volume backup "
@@ -119,3 +118,17 @@ def _remedy(view: StoreView, check: RepositoryCheck, damage: Damage) -> str:
     if damage.backups:
         advice += f"; to give these backups up: {CHECK_COMMAND} --forget-damaged"
     return advice
+
+
+def _mendable_groups(view: StoreView, check: RepositoryCheck, damage: Damage) -> list[VolumeGroup]:
+    """The volumes whose next backup may mend their damaged ones."""
+    # A new backup brings lost data back, but not the file that lists an earlier backup.
+    still_listed = [backup for backup in damage.backups if not backup.missed_at]
+    names = {name for backup in still_listed for name in backup.names}
+    return [group for group, _ in checks.users_of(view, check) if names & set(group.names)]
+
+
+def _needs_backup_by_hand(view: StoreView, group: VolumeGroup, check: RepositoryCheck) -> bool:
+    if settings.is_lost(view, group.primary):
+        return False  # the advised backup would find no data
+    return not settings.is_backed_up_to(view, group, check.repository)

@@ -245,6 +245,16 @@ def _dead_end(view: StoreView, source: ConnectionEnd, target: ConnectionEnd) -> 
 # --- clients from outside -----------------------------------------------------------------------
 
 
+def _with_guards(entrance: Entrance) -> str:
+    """Describe an entrance with the guards of its route, which may still turn a client away."""
+    guards = entrance.route.guards if entrance.route else {}
+    # The list of allowed clients has been judged already, by the client's address.
+    unjudged = [name for name in guards if name != ALLOW.name]
+    if not unjudged:
+        return entrance.description
+    return f"{entrance.description}, guarded by {' and '.join(unjudged)}"
+
+
 def _explain_from_outside(
     view: StoreView,
     visible: StoreView,
@@ -271,16 +281,15 @@ def _explain_from_outside(
             reasons.append(f"{entrance.description}, but {reason}")
             continue
         service = entrance.service
-        guards = entrance.route.guards if entrance.route else {}
-        further = " and ".join(name for name in guards if name != ALLOW.name)
-        reasons.append(entrance.description + (f", guarded by {further}" if further else ""))
+        reasons.append(_with_guards(entrance))
         verdict = decide(client, _as_party(view, service))
-        is_allowed |= verdict.allows(*entrance.target)
+        is_allowed |= verdict.allows(*entrance.target)  # one open entrance is enough
         for check in verdict.checks:
             reasons.append(_describe_check(check, client.name, service, entrance.target))
         reasons += gaps(visible, service)
     # A refusal is not certain while a node ignores the list of allowed clients.
-    for spec in {entrance.service.id: entrance.service.spec for entrance in entrances}.values():
+    specs = {entrance.service.id: entrance.service.spec for entrance in entrances}
+    for spec in specs.values():
         reasons += allowed_clients.warnings(visible, spec)
     if is_allowed and not port:
         where = " at some ports"

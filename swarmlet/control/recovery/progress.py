@@ -40,18 +40,24 @@ def startable(view: StoreView) -> list[Service]:
         return []
     held = held_services(view)
     under_way = {name for group in _groups_under_way(view) for name in group.names}
-    waiting = set[str]()
+
+    def is_loading(service: Service) -> bool:
+        # Only what is still on its way counts. What cannot be restored would hold a stack for ever.
+        if not recovery.has_tried_images and needs.missing_images_of(view, service):
+            return True
+        return any(volume.name in under_way for volume in needs.missing_volumes(view, service))
+
+    loading_stacks = {stack_of(service.spec) for service in held if is_loading(service)}
+    ready = []
     for service in held:
-        awaits_image = not recovery.has_tried_images and needs.missing_images_of(view, service)
-        awaits_volume = any(v.name in under_way for v in needs.missing_volumes(view, service))
-        if awaits_image or awaits_volume:
-            waiting.add(stack_of(service.spec))
-    return [
-        service
-        for service in held
-        if stack_of(service.spec) not in waiting
-        if not _lacks_data(view, service) and not _dependency_without_data(view, service)
-    ]
+        if stack_of(service.spec) in loading_stacks:
+            continue
+        if _lacks_data(view, service):
+            continue  # it would fail, or begin anew on an empty volume
+        if _dependency_without_data(view, service):
+            continue  # it would use up its restarts while that one stays held
+        ready.append(service)
+    return ready
 
 
 def _lacks_data(view: StoreView, service: Service) -> bool:

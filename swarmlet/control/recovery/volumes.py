@@ -112,32 +112,45 @@ def origins(view: StoreView, group: VolumeGroup, lists: BackupLists) -> list[Vol
     except SwarmletError as exc:
         gap = VolumeGap(f"its backups cannot be read: {exc.message}", exc.advice)
         return [VolumeOrigin(group.names, gap=gap)]
+    found = _newest_first(group, places, lists)
+    if isinstance(found, VolumeGap):
+        return [VolumeOrigin(group.names, gap=found)]
+
+    # The latest backup may lack a volume that an earlier one has, so each volume is looked for.
+    result = []
+    remaining = list(group.names)
+    for place, backup in found:
+        names = tuple(name for name in remaining if name in backup.names)
+        if not names:
+            continue
+        in_place = (each for other, each in reversed(found) if other == place)
+        last_good = choice.last_good([each for each in in_place if names[0] in each.names])
+        # A failed backup may be broken, and an earlier one lacks writes. Neither is taken unasked.
+        doubt = _failed_latest(names, backup, last_good)
+        result.append(doubt or _origin_in(view, group, names, place, backup))
+        remaining = [name for name in remaining if name not in names]
+    if remaining:
+        result.append(VolumeOrigin(tuple(remaining), gap=_without_backup(group, places)))
+    return result
+
+
+def _newest_first(
+    group: VolumeGroup, places: Sequence[BackupSpec], lists: BackupLists
+) -> list[tuple[BackupSpec, ListedBackup]] | VolumeGap:
+    """A group's backups in all its repositories, or a gap if one of these cannot be read."""
     found: list[tuple[BackupSpec, ListedBackup]] = []
     for place in places:
         listed = lists[access_of(place)]
         if isinstance(listed, str):
             # Another repository does not stand in: this one may have the newer data.
             reason = f"{place.repository} cannot be read: {listed}"
-            gap = VolumeGap(reason, "correct that, and repeat the command")
-            return [VolumeOrigin(group.names, gap=gap)]
+            return VolumeGap(reason, "correct that, and repeat the command")
         marked = choice.with_refuted(listed, [group.failed_id])
         own = [(place, backup) for backup in marked if _may_be_of(group, backup)]
         found += reversed(own)  # their order counts, since a wrong clock may have dated them
-    if len(places) > 1:
+    if len(places) > 1:  # between repositories, only the times give an order
         found.sort(key=lambda pair: pair[1].data_at, reverse=True)
-
-    result = []
-    remaining = list(group.names)
-    for place, backup in found:
-        names = tuple(name for name in remaining if name in backup.names)
-        if names:
-            earlier = [b for other, b in reversed(found) if other == place and names[0] in b.names]
-            doubt = _failed_latest(names, backup, choice.last_good(earlier))
-            result.append(doubt or _origin_in(view, group, names, place, backup))
-            remaining = [name for name in remaining if name not in names]
-    if remaining:
-        result.append(VolumeOrigin(tuple(remaining), gap=_without_backup(group, places)))
-    return result
+    return found
 
 
 def _may_be_of(group: VolumeGroup, backup: ListedBackup) -> bool:

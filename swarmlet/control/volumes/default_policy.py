@@ -48,16 +48,22 @@ def _with_one_primary(view: StoreView, group: VolumeGroup) -> VolumeGroup:
     own = {task.node_id for task in _placed_tasks(view, group, keeper)}
     holders = set(group.candidates or filter(None, [group.primary]))
     suitable = [node_id for node_id in holders if _suits(view, keeper, node_id)]
-    if group.candidates and not own and len(suitable) == 1:
-        # Its constraints have chosen, as those of an import do. Replicas keep their several nodes.
-        spread = (s.spec for s in _users(view, group) if default_policy.most_replicas(s.spec) > 1)
-        apart = tuple(spec.name for spec in spread)
+    is_chosen_by_constraints = not own and len(suitable) == 1  # as after an import
+    if group.candidates and is_chosen_by_constraints:
+        # Services with several replicas stay apart, or they would all be drawn to that node.
+        specs = (service.spec for service in _users(view, group))
+        apart = tuple(spec.name for spec in specs if default_policy.most_replicas(spec) > 1)
         return replace(group, primary=suitable[0], candidates=(), apart=apart)
-    if len(own) > 1 or not holders or not all(_is_used_on(view, group, n) for n in holders):
+    if not holders:
         return group
+    if len(own) > 1:
+        return group  # the keeper has tasks on several nodes, and each may have its latest data
+    if not all(_is_used_on(view, group, node_id) for node_id in holders):
+        return group  # a volume that nobody uses may be the keeper's data, and would be left behind
     if own:
         return replace(group, primary=own.pop(), candidates=())
     if suitable:
+        # Where the keeper has last run, it finds its own data and not another service's.
         last_runs = {task.node_id: task.running_at for task in _tasks(view, group, keeper)}
         primary = max(suitable, key=lambda node_id: (last_runs.get(node_id, 0), node_id))
         return replace(group, primary=primary, candidates=())

@@ -30,27 +30,40 @@ def stack_data(
     """A stack's volumes on all nodes, its backups, and the folders that its services write to."""
     owners = Owners(view, stack)
     specs = [s.spec for s in view.services() if s.spec.labels.get(STACK_LABEL) == stack]
-    declared = {
+    declared = _declared_volumes(stack, specs)
+    found = {*_written_folders(specs), *_backups(view, stack, owners)}
+    for node_id, listed in listings.items():
+        for volume in listed:
+            # Data that was set aside has a new name, and belongs to the owner of its former one.
+            name = volume.labels.get(ASIDE_LABEL, volume.name)
+            if stack in owners.claimants(VOLUME, name, volume.labels.get(STACK_LABEL, "")):
+                kind = _kind_of(view, stack, volume, declared)
+                found.add(StackData(kind, volume.name, node_name(view, node_id)))
+    return sorted(found, key=lambda data: (data.name, data.node, data.kind))
+
+
+def _declared_volumes(stack: str, specs: list[ServiceSpec]) -> set[str]:
+    """The patterns of the names of the volumes that a stack's files declare as its own."""
+    return {
         claims.volume_pattern(spec, mount.source)
         for spec, mount in _mounts(specs)
         # An ``external`` volume has no such label in its mount, and may be anybody's data.
         if mount.volume_options and mount.volume_options.labels.get(STACK_LABEL) == stack
     }
-    found = {
-        StackData(DataKind.FOLDER, mount.source)
-        for _, mount in _mounts(specs)
-        if mount.type != "volume" and labels.holds_local_data(mount)
-    }
-    for node_id, listed in listings.items():
-        for volume in listed:
-            name = volume.labels.get(ASIDE_LABEL, volume.name)
-            if stack in owners.claimants(VOLUME, name, volume.labels.get(STACK_LABEL, "")):
-                kind = _kind_of(view, stack, volume, declared)
-                found.add(StackData(kind, volume.name, node_name(view, node_id)))
+
+
+def _written_folders(specs: list[ServiceSpec]) -> Iterator[StackData]:
+    for _, mount in _mounts(specs):
+        if mount.type != "volume" and labels.holds_local_data(mount):
+            yield StackData(DataKind.FOLDER, mount.source)
+
+
+def _backups(view: StoreView, stack: str, owners: Owners) -> Iterator[StackData]:
     for group in view.volumes.ordered():
-        if all(stack in owners.claimants(VOLUME, name) for name in group.names):
-            found.update(StackData(DataKind.BACKUPS, each.repository) for each in group.backups)
-    return sorted(found, key=lambda data: (data.name, data.node, data.kind))
+        # A backup that also has another stack's volume must not pass for this stack's.
+        is_own = all(stack in owners.claimants(VOLUME, name) for name in group.names)
+        if is_own:
+            yield from (StackData(DataKind.BACKUPS, each.repository) for each in group.backups)
 
 
 def _mounts(specs: Collection[ServiceSpec]) -> Iterator[tuple[ServiceSpec, Mount]]:

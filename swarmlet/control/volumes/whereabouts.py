@@ -1,8 +1,10 @@
 """Tells whether a plain container on a node would find the data that a volume's name stands for."""
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmlet.model.objects import Task
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
@@ -19,26 +21,41 @@ class Whereabouts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def find_whereabouts(view: StoreView, name: str, node_id: str) -> Whereabouts | None:
-    """None if the state knows of no node with such a volume."""
-    here = node_name(view, node_id)
+    """Where a volume is, as seen from a node; None if the state knows of no node that has it."""
     group = view.volumes.get(name)
-    if group and not group.shared and (group.primary or group.candidates):
-        is_changing = bool(group.operation and group.operation.blocks_tasks)
-        holders = [group.primary] if group.primary else group.candidates
-        return Whereabouts(
-            here=here,
-            elsewhere="" if node_id in holders else node_name(view, holders[0]),
-            is_managed=True,
-            is_unsettled=is_changing or group.incomplete or group.outdated,
+    if group and (holders := _managed_holders(group)):
+        is_changing = group.operation is not None and group.operation.blocks_tasks
+        is_unsettled = is_changing or group.incomplete or group.outdated
+        return replace(
+            _seen_from(view, node_id, holders), is_managed=True, is_unsettled=is_unsettled
         )
+    if holders := _nodes_of_users(view, name):
+        return _seen_from(view, node_id, holders)
+    return None
+
+
+def _seen_from(view: StoreView, node_id: str, holders: list[str]) -> Whereabouts:
+    elsewhere = "" if node_id in holders else node_name(view, holders[0])
+    return Whereabouts(here=node_name(view, node_id), elsewhere=elsewhere)
+
+
+def _managed_holders(group: VolumeGroup) -> list[str]:
+    """The node with a managed volume's data, or those among which nobody has chosen yet."""
+    if group.shared:
+        return []
+    return [group.primary] if group.primary else list(group.candidates)
+
+
+def _nodes_of_users(view: StoreView, name: str) -> list[str]:
+    """The nodes on which tasks use a volume, or else those on which each slot has last used it."""
     tasks = [task for task in _tasks_with(view, name) if task.node_id]
-    # What an earlier task has left on this node is not the data of the one that runs now.
-    present = [task for task in tasks if task.is_placed]
-    latest = {task.slot_key: task for task in sorted(tasks, key=lambda task: task.created_at)}
-    nodes = {task.node_id for task in present or latest.values()}
-    if not nodes:
-        return None
-    return Whereabouts(here=here, elsewhere="" if node_id in nodes else node_name(view, min(nodes)))
+    # What an earlier task has left on a node is not the data of the one that runs now.
+    if present := {task.node_id for task in tasks if task.is_placed}:
+        return sorted(present)
+    # A stopped service has only ended tasks, and a script's backup must still find its data.
+    oldest_first = sorted(tasks, key=lambda task: task.created_at)
+    last_nodes = {task.slot_key: task.node_id for task in oldest_first}
+    return sorted(set(last_nodes.values()))
 
 
 def _tasks_with(view: StoreView, name: str) -> list[Task]:
