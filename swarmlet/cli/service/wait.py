@@ -25,8 +25,9 @@ from swarmlet.cli.service.convergence import (
 )
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.quantities import NANOS
-from swarmlet.model.service_health import CRASH_LOOP, SlotProblemCause
+from swarmlet.model.service_health import CRASH_LOOP, RESTART_CAUSES, SlotProblemCause
 from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT, is_optional
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime import console
@@ -34,8 +35,6 @@ from swarmlet.runtime.clock import utc_now
 from swarmlet.runtime.plain_text import one_line
 
 _DIGITS: Final = re.compile(r"\d+")
-#: Seconds that tasks must keep running, unless the service's update settings have a monitor time.
-MONITOR: Final = 5.0
 #: The maximum number of problems shown for one service.
 SHOWN: Final = 3
 #: Seconds after which a global service without a suitable node counts as converged.
@@ -303,8 +302,7 @@ class _ProgressDeadline:
         looping = False
         for reason in status.health.reasons:
             ended_ids = self._ended_tasks[reason.task]
-            restarts = reason.cause in (SlotProblemCause.FAILING, SlotProblemCause.RESTARTING)
-            if restarts and reason.task_id not in ended_ids:
+            if reason.cause in RESTART_CAUSES and reason.task_id not in ended_ids:
                 ended_ids.add(reason.task_id)
                 looping |= len(ended_ids) >= CRASH_LOOP
         return looping
@@ -359,7 +357,7 @@ class _ConvergenceWatcher:
         self.ids = ids
         self._until = until
         self._unchanged_ids = {ident for ident in ids if ident in unchanged}
-        self.monitor = MONITOR
+        self.monitor = MONITOR / NANOS
         self._problems: dict[str, TaskProblem] = {}
         self._failed_checks: dict[str, TaskProblem] = {}
         #: The name of the service that the wait gave up on.
@@ -524,7 +522,6 @@ class _ConvergenceWatcher:
     def _fetch_statuses(self) -> list[ServiceProgress]:
         now = utc_now()
         statuses = []
-        monitors = []
         stable = set()
         fetched = fetch_all_progress(self.app.client, self.ids)
         for service_id, (service, reported) in zip(self.ids, fetched, strict=True):
@@ -532,9 +529,7 @@ class _ConvergenceWatcher:
             statuses.append(status)
             self._specs[status.name] = service.spec
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
-            if service.spec.update_config and service.spec.update_config.monitor:
-                monitors.append(service.spec.update_config.monitor / NANOS)
-        self.monitor = max(monitors, default=MONITOR)
+        self.monitor = longest_monitor(self._specs[each.name] for each in statuses) / NANOS
         for service_id, status in zip(self.ids, statuses, strict=True):
             # Without this, a deployment that changes nothing would wait for the monitor time.
             if service_id in self._unchanged_ids and has_run_for(status, self.monitor, now):
