@@ -125,7 +125,7 @@ class FailedPrecondition(SwarmletError):
 
 
 class DataOutOfReach(FailedPrecondition):
-    """A request of Docker's client would miss the data that it means, and so is refused."""
+    """A request of Docker's client is refused, because the data that it names is elsewhere."""
 
     code = "data-out-of-reach"
 

@@ -112,7 +112,10 @@ def _advising(kind: type[SwarmletError], advice: str) -> Generator[None]:
 
 
 def _backup_problem(data: bytes) -> str:
-    """What is wrong with a secret that has restic's password. It may be for another program."""
+    """What would keep a secret with ``RESTIC_PASSWORD`` from working for backups; or "".
+
+    The secret may also be meant for another program.
+    """
     if not backup_secrets.has_password_line(data):
         return ""
     try:

@@ -37,7 +37,7 @@ def failure_status(own: int) -> int:
 
 
 def note_refusal(reason: str) -> None:
-    """Tell ``as-docker`` of a step that Compose would have done, since scripts ignore errors."""
+    """Record a refused command for ``as-docker`` to report, since scripts ignore errors."""
     if folder := os.environ.get(SCRIPT_FOLDER):
         with suppress(OSError), Path(folder, REFUSALS).open("ab") as file:
             file.write(os.fsencode(" ".join(reason.splitlines()) + "\n"))

@@ -19,7 +19,7 @@ _CHUNK: Final = 64 * 1024
 
 
 def relay_if_plain(args: Sequence[str]) -> None:
-    """Relay and exit, if the command line plainly names a socket that accepts a connection."""
+    """Serve ``dial-stdio`` and exit, if its socket is known without a context, and connects."""
     path = plain_socket(args, os.environ)
     if path is None:
         return

@@ -86,7 +86,7 @@ def ask_with(
 def ask_for_json(
     client: Client, route: TypedRoute[Request, Reply], request: Request, /, **segments: str
 ) -> Json:
-    """The reply as it has come, for a command that prints it whole. Raises SwarmletError."""
+    """Send a request, and return the reply as untyped JSON. Raises SwarmletError."""
     return client.call(route.method, route.target(request, **segments), body=body_of(request))
 
 

@@ -73,7 +73,7 @@ def has_tasks(view: StoreView, service: Service) -> bool:
 
 
 def with_spec(view: StoreView, service: Service, spec: ServiceSpec) -> Service:
-    """A service as a finished update would leave it, to draft a one-off from. It is not stored."""
+    """A temporary copy of a service with another spec, as the template for a one-off."""
     named = [each.target for each in spec.effective_networks if view.network(each.target)]
     before = {each.target for each in service.spec.effective_networks}
     # The cluster adds networks that no spec names, as for ports.
@@ -107,7 +107,10 @@ def draft(view: StoreView, service: Service, ident: str, slot: str) -> Task:
 
 
 def tools_draft(task: Task, ident: str, image: str) -> Task:
-    """The task that tools beside a task are modelled on: its limits and rights, but no files."""
+    """The template for a debug container beside a task.
+
+    It has the task's variables, limits and privileges, but none of its mounts.
+    """
     own = task.spec.container
     container = ContainerSpec(
         image=image,
@@ -123,7 +126,10 @@ def tools_draft(task: Task, ident: str, image: str) -> Task:
 
 
 def record_of(view: StoreView, task: Task, name: str) -> AttachedContainer:
-    """What the cluster stores of a one-off. Without aliases, no client looks it up."""
+    """The record that the cluster stores of a one-off.
+
+    It has no aliases, so no client finds it by DNS.
+    """
     written = written_volumes(task.spec, task.service_id, task.service_name, task.number)
     followed = {name for group in volumes.groups_of(view, task) for name in group.names}
     return AttachedContainer(
@@ -143,7 +149,7 @@ def record_of(view: StoreView, task: Task, name: str) -> AttachedContainer:
 
 
 def volumes_to_search(view: StoreView, service: Service, task: Task, slot: str) -> list[str]:
-    """The local volumes that the nodes must be asked for: neither a group nor a task tells."""
+    """The volumes to search for on the nodes, if no group or earlier task shows their node."""
     if _home_of_groups(view, task) or any(t.running_at for t in tasks_in(view, service, slot)):
         return []
     return task_volumes(task)
@@ -251,7 +257,10 @@ def _recorded_nodes(view: StoreView, task: Task) -> Iterator[str]:
 
 
 def _obstacle(view: StoreView, task: Task, node: Node) -> FilterReason | None:
-    """The scheduler's filter that a node fails. A one-off reserves nothing, and has no ports."""
+    """Why a node cannot run a one-off, as the scheduler's reason; None if it can.
+
+    A one-off reserves nothing, and has no ports.
+    """
     if not node.schedulable:
         return FilterReason.NOT_READY
     networks = filter(None, (view.network(each.network_id) for each in task.attachments))

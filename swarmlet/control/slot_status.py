@@ -423,7 +423,7 @@ class SlotEvaluator:
         return replacement.starts_beside(self._view, self._service, old)
 
     def _stays_held(self, new: Task) -> bool:
-        """Whether a task is held, and an update goes on that will stop the old task for it."""
+        """Whether a new task keeps waiting for a running update to stop its predecessor."""
         goes_on = not self._service.is_paused and self._releasing is None
         return goes_on and new.desired is TaskState.READY
 

@@ -80,7 +80,10 @@ class DefaultOpenFiles:
         return min(hard_limit, MOST_FILES)
 
     async def _has_own_default(self, image: str) -> bool:
-        """Whether the engine's ``default-ulimits`` name open files. Only a container shows them."""
+        """Whether the engine's ``default-ulimits`` limit open files.
+
+        This creates a temporary container, since the engine shows them nowhere else.
+        """
         await self._engine.remove(PROBE_NAME)  # an interrupted daemon may have left it
         body = {"Image": image, "Entrypoint": ["true"], "HostConfig": {"NetworkMode": "none"}}
         container_id = await self._engine.create(PROBE_NAME, body)

@@ -23,7 +23,7 @@ _POLL: Final = 0.2
 
 
 class ReadAhead(trio.abc.ReceiveStream):
-    """A process's output, at the reader's pace while it runs, and all at once when it has ended."""
+    """Reads a process's output at the reader's pace, and buffers the rest once it has ended."""
 
     def __init__(self, output: trio.abc.ReceiveStream, is_running: Callable[[], bool]) -> None:
         self._output = output

@@ -68,7 +68,10 @@ class NodePart:
         return False
 
     async def after_leave(self) -> None:
-        """Undo what stays behind in users' data, once the tasks have stopped. Must not fail."""
+        """Remove swarmlet's traces from users' data, after the node has left its cluster.
+
+        The tasks have stopped by then. Must not fail.
+        """
 
 
 class AgentParts(Protocol):

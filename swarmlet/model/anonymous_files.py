@@ -1,4 +1,4 @@
-"""Files that containers really have in anonymous volumes, which go with their task."""
+"""Reports of files in anonymous volumes, which are lost when their task is replaced."""
 
 from typing import Final
 

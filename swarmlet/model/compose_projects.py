@@ -44,7 +44,7 @@ def is_imported(container: Json) -> bool:
 
 
 def listeners_of(containers: Iterable[Json]) -> Iterator[Listener]:
-    """The ports that running containers publish, each with its project as the program."""
+    """Yield a listener for each port that containers publish, named after their project."""
     for container in containers:
         for port in container.get("Ports") or ():
             address = port.get("IP") or ""

@@ -25,7 +25,7 @@ def window_start(at: int) -> Instant:
 
 
 class ServicePeak(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The most that the tasks of a service have used together, on one node in one window."""
+    """The highest combined usage of a service's tasks on one node, in one window of time."""
 
     name: str
     stack: str = ""

@@ -1,4 +1,4 @@
-"""The recovery of a lost cluster on new machines: its record, and what its command is told."""
+"""The stored record of a lost cluster's recovery, and the requests and replies about it."""
 
 import msgspec
 

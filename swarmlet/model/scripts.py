@@ -1,4 +1,4 @@
-"""What a script under ``swarmlet as-docker`` and the daemon agree on."""
+"""The conventions that ``swarmlet as-docker`` and the daemon share for scripts' requests."""
 
 from typing import Final
 

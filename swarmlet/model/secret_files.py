@@ -67,7 +67,10 @@ def has_archives(container: ContainerSpec) -> bool:
 
 
 def mount_at(container: ContainerSpec, path: str) -> Mount | None:
-    """The mount at an archive's path. The archive is placed into that volume, and not mounted."""
+    """The container's mount with this target, if any.
+
+    An archive for that path is unpacked into the mount's volume, and not mounted itself.
+    """
     return next((m for m in container.mounts if posixpath.normpath(m.target) == path), None)
 
 

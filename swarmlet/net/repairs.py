@@ -31,7 +31,10 @@ class Repairs:
         self.verify_at = trio.current_time() + VERIFY_AFTER
 
     def compared(self, differences: Sequence[str], *, is_complete: bool) -> None:
-        """Note what a comparison has found. Only a complete one shows that a repair has held."""
+        """Record the differences that a comparison of the plan with the kernel has found.
+
+        Only a complete comparison shows that a repair has held.
+        """
         found = differences[:MAX_FOLLOWED]
         for difference in found:
             self._differences.setdefault(difference, Setbacks()).failed(difference)
@@ -46,7 +49,7 @@ class Repairs:
 
     @property
     def lasting(self) -> str:
-        """A difference that survives its repairs or keeps returning, or ""."""
+        """A message about a difference that returns after each repair; "" if there is none."""
         lasting = [
             difference for difference, setbacks in self._differences.items() if setbacks.lasting
         ]

@@ -42,7 +42,7 @@ _SHORT_FROM_PERCENT: Final = 10.0
 
 
 def unprotected(*command: str | Path) -> list[str | Path]:
-    """The command that runs a program as the OOM killer's first choice, outside the reserves.
+    """Wrap a command so that it is the OOM killer's first choice, and has no reserved memory.
 
     The program keeps the process id of the child. If it is missing, the status is 127.
     """
@@ -55,7 +55,10 @@ def unprotected(*command: str | Path) -> list[str | Path]:
 
 
 def complete() -> None:
-    """Do what the unit's file cannot. A daemon outside the unit does nothing."""
+    """Reserve memory for the system's slice and the engine, which our unit file cannot do.
+
+    Processes left by an earlier daemon are protected too. A daemon outside the unit does nothing.
+    """
     if any(line.endswith(f":/{_UNIT}") for line in _own_cgroups()):
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         _reserve("system.slice", min(_SLICE_RESERVE, int(memory * _LARGEST_SHARE)))

@@ -86,7 +86,7 @@ def _addresses(bindings: Sequence[PortBinding]) -> tuple[str, ...]:
 
 
 def _usual_addresses(ports: Sequence[_AddressedPort]) -> tuple[str, ...]:
-    """The addresses that the label names without a port."""
+    """The addresses that the label gives as the default for all ports without their own."""
     for port in ports:
         if not port.spec.get("PublishedPort"):
             return port.addresses  # no entry can name a number that the cluster has yet to choose
@@ -96,7 +96,7 @@ def _usual_addresses(ports: Sequence[_AddressedPort]) -> tuple[str, ...]:
 
 
 def _own_entries(port: _AddressedPort) -> list[str]:
-    """The entries of the label for one port. Raises ValueError."""
+    """The ``PORT=ADDRESS`` entries of the address label for one port. Raises ValueError."""
     if not (number := port.spec.get("PublishedPort")):
         raise ValueError(
             "a port needs a published number, as in 127.0.0.1:8080:80, to have other addresses "

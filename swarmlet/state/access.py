@@ -196,7 +196,7 @@ def record_write(
 
 
 def _record_short_names(store: Store, command: PutService, old: Service | None) -> None:
-    """Confine a service's networks, and note the short names that hold only inside its stack."""
+    """Store the short DNS names of a service that must resolve only inside its stack."""
     if command.grants_version is None:
         # Names that an admin adds are not restricted, and those of the deployer stay so.
         names = set(store.confined.get(command.service.id, ()))

@@ -540,7 +540,7 @@ class RequestClusterBackup(Command, frozen=True, kw_only=True):
 
 
 class NoteClusterBackup(Command, frozen=True, kw_only=True):
-    """Record a backup of the state, unless its repository was given up. Since format 9."""
+    """Record a backup of the state, if its repository is still in use. Since format 9."""
 
     repository_id: str
     progress: BackupProgress
@@ -570,7 +570,10 @@ class RequestVolumeBackups(Command, frozen=True, kw_only=True):
 
 
 class PutEncryptionChange(Command, frozen=True, kw_only=True):
-    """Store a change, and give the cluster its stage, if both are as expected. Since format 10."""
+    """Store a change of encryption, and set the cluster's stage to that of the change.
+
+    It applies only if the stored change and stage are the expected ones. Since format 10.
+    """
 
     change: EncryptionChange
     expect: EncryptionChange | None
@@ -578,9 +581,9 @@ class PutEncryptionChange(Command, frozen=True, kw_only=True):
 
 
 class NoteExpiredBackups(Command, frozen=True, kw_only=True):
-    """Let no volume group expect these backups in a repository any more. Since format 10.
+    """Remove these expired backups from the records of all volume groups.
 
-    A late or repeated one names only backups that nobody needs.
+    Since format 10. A late or repeated command names only backups that nobody needs.
     """
 
     repository: str

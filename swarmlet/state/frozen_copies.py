@@ -22,7 +22,7 @@ _SHORT_MAP: Final = 15
 
 
 def as_in_format(value: object, level: int) -> object:
-    """A value to encode in place of a stored one, while the cluster writes format ``level``."""
+    """Convert a stored value so that it encodes to the bytes of format ``level``."""
     if isinstance(value, list):
         return [as_in_format(element, level) for element in value]
     if isinstance(value, dict):

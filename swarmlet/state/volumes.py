@@ -69,7 +69,10 @@ def _has_several_slots(view: StoreView, service: Service) -> bool:
 
 
 def written_volumes(view: StoreView, service: Service, slot: int = 0) -> list[str]:
-    """The local volumes that a service of one replica writes. ``slot`` is its last, if known."""
+    """The local volumes that a service of one replica writes.
+
+    ``slot`` is the slot that it last had, for when it has no active task.
+    """
     main = main_of(view, service) or service
     slot = next((task.slot for task in view.active_tasks(main.id)), slot or 1)
     mounts = slot_volumes(service.spec.task_template, service.id, service.spec.name, slot)

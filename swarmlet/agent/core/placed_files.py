@@ -82,7 +82,10 @@ class FileVerdict(enum.Enum):
 
 
 def judge(wanted: bytes, placed: bytes | None, present: bytes | None) -> FileVerdict:
-    """Compare the contents in the archive, in the record and in the volume. None is no file."""
+    """Decide whether to write a file, from its digests in archive, record and volume.
+
+    None stands for a file that is absent.
+    """
     if present == wanted:
         return FileVerdict.EQUAL  # also after a crash between a file and its record
     if present == placed:

@@ -99,7 +99,7 @@ class StallDetector:
         }
 
     def is_in_doubt(self, node: int) -> bool:
-        """Whether a node's reply is overdue, and it is not yet called stalled."""
+        """Whether a node's reply is overdue, but it does not count as stalled yet."""
         watch = self._watches[node]
         return not watch.is_stalled and watch.misses > self._lag(node)
 

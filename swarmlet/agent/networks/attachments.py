@@ -328,7 +328,10 @@ class AttachmentManager:
             await self._records_changed.wait()
 
     async def _without_leftovers(self, entries: Sequence[Json]) -> list[Json]:
-        """Remove the one-offs that have no client, as after a crash of the daemon or a boot."""
+        """Remove the one-off containers that have no client, and return all non-one-offs.
+
+        Such containers are left by a crash of the daemon, or by a boot.
+        """
         others = []
         for entry in entries:
             if not is_one_off(entry):

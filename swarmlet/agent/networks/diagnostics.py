@@ -84,7 +84,7 @@ async def check_networking(
 
 
 async def lasting_problem(check: Callable[[], Awaitable[str]]) -> str:
-    """Why a process does not work; "" if it does, or is back after the time of a restart."""
+    """Why a helper process does not work; "" if it works within the time that a restart takes."""
     problem = "its process does not answer"
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_cancel_after_waking_time, nursery.cancel_scope)

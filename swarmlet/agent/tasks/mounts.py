@@ -335,7 +335,7 @@ def _conflict_warning(task: Assignment, mount: Mount, paths: Sequence[str]) -> s
 
 
 def _with_bound_subpaths(own: Sequence[Mount], folder: Path) -> list[Mount]:
-    """Mounts for an engine without subpaths: each becomes a bind mount of what this node opens.
+    """Turn volume mounts with a subpath into bind mounts, for an engine without subpaths.
 
     The container still has to mount the volume. Only so the engine creates it, spares it in a
     prune, and lists the container among its users, where all guards of volumes look.

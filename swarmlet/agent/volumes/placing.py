@@ -176,7 +176,10 @@ def _write(folder: int, attribute: str, record: Record) -> None:
 
 @contextmanager
 def _opened_file(folder: int, name: str) -> Generator[int | None]:
-    """Yield a descriptor if this is a regular file. Opening a device could act on the node."""
+    """Open a regular file and yield its descriptor; None for any other kind of entry.
+
+    Opening a device could have effects on the node.
+    """
     with ExitStack() as stack:
         handle = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=folder)
         stack.callback(os.close, handle)
@@ -331,7 +334,7 @@ class _Placing:
         _write(folder, _ENTRIES, record)
 
     def _own_folder(self, folder: int, record: Record, entry: ArchiveEntry) -> None:
-        """Give a folder its mode and owner, once for each change of them in the archive."""
+        """Set a folder's mode and owner, but only when they have changed in the archive."""
         wanted = Placed(FOLDER, placed_files.details_of(entry.mode, entry.uid, entry.gid))
         if record.get(_ITSELF) == wanted:
             return  # a program may have chowned it since
@@ -400,7 +403,10 @@ class _Placing:
 
 
 def _make_way(folder: int, name: str, present: bytes | None, *, for_folder: bool) -> bool:
-    """Remove a placed entry that a rename cannot replace. False for a folder that has data."""
+    """Delete a placed entry where a folder is to replace a file, or a file a folder.
+
+    Returns False if it is a folder that still has data.
+    """
     if present == FOLDER:
         _empty_folder(folder, name)
         try:

@@ -68,7 +68,10 @@ def container_of(replica: NamedReplica) -> str:
 
 
 async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | str | None:
-    """Answer a request, or return the path that it stands for. None leaves it as it is."""
+    """Handle a script's request about a Compose container.
+
+    Returns a response, or another path to use for the request, or None to leave it as it is.
+    """
     request = call.exchange.request
     if request.header(b"user-agent").startswith(("compose/", "docker-compose/")):
         # Its ``stop`` would find nothing, and report success.

@@ -261,7 +261,7 @@ def _note_next(app: App, overview: BackupOverview) -> None:
 
 
 def _gaps(overview: BackupOverview) -> Iterator[str]:
-    """What the backups lack, although nobody has opted out, and what is wrong with them."""
+    """Yield the problems of the backups, and a line for each kind of data that they omit."""
     yield from overview.state.problems if overview.state else ()
     for repository in overview.repositories or ():
         if repository.problem:

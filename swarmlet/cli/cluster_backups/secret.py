@@ -38,7 +38,10 @@ class GivenSecret(NamedTuple):
 
     @property
     def earlier_data(self) -> bytes:
-        """The secret to try if the place refuses the password; empty if there is none."""
+        """The secret with the password as older releases read it; empty if that is the same.
+
+        It is tried if the place refuses today's reading.
+        """
         if not self.earlier_password:
             return b""
         return backup_secrets.format_backup_secret(self.values | {PASSWORD: self.earlier_password})

@@ -13,7 +13,10 @@ from swarmlet.model.json_types import Json
 
 
 def remove_each(app: App, route: TypedRoute[Nothing, Nothing], names: Sequence[str]) -> None:
-    """Remove objects by a route whose last segment is their whole name, and print these."""
+    """Remove objects one by one, and print the name of each.
+
+    The route's last segment takes an object's whole name.
+    """
     segment = route.path.rpartition("/")[2].strip("{}")
 
     def remove(name: str) -> None:

@@ -48,7 +48,10 @@ def fetch_latest_task(app: App, reference: str) -> Editable[ApiTask]:
 
 @contextmanager
 def advising_full_name(name: str) -> Generator[None]:
-    """An engine that finds no container cannot know that the name may be one of a Compose file."""
+    """Turn a 404 in the block into a NoSuchObject that says which container was asked for.
+
+    The command can then suggest the full name, if that is a service's name in a Compose file.
+    """
     try:
         yield
     except RemoteError as error:

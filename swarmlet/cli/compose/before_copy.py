@@ -70,7 +70,7 @@ def note_removals(cluster: str, typed: Sequence[str]) -> None:
 
 
 def _data_among(cluster: str, sources: Sequence[Path]) -> list[tuple[str, str, str]]:
-    """The stack, the project's folder and the path of all data that these paths have."""
+    """The data folders that these paths overlap, each as stack, project folder and path."""
     real = {os.path.realpath(source) for source in sources}
     found = set()
     for file, mark in _marks_near(cluster, real):

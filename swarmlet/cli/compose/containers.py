@@ -20,7 +20,10 @@ _EXITED: Final = (*ENDED_BY_ITSELF, "shutdown", "orphaned")
 
 
 class ComposeContainer(NamedTuple):
-    """``state`` is Compose's word. A service that has never started has an empty ``task``."""
+    """One replica of a service as Compose would list it.
+
+    ``state`` is Compose's word. A service that has never started has an empty ``task``.
+    """
 
     service: ApiService
     task: ApiTask

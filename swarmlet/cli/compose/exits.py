@@ -14,7 +14,10 @@ from swarmlet.model.api.docker.tasks import ApiTask
 
 
 class AbortRule(NamedTuple):
-    """Which exit ends the command. It has the status of that one, or of ``status_from``."""
+    """Which exits of containers end ``compose up``.
+
+    The command's exit status is that container's, or that of the service ``status_from``.
+    """
 
     on_success: bool = False
     on_failure: bool = False
@@ -22,7 +25,7 @@ class AbortRule(NamedTuple):
 
 
 class Exits:
-    """The exits of containers since it was made, which must be before the deployment."""
+    """Tracks the containers that exit from now on. Create it before the deployment."""
 
     def __init__(
         self, app: App, project: ComposeProject, names: Collection[str], rule: AbortRule
@@ -38,7 +41,7 @@ class Exits:
         self.cause: ApiTask | None = None
 
     def look(self, client: Client) -> None:
-        """Report new exits, and find the ``cause``."""
+        """Print new exits, and set ``cause`` to the first one that must end the command."""
         services = self._services()
         for task in self._ended(client):
             if task.id in self._reported or task.status.state not in ENDED_BY_ITSELF:

@@ -41,7 +41,7 @@ class _Folder(NamedTuple):
 
     @property
     def is_data(self) -> bool:
-        """Whether only the cluster has its files. Those of other paths are sent from here."""
+        """Whether this is a data folder, whose files only the cluster has."""
         return self.record.keeping is Keeping.DATA and not self.record.is_file
 
 
@@ -127,7 +127,10 @@ def restore(
 
 
 def _remembered(app: App, project: ComposeProject) -> list[_Folder]:
-    """The deployed folders, outer ones first. The files may lack variables, and are not read."""
+    """The folders that the stack's records name, outer ones first.
+
+    The Compose files are not read, since their variables may be missing.
+    """
     records = remembered_paths(app, project.name)
     folders = []
     for name, record in records.items():
@@ -143,7 +146,7 @@ def _remembered(app: App, project: ComposeProject) -> list[_Folder]:
 def _not_deployed_yet(
     app: App, project: ComposeProject, known: Sequence[_Folder], typed: str
 ) -> list[_Folder]:
-    """The typed path, if only the files know it, as before the first deployment."""
+    """The folder for a typed path that the Compose files mount, but no deployment has yet."""
     real = os.path.realpath(typed)
     if not project.found.files or any(is_within(real, folder.path) for folder in known):
         return []
@@ -315,7 +318,10 @@ def _exchange_contents(place: Path, copy: Path, former: Path) -> None:
 
 @contextmanager
 def _work_folder(parent: Path) -> Generator[str]:
-    """A place for an unfinished copy. What a crash leaves there is never taken for data."""
+    """Yield a temporary folder for an unfinished copy.
+
+    It lies among the marks, so what a crash leaves there is never taken for data.
+    """
     marks = parent / DATA_MARKS
     marks.mkdir(exist_ok=True)
     try:

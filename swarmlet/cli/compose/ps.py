@@ -93,7 +93,7 @@ def ps(
 
 
 def _take_configured_format(app: App) -> None:
-    """Without ``--format``, Compose takes the ``psFormat`` of Docker's client."""
+    """Without ``--format``, use the ``psFormat`` of Docker's client, as Compose does."""
     source = click.get_current_context().get_parameter_source("style")
     if source is ParameterSource.DEFAULT and not app.quiet:
         with suppress(BadValue):  # after sudo docker login, the file is often root's

@@ -84,7 +84,7 @@ def _require_decided(app: App, project: ComposeProject, chosen: Sequence[str]) -
 
 
 def _is_down(app: App, project: ComposeProject, name: str) -> bool:
-    """Whether a service is stopped, has ended or only crashes, so that new files cut no work."""
+    """Whether a service is stopped, ended or crashing, so that new files interrupt nothing."""
     service = project.deployed[name].details
     _, status = fetch_progress(app.client, service.id)
     has_crashed = any(problem.task_id for problem in status.problems)

@@ -194,7 +194,10 @@ def create(
 
 
 def _require_up_to_date(project: ComposeProject, asked: Mapping[str, DesiredService]) -> None:
-    """Refuse changed services: a script's ``start`` would run their old version, and succeed."""
+    """Refuse services that differ from the files.
+
+    A script's ``start`` would run their old version, and succeed.
+    """
     outdated = [project.short_name(name) for name, each in asked.items() if gets_new_tasks(each)]
     if outdated:
         names = " ".join(outdated)

@@ -35,7 +35,7 @@ def apply_to_all(labels: dict[str, str], given: GivenOptions) -> None:
 
 
 def apply_to_first(labels: dict[str, str], given: GivenOptions) -> None:
-    """Keep the options from being lost with the unnumbered route. Raises InvalidSpec."""
+    """Apply ``--http-…`` options to the first route, or to the only one. Raises InvalidSpec."""
     routes = _named_routes(labels)
     if 0 in routes:
         # --route-add may have replaced the route that had just got them.

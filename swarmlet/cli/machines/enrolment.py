@@ -134,7 +134,10 @@ class Enrolment:
         self.new = [machine for machine in self.machines if not machine.node.is_member]
 
     def add_survivors(self, machines: Sequence[Machine]) -> None:
-        """Treat nodes of a lost cluster as new machines, whose tasks go on for now."""
+        """Add the surviving nodes of a lost cluster to the new machines.
+
+        Their tasks keep running for now.
+        """
         for machine in machines:
             machine.refuse_downgrade(allow_older=True)
             # Else it would stop its tasks, and then fail to join.

@@ -102,9 +102,10 @@ def _check_before_copying(
     *,
     force: bool,
 ) -> None:
-    """Refuse what the cluster and the logins alone show. All of it is checked again later.
+    """Run the checks that need no swarmlet on the machines.
 
-    A machine that may be a node is left out, or an interrupted run could not be continued.
+    All of them are repeated later. A machine that may be a node is left out, or an interrupted run
+    could not be continued.
     """
     new = [machine for machine in machines if not plan.may_be_node(machine.system, nodes)]
     if not new:

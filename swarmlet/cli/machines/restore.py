@@ -211,5 +211,5 @@ def require_same(app: App, manager: Machine, request: RecoveryRequest) -> None:
 
 
 def load(manager: Machine) -> None:
-    """Tell the cluster that its machines are there. It does the rest by itself."""
+    """Tell the recovering cluster that all machines have joined, so that it loads its data."""
     manager.call_api("POST", recovery.LOAD.path)

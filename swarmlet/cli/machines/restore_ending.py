@@ -93,7 +93,10 @@ def _wait_for_data(app: App) -> RecoveryStatus:
 
 
 class _Troubles:
-    """Gives up on each service by itself, so that one that fails does not hide the others."""
+    """Tracks which services have failed for so long that the wait for them is given up.
+
+    Each is judged by itself, so that one that fails does not hide the others.
+    """
 
     def __init__(self, app: App) -> None:
         self._app = app
@@ -215,7 +218,10 @@ def _why_unserved(route: RouteReport) -> str:
 
 
 def _other_problems(app: App, named: Collection[str]) -> Iterator[Chore]:
-    """What ``status`` lists beside these services. Warnings are left to it: copies take a while."""
+    """Yield a chore for each listed problem that is not about one of the ``named`` services.
+
+    Warnings are left to ``status``, since new copies of volumes take a while.
+    """
     for problem in fetch_problems_or_doubt(app).found:
         is_named = bool(problem.service) and problem.service in named
         if problem.severity != "warning" and not is_named:

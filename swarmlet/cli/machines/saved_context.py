@@ -29,7 +29,7 @@ def choose_name(requested: str, machines: Sequence[Machine]) -> str:
 
 
 def name_after(cluster: str, machines: Sequence[Machine]) -> str:
-    """The context for a restored cluster. It takes over none that leads to other machines."""
+    """Choose a context name for a restored cluster, but none that leads to other machines."""
     store = contexts.open_context_store(os.environ)
     urls = {machine.url for machine in machines}
 

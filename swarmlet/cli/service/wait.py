@@ -317,7 +317,10 @@ def _update_deadline(spec: ServiceSpec) -> float:
 
 
 class Shortages:
-    """Asks once for each reason why a task finds no node: the manager examines all nodes for it."""
+    """Adds to the errors of unschedulable tasks what the nodes lack for them.
+
+    The manager is asked only once for each error, because it examines all nodes to answer.
+    """
 
     def __init__(self, app: App) -> None:
         self._app = app

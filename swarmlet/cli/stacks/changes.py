@@ -226,7 +226,10 @@ def warn_of_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
 
 
 def _warn_of_closed_ports(app: App, old: ServiceSpec, new: ServiceSpec) -> None:
-    """Releases before 0.5 opened such ports to all, so an unchanged file may now close them."""
+    """Warn of ports that were open at every address, and are now limited to some.
+
+    Releases before 0.5 opened such ports to all, so even an unchanged file may now close them.
+    """
     if names_single_ports(old.labels) or not names_single_ports(new.labels):
         return
     was_open = {port.key for port in old.ports if named_addresses(old.labels, port.key) is None}

@@ -60,7 +60,10 @@ def _to_run(
 def _require_backup_places(
     app: App, desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec]
 ) -> None:
-    """The cluster refuses such a service too, but only after others have been changed."""
+    """Refuse services whose backup settings have no usable place, before anything changes.
+
+    The cluster refuses them too, but only after other services have been changed.
+    """
     for name, spec in desired.items():
         place = volume_labels.new_place(spec, current.get(name))
         if place and not places.can_have_backups(place):

@@ -71,7 +71,10 @@ class DataCheck:
         self._is_name_given = False
 
     def require_meant_data(self, *, is_name_given: bool) -> None:
-        """Raise NotConfirmed with the choices of the first doubt. The others are warnings."""
+        """Raise NotConfirmed if a path may get other data than the user expects.
+
+        The error has the choices for the first such path. Further ones get warnings.
+        """
         self._is_name_given = is_name_given
         doubts = [*self._lost_to_node_folders(), *self._shared_with_others()]
         for data in self._paths:
@@ -96,7 +99,7 @@ class DataCheck:
         return None if mark is None or mark.is_copied else mark
 
     def _other_marks(self, data: DataPath) -> list[Mark]:
-        """This machine's records that the data of the same folder is in another volume."""
+        """The local marks which say that this folder's data is in another volume."""
         real = os.path.realpath(data.path)
         marks = self._marks.around(data.path)
         return [mark for mark in marks if mark.path == real and mark.volume != data.volume]
@@ -156,7 +159,10 @@ class DataCheck:
         return is_deployed and (is_same_project or self._is_name_given)
 
     def _would_lose(self, data: DataPath, former: FormerData) -> bool:
-        """A folder of settings may be renamed freely, if no service has written to it."""
+        """Whether a path would lose data by no longer using its former volume.
+
+        A folder of settings may be renamed freely, if no service has written to it.
+        """
         # A fetched database must not become a sent folder, whose old files would keep returning.
         if not (data.is_sent and former.was_sent):
             return True
@@ -181,7 +187,10 @@ class DataCheck:
         return ""
 
     def _shared_with_others(self) -> Iterator[Doubt]:
-        """A new mount would be empty if it reads, contains or lies in another project's data."""
+        """Yield a message for each new mount that overlaps another project's data folder.
+
+        Such a mount would be empty.
+        """
         facts = self._facts
         for path, local in facts.paths.mounted.items():
             is_decided = local.name in facts.paths.remembered or path in facts.paths.no_send
@@ -241,7 +250,10 @@ class DataCheck:
         return self._doubt_of_unsent(data, mark)
 
     def _warn_of_unsent_parts(self) -> None:
-        """``./data/db`` stays in the volume of ``./data``, even when nobody mounts the whole."""
+        """Warn of changed local files in a part of a data folder, which are not sent.
+
+        ``./data/db`` stays in the volume of ``./data``, even when nobody mounts the whole.
+        """
         mounted = self._facts.paths.mounted
         for path, local in mounted.items():
             holder = self._plan.holder(path)
@@ -273,7 +285,11 @@ class DataCheck:
         return mark.had_files or (mark.has_note and not data_marks.has_note(data.path))
 
     def _doubt_of_sending(self, data: DataPath) -> Doubt | None:
-        """Sending adds the files that a volume lacks and keeps its own, which ruins a backup."""
+        """A message if new local files clash with other content in the volume; else None.
+
+        Sending adds the files that a volume lacks and keeps its own, which ruins an unpacked
+        backup.
+        """
         assert data.earlier is not None
         added = [file for file in data.local.files if file not in data.earlier.files]
         if not (added and data.has_volume) or _is_from_git(data):
@@ -282,7 +298,10 @@ class DataCheck:
         return self._advice.other_files(data, clash=clash) if clash else None
 
     def _doubt_of_overwritten(self, data: DataPath, mark: Mark | None) -> Doubt | None:
-        """A backup may have only files that were sent before. A service's version would stay."""
+        """A message if rewritten local files were also changed in the volume; else None.
+
+        They may be an unpacked backup, and the service's version would stay in its place.
+        """
         if mark is None or data.is_confirmed or data.volume in self._in_use:
             return None
         now = self._new_marks[data.path].sent
@@ -345,7 +364,10 @@ class DataCheck:
             self._marks.write(mark)
 
     def _leave_note(self, data: DataPath) -> None:
-        """A missing folder stays missing, since that makes ``tar`` fail even for root."""
+        """Put a note into a data folder, which says that its data is in the cluster.
+
+        A missing folder is not created for it, since its absence makes ``tar`` fail even for root.
+        """
         path = Path(data.path)
         if not data.local.found.has_files and _MUST_STAY_EMPTY.search(" ".join(data.uses)):
             path = path.parent
@@ -355,7 +377,7 @@ class DataCheck:
             data_marks.leave_note(folder, is_readable=self._is_copied_as_source(folder))
 
     def _is_copied_as_source(self, folder: Path) -> bool:
-        """A build, or a pipeline that archives its checkout, would fail on an unreadable note."""
+        """Whether a build or a CI job may copy this folder, and fail on an unreadable note."""
         if os.environ.get("CI"):
             return True
         has_build = any("build" in service.fields for service in self._services.values())

@@ -132,7 +132,7 @@ def forget(marks: Iterable[Mark]) -> None:
 
 
 def note_removal(file: Path) -> None:
-    """Let a mark say that its folder had files, so that a deployment asks why it has none."""
+    """Record in a mark that its folder had files, so the next deployment notices its removal."""
     with suppress(OSError, msgspec.MsgspecError):
         stored = msgspec.json.decode(file.read_bytes(), type=Mark)
         _put(file, msgspec.json.encode(replace(stored, existed=True, had_files=True)), 0o644)

@@ -91,7 +91,10 @@ class Planner:
         require_workable(self._app, self._loaded, self._name, self._existing, self._options)
 
     def work_out(self, *, stores_needs: bool, jobs_run: Collection[str] = ()) -> StackChange:
-        """Raises SwarmletError. With ``stores_needs``, the managers know ``depends_on``."""
+        """Work out what the deployment changes in the stack as it is now.
+
+        ``stores_needs`` says that the managers know ``depends_on``. Raises SwarmletError.
+        """
         app, options, prune = self._app, self._options, self._options.prune
         existing = {name: s for name, s in self._existing.items() if name not in options.spared}
         planned = self._desired(self._loaded.stack.services)
@@ -187,7 +190,7 @@ class Planner:
 def _among(
     after: Mapping[str, Sequence[Dependency]], names: Collection[str]
 ) -> dict[str, list[Dependency]]:
-    """The services of a deployment wait only for each other."""
+    """The dependencies of these services, without those on services outside the deployment."""
     return {name: [need for need in after.get(name, ()) if need.service in names] for name in names}
 
 

@@ -122,7 +122,11 @@ def read_memory(app: App, stack: str) -> bytes | None:
 
 
 def record_in(config: Json) -> bytes:
-    """The data of a config that is never empty. Raises NotAllowed for a viewer, who gets none."""
+    """Decode the data of a config that holds one of our records.
+
+    A record is never empty, so missing data means that the caller is a viewer, and raises
+    NotAllowed.
+    """
     if not config["Spec"].get("Data"):
         raise NotAllowed(
             f"this command needs the config {config['Spec']['Name']}, which a viewer may not read",

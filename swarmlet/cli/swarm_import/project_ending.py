@@ -151,7 +151,7 @@ class ProjectWayBack(ending.DataWayBack[ProjectSides]):
 
 
 def resume_stack(sides: ProjectSides) -> None:
-    """Start the services that a way back has stopped in the cluster."""
+    """Start the cluster's services that an undo of the import has stopped."""
     record = sides.store.record
     if not record.halted:
         return

@@ -107,7 +107,10 @@ class ProjectSides(MachineSides):
             self._rename(container, container.name + IMPORTED_SUFFIX)
 
     def start(self, containers: Sequence[ProjectContainer]) -> None:
-        """Make containers what they were, in the order of their dependencies. Raises CliError."""
+        """Restore containers' names and restart policies, and start them as they were before.
+
+        They start in the order of their dependencies. Raises CliError.
+        """
         for container in containers:
             if container.is_renamed:
                 self._rename(container, container.name)

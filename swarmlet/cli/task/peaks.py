@@ -51,7 +51,10 @@ _NO_DATA: Final = "-"
 
 
 def print_peaks(app: App, names: Sequence[str], since: str, until: str) -> None:
-    """Print the peaks of everything, or the course of what is named. Raises PartialFailure."""
+    """Print the peaks of all objects, or those of the named ones over time.
+
+    Raises PartialFailure.
+    """
     history = _fetch(app, names, since, until)
     if names:
         shown = _select(app, history, names)
@@ -217,7 +220,7 @@ def _warn(app: App, history: PeakHistory, shown: Sequence[PeakSeries]) -> None:
 
 
 def _first_windows(app: App, history: PeakHistory) -> dict[str, int]:
-    """By node ID, the first window after the node had joined. No earlier one is a gap."""
+    """By node ID, the first window after the node joined; earlier ones are not missing data."""
     if all(None not in node.cpu[:1] for node in history.nodes):
         return {}
     windows = {}

@@ -161,7 +161,7 @@ def left_out(view: StoreView) -> Iterator[str]:
 
 
 def _left_behind(view: StoreView) -> Iterator[str]:
-    """Names the volumes without a service that were backed up, and that a recovery would miss."""
+    """Yield lines about volumes without a service whose latest backup a recovery would miss."""
     if view.cluster_backups is None:
         return
     repository = view.cluster_backups.volumes_repository

@@ -104,7 +104,7 @@ def _keys_of_use(view: StoreView, use: ImageUse) -> Iterator[str]:
 
 
 def _keys(image: str) -> Iterator[str]:
-    """Yield what all spellings of an image's name have in common, the most exact first."""
+    """Yield the normalized keys of an image's name: its ID or digest first, then its tag."""
     if IMAGE_ID.fullmatch(image):
         yield image.removeprefix("sha256:")
         return

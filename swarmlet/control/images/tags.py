@@ -8,7 +8,7 @@ from swarmlet.state.store import StoreView
 
 
 def carries_releases(view: StoreView, service: Service) -> bool:
-    """Whether the tag of a service's pinned image may well stand for a new release by now."""
+    """Whether a service's image tag is one that moves: ``latest``, or one that has moved."""
     current = _reference(service.spec)
     stored = view.images.get(current.image_id)
     if stored is not None and not stored.cached:

@@ -318,7 +318,7 @@ def _task_awaiting_reboot(view: StoreView, service: Service, now: Instant) -> Ta
 
 
 def _missed_since(view: StoreView, task: Task) -> Instant:
-    """Since when a task that does not serve is missed."""
+    """The time since which a task has not been serving clients."""
     node = view.node(task.node_id)
     if node is not None and task.serves and task.node_id in view.down_nodes():
         return node.status.since

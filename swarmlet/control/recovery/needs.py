@@ -20,7 +20,10 @@ LOADING: Final = (OperationKind.RESTORE, OperationKind.FAILOVER)
 
 
 class NeededVolume(NamedTuple):
-    """A volume that a slot of a service mounts. Slot 0: each node or task had one of its own."""
+    """A volume that a slot of a service mounts.
+
+    ``slot`` is 0 if each node or task had its own volume of this name.
+    """
 
     name: str
     service: Service
@@ -101,7 +104,7 @@ def _is_back_for(view: StoreView, needed: NeededVolume, main: Service) -> bool:
 
 
 def follows(needed: NeededVolume, main: Service, group: VolumeGroup) -> bool:
-    """Whether a group has a service's data, and keeps its tasks with that."""
+    """Whether a volume group holds the data that a service needs, and ties it to its node."""
     # The default's record stays when a service is scaled up, and its replicas spread.
     is_given_up = group.by_default and not group.owners
     is_apart = main.spec.name in group.apart

@@ -80,7 +80,7 @@ def _dependency_without_data(view: StoreView, service: Service) -> Service | Non
 
 
 def services_with_loading_volumes(view: StoreView) -> Iterator[tuple[Service, str]]:
-    """Each service whose volumes are being loaded and whose images are back, with their node."""
+    """Yield each service that waits only for its volumes, with the node that restores them."""
     for group in filter(needs.is_loading, volumes.lost_groups(view)):
         for op in group.operations:
             for service in volumes.users_of(view, group):
@@ -241,7 +241,7 @@ def _data_chores(view: StoreView, recovery: Recovery, service: Service) -> Itera
 
 
 def _is_kept_by_group(view: StoreView, service: Service, needed: needs.NeededVolume) -> bool:
-    """Whether a volume had one place in the lost cluster, so that a restore may bring it back."""
+    """Whether a needed volume was managed in the lost cluster, so that it can be restored."""
     if group := view.volumes.get(needed.name):
         return needs.follows(needed, service, group)
     return any(needed.name in lost.names for lost in volumes.lost_groups(view))
@@ -281,7 +281,10 @@ def _dependency_chores(view: StoreView, recovery: Recovery, service: Service) ->
 
 
 def _survivor_chores(view: StoreView, service: Service, hostnames: list[str]) -> Iterator[Chore]:
-    """A service that has unmanaged data on survivors, and might start on another node."""
+    """Yield a chore for a service whose unmanaged data only surviving machines have.
+
+    It stays stopped, because it might start on another node.
+    """
     missing = needs.missing_volumes(view, service)
     data = [needed.name for needed in missing if needs.is_unmanaged(view, needed, service)]
     data += needs.written_folders(view, service)
@@ -315,7 +318,7 @@ def _gap_of(view: StoreView, recovery: Recovery, volume: str) -> VolumeGap | Non
 
 
 def _has_unnamed_data(view: StoreView, group: VolumeGroup, gap: VolumeGap) -> bool:
-    """Whether a node has data of a group, and the advice about its gap does not offer that."""
+    """Whether a node other than the one that the gap's advice offers has data of a group."""
     nodes = {source.node_id for source in sources.newest_first(view, group)}
     return bool(nodes - {"", gap.offered_node})
 

@@ -26,7 +26,10 @@ _REPEAT: Final = "correct that, and repeat the command"
 
 
 def describe(view: StoreView, hostnames: Mapping[str, str]) -> tuple[Survivor, ...]:
-    """The records of some nodes of a saved state, which are given by ID with their host names."""
+    """Build the records of surviving nodes, each with the services whose data it still has.
+
+    ``hostnames`` gives the nodes by their IDs in the saved state.
+    """
     kept: dict[str, list[str]] = {node_id: [] for node_id in hostnames}
     for service in view.services():
         places = _places_of(view, service)

@@ -36,7 +36,7 @@ BackupLists = Mapping[RepositoryAccess, Sequence[ListedBackup] | str]
 
 
 class VolumeOrigin(NamedTuple):
-    """The backup from which some volumes come back together, or the ``gap`` that they leave."""
+    """The backup from which some volumes are restored together, or in ``gap`` why none can be."""
 
     names: tuple[str, ...]
     backup: BackupSpec | None = None
@@ -75,7 +75,10 @@ def open_groups(view: StoreView) -> list[VolumeGroup]:
 
 
 def users_of(view: StoreView, group: VolumeGroup) -> list[Service]:
-    """The services that run where a group is. A stopped one has no task that would show that."""
+    """The services that must run on a volume group's node.
+
+    This includes those that the recovery has stopped, which have no task to show that.
+    """
     users = {service.id: service for service in settings.services_of(view, group)}
     for service in held_services(view):
         for needed in needs.needed_volumes(view, service):
@@ -164,7 +167,7 @@ def _may_be_of(group: VolumeGroup, backup: ListedBackup) -> bool:
 def _failed_latest(
     names: tuple[str, ...], latest: ListedBackup, good: ListedBackup | None
 ) -> VolumeOrigin | None:
-    """A gap if the latest backup was reported as failed, and only a person can choose another."""
+    """An origin that leaves the choice to a person, if the latest backup has failed; else None."""
     if not latest.failure or good is None:
         return None  # if all backups have failed, the latest is restored with a warning
     command = f"swarmlet volume restore {names[0]} --node NODE --backup"
@@ -286,7 +289,10 @@ def decide(view: StoreView, lists: BackupLists, listings: survivors.Listings) ->
 def _from_survivors(
     view: StoreView, group: VolumeGroup, lists: BackupLists, listings: survivors.Listings
 ) -> VolumeGroup | VolumeGap | None:
-    """A group with the data of a survivor, or why a person must choose; None if it has none."""
+    """Give a lost group a survivor's volumes or copy; None if no survivor has usable data.
+
+    If a person must choose, the reason is returned instead.
+    """
     if own := survivors.with_own_data(view, group, listings):
         return own
     if not suitable_nodes(view, group):

@@ -103,7 +103,11 @@ def _count_done(service: Service, health: ServiceHealth) -> int:
 
 
 def _count_wanted(service: Service, health: ServiceHealth) -> int:
-    """At least one: a new global service wants no task until the leader has made its first."""
+    """How many tasks of a service must run or complete.
+
+    It is at least one, because a new global service wants no task until the leader has made its
+    first.
+    """
     counts = health.counts
     return max(1, total_completions(service, counts) if service.spec.is_job else counts.wanted)
 
@@ -126,7 +130,7 @@ def running_migrations(view: StoreView, stack: str) -> list[str]:
 
 
 def abandoned_migrations(view: StoreView, stack: str, services: Container[str]) -> set[str]:
-    """The jobs behind which failed deployments have left these services on their old version."""
+    """The migration jobs at which deployments failed, leaving these services on the old version."""
     jobs_by_service: dict[str, set[str]] = {}
     for plan in _deployments_since_rollback(view, stack):
         pending = {step.service for step in plan.pending()}

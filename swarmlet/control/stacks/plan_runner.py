@@ -54,7 +54,7 @@ STUCK_LIMIT: Final = 120 * SECOND
 
 @dataclass
 class PlanTimers:
-    """Since when each thing has held without a break, by this leader's clock."""
+    """The timers of one plan: since when each condition has been true, by this leader's clock."""
 
     plan_id: str
     state: PlanState
@@ -124,7 +124,10 @@ class PlanRunner:
         return None
 
     def _is_overtaken(self) -> bool:
-        """Whether a client that hands over no plan has since changed what this one stands for."""
+        """Whether a client without a plan, such as Docker's, has changed this plan's services.
+
+        For an atomic deployment, any later version counts.
+        """
         version = self._judge.version
         if version is None or version.state is not DeploymentState.SUPERSEDED:
             return False
@@ -135,7 +138,10 @@ class PlanRunner:
     # --- steps ------------------------------------------------------------------------------------
 
     def _take_steps(self, new_id: Callable[[], str]) -> AnyCommand | None:
-        """Take the steps that are due. Only the last may write, since it may free a port."""
+        """Take the steps that are due, up to the first that writes a service.
+
+        Later steps wait for that write, since it may free a port.
+        """
         taken: list[TakenStep] = []
         for step in self._due_steps():
             # An old program must not work on data that this step's job is changing.
@@ -189,7 +195,7 @@ class PlanRunner:
                 yield verdict.of(need.service)
 
     def _former_clients(self, obsolete: str) -> Iterator[Verdict]:
-        """The services whose old version needs an obsolete one, and may yet go on serving."""
+        """Yield verdicts on the services whose old version may still use an obsolete service."""
         for service in self._judge.services():
             specs = filter(None, (service.spec, service.previous_spec))
             direct = {need.service for spec in specs for need in dependencies_in(spec.labels)}
@@ -205,7 +211,10 @@ class PlanRunner:
                 yield verdict
 
     def _needs_of_bystanders(self, job: PlanStep) -> Iterator[Dependency]:
-        """What must start before services stop for a job, or they could not return after it."""
+        """The dependencies that must have started before services are stopped for a job.
+
+        Without them, those services could not start again after the job.
+        """
         steps = self._judge.steps
         held = [step for step in steps.values() if step.stops_for]
         around_jobs = {name for step in held for name in (step.service, *step.stops_for)}
@@ -324,7 +333,7 @@ class PlanRunner:
         )
 
     def _has_had_its_time(self, service: Service, verdict: Verdict) -> bool:
-        """Whether a service has started, and has then exited for good or used up the patience."""
+        """Whether a started service has exited for good, or has been waited for long enough."""
         health = self._judge.health(service)
         is_undone = health.automatic and service.written > self._plan.began_index
         has_started = conditions.has_had_processes(self._view, service, health) and not is_undone

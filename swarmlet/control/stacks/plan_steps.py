@@ -134,7 +134,10 @@ def _has_ended(view: StoreView, service: Service) -> bool:
 
 
 def _put(view: StoreView, plan: Plan, new: Service, old: Service | None) -> PutService:
-    """The write of a service. What was allowed at the handover may have been forbidden since."""
+    """Build the command that writes a plan's service, after checking the service again.
+
+    What was allowed at the handover may have been forbidden since.
+    """
     stack = stack_of(new.spec)
     if len(msgspec.msgpack.encode(new)) > MAX_SERVICE_BYTES:
         raise InvalidInput(

@@ -1,4 +1,4 @@
-"""The leader's part in plans: it runs the first one of each stack, and keeps the line moving."""
+"""Runs the first plan of each stack on the leader, and advances the queue of waiting plans."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
@@ -30,7 +30,10 @@ TURN: Final = 120 * SECOND
 
 
 class PlanSupervisor:
-    """A new leader, or a jump of the clock, starts all its timers again."""
+    """Decides the next commands for the plans of each stack.
+
+    A new leader, or a jump of the clock, starts all its timers again.
+    """
 
     def __init__(self, new_id: Callable[[], str], pulled: PullResults) -> None:
         self._pulled = pulled

@@ -54,7 +54,7 @@ def all_pulls(view: StoreView) -> Iterator[Pull]:
 
 
 def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Verdict]:
-    """A verdict on each pull that is under way, has failed on all its nodes, or can have none."""
+    """Yield a verdict for each image that is still being pulled, or that no node can get."""
     # The plan goes on without an optional dependency, so the failure of one must not end it.
     optional = {need.service for step in plan.steps for need in step.after if not need.required}
     for step in _steps_to_prepare(plan):
@@ -76,7 +76,10 @@ def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Ve
 
 
 def _steps_to_prepare(plan: Plan) -> list[PlanStep]:
-    """The steps of services that stop for a job, and all that they wait for; none after a step."""
+    """The steps whose images are pulled in advance; none once the plan has taken a step.
+
+    They are those of the services that stop for a job, and of all that these wait for.
+    """
     if plan.taken:
         return []  # services may be stopped by now, and a wait would keep them down for longer
     steps = {step.service: step for step in plan.steps}
@@ -109,7 +112,10 @@ def _with_new_image(view: StoreView, plan: Plan, step: PlanStep) -> Service | No
 
 
 def _likely_nodes(view: StoreView, service: Service, freed: set[str]) -> tuple[str, ...]:
-    """The scheduler prefers nodes with few tasks, such as those on which services will stop."""
+    """The nodes on which the scheduler will most likely place a service's next task.
+
+    It prefers nodes with few tasks, such as the ``freed`` ones, on which services will stop.
+    """
     try:
         nodes = one_offs.choose_nodes(view, service, one_offs.draft(view, service, "", ""), "", ())
     except FailedPrecondition:

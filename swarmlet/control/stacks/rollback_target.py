@@ -72,7 +72,7 @@ def _candidates(view: StoreView, stack: str, earlier: Sequence[Deployment]) -> l
 
 
 def _has_crossed(change: Deployment, rollback: Deployment) -> bool:
-    """Whether a change by hand came before the end of a rollback."""
+    """Whether a manual change was made during a rollback that has not succeeded."""
     if not change.inferred or rollback.state is DeploymentState.SUCCEEDED:
         return False
     return rollback.state.is_open or change.started_at <= rollback.ended_at
@@ -95,7 +95,7 @@ def halfway_versions(view: StoreView, stack: str) -> set[int]:
 
 
 def _with_steps_left(view: StoreView, stack: str, history: Sequence[Deployment]) -> Iterator[int]:
-    """The versions at which a service had yet to get the release of an earlier deployment."""
+    """The versions at which an unfinished deployment had left some service on its old spec."""
     # The services that are behind: at this point of the history, and after each version so far.
     behind: set[str] = set()
     behind_at: dict[int, set[str]] = {}

@@ -37,7 +37,7 @@ def _needs_new_tasks(view: StoreView, step: PlanStep, spec: ServiceSpec) -> bool
 
 
 def _lasting_load(view: StoreView, plan: Plan, node: Node, newcomer: ServiceSpec) -> NodeInfo:
-    """A node's load without the tasks that end by themselves, by the plan or by a preemption."""
+    """A node's load without jobs, and without tasks that the plan or a preemption would end."""
 
     def priority_of(spec: ServiceSpec) -> int:
         return placement_policy(spec.labels, view.cluster_labels).priority

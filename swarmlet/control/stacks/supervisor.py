@@ -406,7 +406,7 @@ class _OpenDeployment:
 def _late_failures(
     view: StoreView, stack: str, history: Sequence[Deployment], now: Instant
 ) -> Iterator[AnyCommand]:
-    """Fail the deployments that have just succeeded, if a version of theirs has failed since."""
+    """Mark recent successful deployments as failed if their new tasks have failed since."""
     changed_later: set[str] = set()
     for deployment in reversed(history):
         if not deployment.state.is_open and abs(now - deployment.ended_at) >= FINAL_AFTER:

@@ -32,7 +32,10 @@ AT_ONCE: Final = 5 * SECOND
 
 
 def ahead_of(view: StoreView, stack: str, plan_id: str) -> list[Plan | Deployment]:
-    """What must end before a plan may begin. One without a place in line comes last."""
+    """The plans and the deployment that must end before a plan may begin.
+
+    A plan that is not queued yet comes after all others.
+    """
     line = open_plans(view, stack)
     plans = list(takewhile(lambda plan: plan.id != plan_id, line))
     version = unfinished_version(view, stack)
@@ -121,7 +124,10 @@ def awaited_jobs(view: StoreView, stack: str, plan: Plan) -> list[str]:
 
 
 def _only_runs_again(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """A job at work is not written, so even a new label would be lost without a wait."""
+    """Whether a job's new spec differs from the old one only by ``force_update``.
+
+    Any other change, even a label, must wait, because a running job is not written.
+    """
     template = replace(new.task_template, force_update=old.task_template.force_update)
     return replace(new, task_template=template) == old
 

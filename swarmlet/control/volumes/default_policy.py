@@ -30,7 +30,7 @@ _HAS_OWN_DATA: Final = "it has data of its own on another node"
 
 
 def adopt(view: StoreView, group: VolumeGroup) -> VolumeGroup:
-    """Complete the record of a volume that has just been located, if only the default needs it."""
+    """Put a newly located volume under the default policy, unless a service has settings for it."""
     if group.shared or not volumes.is_default_on(view) or _services_with_settings(view, group):
         return group
     group = _with_one_primary(view, replace(group, by_default=True))
@@ -38,7 +38,7 @@ def adopt(view: StoreView, group: VolumeGroup) -> VolumeGroup:
 
 
 def _with_one_primary(view: StoreView, group: VolumeGroup) -> VolumeGroup:
-    """Choose the keeper's node, if the other nodes with this volume have it for other services.
+    """Make the main user's node the primary, if other nodes have this volume for other services.
 
     Those go on using theirs, so no data is left behind, and no user has to choose.
     """
@@ -123,7 +123,7 @@ def _is_obsolete(view: StoreView, group: VolumeGroup) -> bool:
 
 
 def with_new_owner(view: StoreView, group: VolumeGroup) -> VolumeGroup:
-    """A group that a service needs again. If it has to move first, its node is asked for it.
+    """Prepare a group that a service needs again: if it must move, check first that it exists.
 
     The engine may have removed the volume in the meantime, and its move would fail for ever.
     """
@@ -148,7 +148,10 @@ def _placed_tasks(view: StoreView, group: VolumeGroup, service: Service) -> list
 
 
 def _users(view: StoreView, group: VolumeGroup) -> list[Service]:
-    """The services that need the volumes now or when they wake; a main one for its sidecars."""
+    """The services that need the volumes now or when they wake, the oldest first.
+
+    A sidecar is represented by its main service.
+    """
     owners = filter(None, (view.service(ident) for ident, _ in group.owners))
     users = {main.id: main for main in (main_of(view, owner) or owner for owner in owners)}
     idents = {ident for name in group.names for ident in view.volumes.service_ids(name)}
@@ -168,13 +171,16 @@ def _services_with_settings(view: StoreView, group: VolumeGroup) -> list[Service
 
 
 def _keepers(view: StoreView, group: VolumeGroup) -> set[str]:
-    """The IDs of the services that the default keeps with a group; a main one for its sidecars."""
+    """The IDs of the services that the default policy ties to a volume group.
+
+    A sidecar is represented by its main service.
+    """
     found = (service for name in group.names for service in volumes.default_keepers(view, name))
     return {(main_of(view, service) or service).id for service in found}
 
 
 def _keeper(view: StoreView, group: VolumeGroup) -> Service | None:
-    """The service that has the first right to a group: the oldest of those that have its data."""
+    """The service that decides a group's node: the oldest of those that have used its data."""
     keepers = _keepers(view, group)
 
     def rank(service: Service) -> tuple[bool, bool, bool]:
@@ -194,13 +200,13 @@ def _suits(view: StoreView, service: Service, node_id: str) -> bool:
 
 
 def _runs_elsewhere(view: StoreView, group: VolumeGroup, service: Service) -> bool:
-    """Whether a service writes to a volume of this name that nobody has given up."""
+    """Whether a service uses a volume of this name on a node that the group has no record of."""
     known = {group.primary, *(stale.node_id for stale in group.stale if stale.volumes)}
     return any(task.node_id not in known for task in _placed_tasks(view, group, service))
 
 
 def _has_run_on_primary(view: StoreView, group: VolumeGroup, service: Service) -> bool:
-    """Whether a service has used the data, and its owner has not asked for other nodes since."""
+    """Whether a service has run on a group's data with the constraints that it has now."""
     constraints = service.spec.task_template.effective_placement.constraints
     tasks = _tasks_that_used_data(view, group, service)
     return any(task.spec.effective_placement.constraints == constraints for task in tasks)
@@ -288,7 +294,7 @@ def _is_large_enough(node: Node, specs: tuple[ServiceSpec, ...]) -> bool:
 
 
 def _waits_in_vain(view: StoreView, group: VolumeGroup, service: Service) -> bool:
-    """Whether a service could run elsewhere, but no move will bring it and a group together."""
+    """Whether a service could run on some node, but its volumes will never move there."""
     others = _other_places(view, group, _tasks(view, group, service))
     if not others and _suits(view, service, group.primary):
         return False
@@ -371,7 +377,7 @@ def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
 
 
 def _present_conflict(view: StoreView, first: ServiceSpec, second: ServiceSpec) -> str:
-    """A :func:`conflict`, or that two services use volumes of one name on several nodes already."""
+    """Why two services cannot share their volumes: a :func:`conflict`, or they have run apart."""
     if reason := conflict(view, first, second):
         return reason
     services = filter(None, (view.service_by_name(spec.name) for spec in (first, second)))

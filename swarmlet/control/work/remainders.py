@@ -25,7 +25,7 @@ from swarmlet.state.store import StoreView
 
 
 class Remainder(NamedTuple):
-    """``id`` is that of a plan or a version. ``done`` and ``left`` are names of services."""
+    """What an ended plan or version has done and left undone, as names of services."""
 
     id: str
     verb: str
@@ -76,7 +76,10 @@ def _candidates(view: StoreView, stack: str) -> Iterator[Remainder]:
 
 
 def _is_taken_back(history: Sequence[Deployment], version: Deployment) -> bool:
-    """Whether a rollback has undone it, or is about to. What that leaves is its own remainder."""
+    """Whether a rollback has undone a version, or is about to.
+
+    What that rollback leaves undone is reported for the rollback itself.
+    """
     if version.needs_rollback and version.id == history[-1].id:
         return True
     return any(
@@ -130,7 +133,7 @@ def _untaken_steps(version: Deployment, plan: Plan | None) -> list[PlanStep]:
 
 
 def _deployed_since(view: StoreView, stack: str, version: Deployment) -> tuple[set[str], set[str]]:
-    """The services that later deployments have reached, and those of the ones that succeeded."""
+    """Two sets of services: those that later deployments reached, and those they completed."""
     reached: set[str] = set()
     completed: set[str] = set()
     plans = {plan.id: plan for plan in view.plans.get(stack, ())}
@@ -281,7 +284,10 @@ def _of_removal(view: StoreView, plan: Plan, pending: list[PlanStep]) -> Remaind
 
 
 def _of_cleanup(view: StoreView, stack: str, plan: Plan) -> Iterator[Remainder]:
-    """What a removal has left after its services. Of volumes, the state knows the managed ones."""
+    """Yield what a stack's removal has left after removing its services.
+
+    Of the volumes, only the managed ones are known.
+    """
     wanted = plan.cleanup
     if wanted is None or not wanted.is_whole or any(stack_services(view, stack)):
         return

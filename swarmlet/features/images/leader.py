@@ -394,7 +394,7 @@ def _validate(image: StoredImage) -> None:
 
 
 def _image_for(view: StoreView, task_id: str, node_id: str) -> tuple[Service, str] | None:
-    """The service and the image of a task, or of a plan's pull, if that is meant for this node."""
+    """The service and the image that a task or a plan's pull needs on this node; else None."""
     if task := view.task(task_id):
         service = view.service(task.service_id)
         is_meant = node_id in destinations(view, task)

@@ -191,7 +191,7 @@ class NodeImages(NodePart):
 
 
 class ImageLeaderTask(LeaderTask):
-    """Runs the leader's part of the image store, once it has an image, or is to get one."""
+    """Runs the leader's part of the image store, from when the store is first needed."""
 
     def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
         self._replica = leader.replica

@@ -1,4 +1,4 @@
-"""Reads from a registry outside the cluster, at the addresses and with the trust of the engine."""
+"""Reads from an outside registry, using the engine's settings for mirrors and certificates."""
 
 import base64
 import ipaddress

@@ -1,4 +1,4 @@
-"""The one message that a manager sends itself: that it has no leader."""
+"""Notifies receivers that there is no leader: the one message that the leader cannot send."""
 
 import math
 from contextlib import suppress

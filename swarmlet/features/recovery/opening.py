@@ -151,7 +151,10 @@ def encode_state(opened: OpenedBackup) -> bytes:
 
 
 async def describe(opened: OpenedBackup) -> FoundBackup:
-    """What comes back, with the backups that the repositories have now. Raises SwarmletError."""
+    """Describe what a recovery from this backup would restore.
+
+    The volumes' backups are listed from their repositories as they are now. Raises SwarmletError.
+    """
     store, chosen = opened.store, opened.chosen
     cluster, recovery = store.cluster, store.recovery
     assert cluster is not None

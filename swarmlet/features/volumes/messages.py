@@ -73,7 +73,7 @@ class VolumeOutdated(FailedPrecondition):
 
 
 class RequestRefused(FailedPrecondition):
-    """A request cannot be carried out as it is, which says nothing about the data."""
+    """A node has refused a request itself. That does not mean that any data is damaged."""
 
 
 class RepositoryDamaged(FailedPrecondition):

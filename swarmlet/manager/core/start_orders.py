@@ -68,7 +68,7 @@ class StartOrders:
         return self._dependants(view, (task.service_id for task in tasks))
 
     def refresh(self, view: StoreView, service_id: str, now: float) -> bool:
-        """Work out the order of a service again. Returns whether it has changed."""
+        """Recompute what a service's tasks must wait for. Returns whether that has changed."""
         service = view.service(service_id)
         if service is None or service_id not in self._stack_by_service:
             return False

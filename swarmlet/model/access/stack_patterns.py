@@ -64,7 +64,7 @@ def wider_patterns(selector: str) -> list[str]:
 
 
 def includes(selector: str, other: str) -> bool:
-    """Whether a selector stands for all stacks of another one."""
+    """Whether a stack's name or pattern matches every stack that ``other`` matches."""
     return selector == other or selector in wider_patterns(other)
 
 

@@ -1,8 +1,8 @@
-"""What lies in the place of a cluster's backups (docs/design/backups.md). Released names stay.
+"""The layout of a cluster's backup location (docs/design/backups.md).
 
-The place has two restic repositories. ``volumes`` is like that of any volume. ``cluster`` has a
-snapshot for each backup of the state, with the two files below, and one for each image, with its
-blobs as files that are named by their digests.
+Names that a release has used must not change. The place has two restic repositories. ``volumes`` is
+like that of any volume. ``cluster`` has a snapshot for each backup of the state, with the two files
+below, and one for each image, with its blobs as files that are named by their digests.
 """
 
 import hashlib
@@ -49,7 +49,7 @@ def enclosing_place(place: str) -> str:
 
 
 def likely_mistake(place: str) -> str:
-    """The advice for a place in which no backups were found; "" if its form is right."""
+    """Advice on how a place without backups may be mistyped; "" if it looks right."""
     if flaw := places.flaw_of(place):
         return flaw
     if meant := enclosing_place(place):

@@ -60,7 +60,7 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
     @property
     def times(self) -> CronSchedule:
-        """The schedule. A manager that lacks its time zone goes by the default."""
+        """The parsed schedule; the default one if this manager does not know its time zone."""
         return labels.SCHEDULE.get(self.volume_labels, parse_cron(DEFAULT_SCHEDULE))
 
     @property
@@ -100,7 +100,7 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
 
 def with_password(secret: bytes, place: str, password: str) -> bytes:
-    """A backup's secret with its keys and its CA, and this password. Raises ValueError."""
+    """A copy of a backup secret with another password. Raises ValueError."""
     values = backup_secrets.parse_backup_secret(backup_secrets.exact(secret), place)
     return backup_secrets.format_backup_secret(values | {PASSWORD: password})
 

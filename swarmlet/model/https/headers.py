@@ -94,7 +94,10 @@ def header_entry(name: str, value: str) -> str:
 
 
 def header_label(headers: Sequence[Header]) -> str:
-    """The label with exactly these headers. It has commas if it can, which older releases read."""
+    """The label value for these headers: a list with commas, or JSON if that would be ambiguous.
+
+    Older releases read only the list.
+    """
     trimmed = [(name, value.strip(_BLANKS)) for name, value in headers]
     text = ",".join(header_entry(*header) for header in trimmed)
     if not trimmed or _means(text, trimmed):

@@ -8,7 +8,7 @@ from swarmlet.model.specs import ServiceSpec
 
 
 def host_problem(sidecar: Mapping[str, str], main: Mapping[str, str]) -> str:
-    """Why the labels of a sidecar cannot close the host, given those of its main service; or "".
+    """An error text if a sidecar sets ``policy.host=closed`` and its main service does not.
 
     Nodes tell tasks apart by their addresses, and a group has only those of its main task.
     """

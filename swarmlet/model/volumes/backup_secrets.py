@@ -138,7 +138,7 @@ def is_plain_password(password: str) -> bool:
 
 
 def has_password_line(data: bytes) -> bool:
-    """Whether any data looks like the secret of a backup."""
+    """Whether ``data`` sets ``RESTIC_PASSWORD``, and so looks like the secret of a backup."""
     assignments = filter(None, map(_ASSIGNMENT.fullmatch, _lines(as_utf8(data))))
     return any(each["name"].upper() == PASSWORD for each in assignments)
 

@@ -55,7 +55,7 @@ class LogPlace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DatabaseOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How the primary is to protect a database."""
+    """The leader's instructions to a database's node: where to send and save its log."""
 
     names: tuple[str, ...]
     #: A fencing token: the version of the group.

@@ -79,7 +79,10 @@ def _split(place: str) -> _Address:
 
 
 def parse_repository(text: str) -> str:
-    """Validate a backup location. Stored labels pass this again, so it refuses nothing new."""
+    """Validate a backup location.
+
+    Stored labels are parsed with this too, so it must not refuse what an earlier release accepted.
+    """
     if len(text) > _MAX_LENGTH:
         raise ValueError(_WANTED)
     if not text.isprintable() or not text.startswith(("/", "s3:")):
@@ -90,7 +93,7 @@ def parse_repository(text: str) -> str:
 
 
 def can_have_backups(repository: str) -> bool:
-    """Whether restic could open a location at all, so that a release may have written there."""
+    """Whether a location has a form that restic can open, so that it may hold backups."""
     if repository.startswith("/"):
         return True
     address = _split(repository)
@@ -153,7 +156,7 @@ def _address_flaw(place: str, address: _Address) -> str:
 
 
 def _advice_for(text: str) -> str:
-    """What to write instead of a text that is no place."""
+    """Advice on how to correct a text that is not a valid backup location."""
     bare = _unwrapped(text)
     if folder := re.fullmatch(r"(?:local:|file://)?(/.*)", bare):
         return f"write only the path: {folder[1]}" if bare.isprintable() else _WANTED
@@ -175,7 +178,7 @@ def _unwrapped(text: str) -> str:
 
 
 def _right_form(text: str) -> str:
-    """The ``s3:`` place that a text probably means. Capitals stand for what it does not say."""
+    """The ``s3:`` location that a text probably means, with placeholders for missing parts."""
     address = _meant(_unwrapped(text))
     if address is None or not _SERVER.fullmatch(address.server):
         return _FORM

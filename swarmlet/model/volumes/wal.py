@@ -88,7 +88,7 @@ def end_of(segment: str, data: bytes) -> SegmentEnd:
 
 
 def fingerprint(segment: str, data: bytes) -> str:
-    """Describes the written pages of a segment but the last, in which records may be unfinished."""
+    """A checksum of a segment's written pages, except the last, which may still change."""
     header = header_of(segment, data)
     last_byte = max(end_of(segment, data).length - 1, 0)
     return _checksum(data, last_byte - last_byte % header.page_size if header else 0)

@@ -48,7 +48,7 @@ class AbandonedServers:
         self._write_lock = trio.Lock()
 
     def load(self) -> set[ServerEnds]:
-        """What an earlier daemon has left undone; nothing if its file is missing or damaged."""
+        """Load the servers that an earlier daemon has not reset; none if its file is unusable."""
         with suppress(OSError, msgspec.MsgspecError):
             saved = fallback.locate(self._path).read_bytes()
             self._owed = msgspec.msgpack.decode(saved, type=set[ServerEnds])

@@ -163,7 +163,7 @@ def _load_library() -> _Library:
 
 
 def _file_id(path: Path) -> int | None:
-    """The number of a file, which changes when a package replaces it; None if there is none."""
+    """A file's inode number, which changes when a package replaces it; None if it is missing."""
     with contextlib.suppress(OSError):
         return path.stat().st_ino
     return None

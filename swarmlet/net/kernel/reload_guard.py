@@ -41,7 +41,10 @@ icmp type destination-unreachable icmp code admin-prohibited drop
 
 @asynccontextmanager
 async def refusals_dropped(nft: Nft) -> AsyncIterator[None]:
-    """Drop the host's refusals during a block. If the kernel cannot, the block runs anyway."""
+    """Drop the packets by which the host refuses connections, while the block runs.
+
+    If the kernel cannot do that, the block runs anyway.
+    """
     with suppress(ForwardingFailed):
         await nft.run(GUARD_SCRIPT)
     try:

@@ -166,7 +166,7 @@ Rule = str | MarkConnection | Dnat | GotoPool | Drop
 
 
 def balancing_rules(rule: Dnat | GotoPool) -> tuple[Rule, ...]:
-    """The end of a chain that gives each connection a backend.
+    """The rule that picks a connection's backend, and after it a drop if it uses a map.
 
     A packet that is inside a rule while the kernel replaces it finds the rule's map empty. Without
     a backend it would be refused. If it is dropped, its client repeats it.

@@ -102,7 +102,7 @@ def with_meters(table: NftTable, services: Collection[MeteredService]) -> NftTab
 
 
 def holding_chain(service: ServiceRecord, *, published: bool) -> NftChain:
-    """The chain of a service that sleeps or is in a gap: it drops packets, so that clients retry.
+    """The chain that drops packets, so clients retry, while a service sleeps or is replaced.
 
     Those for a service that may sleep are logged, which wakes it. A packet that could not open a
     connection returns, and is refused as by any empty service.

@@ -31,7 +31,7 @@ class DataPath(NamedTuple):
 
     @property
     def is_prepared(self) -> bool:
-        """Whether somebody has filled its volume for this deployment."""
+        """Whether the path's volume already exists, although the stack has no record of it."""
         return self.has_volume and self.earlier is None
 
 

@@ -61,7 +61,7 @@ def _rewrite_service(
 
 
 def _archive(key: str, declared: YamlNode, item: YamlNode, rewriting: Rewriting) -> NodeValue:
-    """The declaration of the secret that brings a file or a folder; None for a plain one."""
+    """The declaration of the packed secret for a ``file:``; None if it stays a plain one."""
     path = node_at(declared, "file").text
     if node_at(declared, "external").value:
         return None

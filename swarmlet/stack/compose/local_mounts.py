@@ -275,7 +275,7 @@ class _MountRewriter:
         return {"pack": pack}
 
     def remarks(self) -> Iterator[str]:
-        """What differs between this machine and what the services get."""
+        """Yield lines about mounted paths that are missing here, and what services get instead."""
         if self.missing:
             yield f"missing, so services get an empty folder: {', '.join(sorted(self.missing))}"
         if self.kept:

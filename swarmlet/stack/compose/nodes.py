@@ -12,7 +12,10 @@ NodeValue: TypeAlias = "YamlScalar | YamlNode | Sequence[NodeValue] | Mapping[st
 
 
 def node_of(value: NodeValue, mark: SourceLocation) -> YamlNode:
-    """A node for a value. Errors in its new parts are shown at ``mark``: give what caused them."""
+    """Build a YAML node from a value.
+
+    Errors in its new parts are reported at ``mark``, so pass the position of what caused them.
+    """
     match value:
         case YamlNode():
             return value

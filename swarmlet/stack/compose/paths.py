@@ -262,7 +262,7 @@ class PathPlan:
 
     @property
     def records(self) -> dict[str, PathRecord]:
-        """What the stack must remember, by name."""
+        """The decision for each path, by its name, to be stored for the next deployment."""
         return {each.name: self._record_of(each) for _, each in sorted(self._decided.items())}
 
     def uses_of(self, holder: Decided) -> tuple[str, ...]:

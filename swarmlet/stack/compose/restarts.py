@@ -65,7 +65,10 @@ def _as_job(service: YamlNode) -> YamlNode:
 
 
 def _with_restart_policy(service: YamlNode) -> YamlNode:
-    """Spell out "no", which an ordinary stack reads as "always". Other values mean the same."""
+    """Give a service with ``restart: "no"``, or without ``restart``, an explicit policy.
+
+    An ordinary stack would always restart it. Other values mean the same in both.
+    """
     restart = node_at(service, "restart")
     is_missing = restart.blank
     has_policy = not node_at(service, "deploy", "restart_policy").empty

@@ -116,7 +116,7 @@ def _supersede_version(store: Store, stack: str) -> None:
 
 
 def _is_outdated(store: Store, command: BeginPlan) -> bool:
-    """Whether the stack has changed since a plan was worked out, which would then undo that."""
+    """Whether the stack has changed since a plan was computed, so the plan would undo a change."""
     last = latest(store, command.stack)
     if command.after_deployment != (last.id if last else ""):
         return True

@@ -16,7 +16,7 @@ def row_name(row: BoardRow) -> str:
 
 
 def row_title(cluster: ClusterModel, row: BoardRow, *, unique: bool = False) -> str:
-    """The name of any row, also of a task. ``unique``: commands find exactly this row by it."""
+    """The name of a row. With ``unique``, a task's name has its ID, for use in commands."""
     if not isinstance(row, TaskRow):
         return row_name(row)
     name = tasks.task_name(cluster, row)

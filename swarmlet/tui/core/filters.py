@@ -43,7 +43,7 @@ def text_filter(query: str) -> TextPredicate:
 
 
 def plain_words(query: str) -> list[str]:
-    """The words of a filter that each matching text contains as they are."""
+    """The literal words of a filter, which do not begin with ``!`` or ``~``."""
     return [word for word in query.split() if word[0] not in "!~"]
 
 

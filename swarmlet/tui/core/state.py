@@ -157,7 +157,7 @@ class DashboardState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cluster_title(self) -> str:
-        """What tells this cluster from others: its context and its name, or else its machine."""
+        """The cluster's title in the header: its context and its name, or else its host."""
         name = "" if self.cluster.name == UNNAMED else self.cluster.name
         if self.context and name not in ("", self.context):
             return f"{self.context} ({name})"

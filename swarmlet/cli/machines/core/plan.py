@@ -152,7 +152,10 @@ def find_replaced(
 def is_replaced_itself(
     name: str, system: SystemFacts, facts: NodeFacts, nodes: Sequence[ClusterNode]
 ) -> bool:
-    """Whether a machine is the lost node that it is to replace. Its ID may be unreadable."""
+    """Whether a machine is itself the lost node that ``--replace`` names.
+
+    If its node ID is unreadable, its host name decides.
+    """
     named = [node for node in nodes if node.hostname == name or node.id.startswith(name)]
     if facts.node_id:
         return facts.node_id in {node.id for node in named}

@@ -103,7 +103,10 @@ class ProjectOrigin(NamedTuple):
 
 
 def origin_of(containers: Iterable[ProjectContainer]) -> ProjectOrigin:
-    """The files of the ``up`` that had the most; an ``up`` of one service may have had fewer."""
+    """The files of a project, from the container whose labels name the most Compose files.
+
+    An ``up`` of a single service may have had fewer.
+    """
 
     def rank(container: ProjectContainer) -> tuple[int, str]:
         return container.label("project.config_files").count(","), container.details["Created"]

@@ -1,4 +1,4 @@
-"""Finds out whether lego can serve a setting, without an order.
+"""Checks that lego works with a DNS provider's settings, without ordering a certificate.
 
 lego's help lists providers that its build lacks, and Debian's build has no version. So lego is run
 against a CA on loopback that has only a directory. It asks for more once its provider is set up.
@@ -98,7 +98,7 @@ def check_request(view: StoreView, entry: DnsDomain, image: str) -> CheckLego:
 async def check(
     programs: Sequence[LegoProgram], provider: DnsProvider, now: Instant
 ) -> LegoVerdict:
-    """Which of the programs an order would use, or why it would fail."""
+    """Find which lego program would order certificates from this provider, or why none can."""
     if provider.code == "hetzner" and lego.HETZNER_OLD_KEY in provider.environ:
         return LegoVerdict(
             problem=f"{lego.HETZNER_OLD_KEY} is for the DNS API that Hetzner has retired",

@@ -162,7 +162,10 @@ class ContainerLego:
         return await self._engine.image(self.image)
 
     async def _remove_leftovers(self) -> None:
-        """Remove what an earlier daemon created and never started. Others remove themselves."""
+        """Remove the lego containers that an earlier daemon has created and never started.
+
+        Those that were started remove themselves.
+        """
         for container in await self._engine.containers():
             for name in container.get("Names") or ():
                 match = _CONTAINER_NAME.fullmatch(name)

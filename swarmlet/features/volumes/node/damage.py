@@ -76,7 +76,7 @@ async def inspect(repository: Repository, *options: str) -> CheckFindings | None
 
 
 def as_damage(findings: CheckFindings) -> Damage:
-    """The cluster's record of findings whose effect on backups is not known yet."""
+    """Turn a check's findings into a record of damage, still without the affected backups."""
     if findings.missing:
         reason = f"the store has lost {len(findings.missing)} of its files"
     elif findings.altered:
@@ -250,7 +250,7 @@ async def find_damaged(
     idents: Sequence[str],
     work_folder: WorkFolder,
 ) -> tuple[CheckFindings, set[str]]:
-    """After a snapshot could not be read: the repository's damage, and which ``idents`` it affects.
+    """Check a repository after a failed read; return the findings and the damaged ``idents``.
 
     Raises ``failure`` if there is no damage. It writes nothing, since a rehearsal must not, and
     other restores may be under way.

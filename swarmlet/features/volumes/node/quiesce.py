@@ -202,7 +202,10 @@ class VolumeQuiescer:
 
 
 async def _live_pass(stage: Stage) -> float:
-    """Update a stage while tasks run. Returns the seconds that the same would take in a pause."""
+    """Update a staging copy while tasks run.
+
+    Returns the seconds that the same work would take during a pause.
+    """
     started_at = trio.current_time()
     scan = await files.scan(stage.source)
     scanning = trio.current_time() - started_at

@@ -33,7 +33,7 @@ _INDEX_ADVICE: Final = (
 
 @contextmanager
 def explaining_lost_key(spec: BackupSpec) -> Generator[None]:
-    """If the block fails at the cluster's own password, name the command that adds its key."""
+    """If the cluster's own password is refused in the block, raise an error with the remedy."""
     try:
         yield
     except WrongPassword as exc:

@@ -92,7 +92,7 @@ class Snapshot(msgspec.Struct):
 
     @property
     def note(self) -> str:
-        """The tag that says something about another snapshot; "" if this is no note."""
+        """The tag by which this snapshot confirms or refutes another one; "" if it has none."""
         return next((tag for tag in self.tags if tag.partition(":")[0] in {CONFIRMS, REFUTES}), "")
 
     @property

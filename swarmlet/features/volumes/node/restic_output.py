@@ -95,7 +95,10 @@ def shows_damage(errors: str) -> bool:
 
 
 def may_be_damage(errors: str) -> bool:
-    """Whether a failed read is worth a check. restic has more words for damage than we know."""
+    """Whether restic's errors may mean damage, so that the repository should be checked.
+
+    Unknown errors count too, unless they blame the store.
+    """
     if shows_damage(errors):
         return True
     is_store_to_blame = _NO_CONFIG.search(errors) is not None or has_store_failed(errors)
@@ -124,7 +127,7 @@ def left_out_snapshots(errors: str) -> dict[str, bool]:
 
 
 def is_list_cut(errors: str) -> bool:
-    """Whether restic could not list the snapshots, and has printed what it had until then."""
+    """Whether restic's list of snapshots is incomplete, because it failed while listing."""
     return "could not load snapshots" in errors
 
 

@@ -55,7 +55,7 @@ class Stage:
         self._saved: Mapping[bytes, SavedFile] = {}
 
     def add_placeholders(self, saved: Iterable[int]) -> None:
-        """Begin the copy with the entries that still have one of these signatures."""
+        """Create placeholders without content for the entries whose signature is in ``saved``."""
         self._update(saved, has_content=False)
 
     def update(self, settled: Iterable[int]) -> None:
@@ -66,9 +66,10 @@ class Stage:
         self._update(settled, has_content=True)
 
     def mirror_saved(self, saved: Mapping[bytes, SavedFile], ignores: PathTest | None) -> None:
-        """Make the whole copy in one pass, with placeholders for the ``saved`` files as they were.
+        """Copy everything in one pass, with placeholders for the files that are ``saved``.
 
-        The result is of no one instant, so it suits only files that a log puts right.
+        The copy is not of a single instant, so it suits only a database whose log makes it
+        consistent.
         """
         self._saved = saved
         self._update((), has_content=True, ignores=ignores)
@@ -89,7 +90,10 @@ class Stage:
 
     @contextmanager
     def _unless_replaced(self) -> Generator[None]:
-        """Give up an entry that a running task replaces. The next update copies it."""
+        """Ignore an error caused by a running task replacing the entry that is being copied.
+
+        The next update copies it.
+        """
         try:
             yield
         except OSError as exc:

@@ -183,7 +183,7 @@ class VolumeSender:
             await self._send_live(request)
 
     async def _send_database(self, request: SendVolumes, mode: BackupMode) -> None:
-        """Complete a snapshot while its database runs. Its other volumes are read in passing."""
+        """Send a snapshot of a running database, and of its other volumes, without a pause."""
         for name in request.names:
             is_data = name == mode.volume
             await self._live_pass(request, name, mode.ignores if is_data else None)

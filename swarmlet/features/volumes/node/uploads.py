@@ -226,7 +226,7 @@ async def _mend_owners(folder: Path, present: Path | None, began_at: int) -> lis
 
 
 def _owners(folder: Path, began_at: int) -> tuple[dict[int, int], bool]:
-    """The users that an archive has named, each with a group; and whether it left folders out.
+    """The owners of unpacked files, as group by user, and whether the archive omitted folders.
 
     tar gives such folders to root, and they keep the time at which it made them.
     """

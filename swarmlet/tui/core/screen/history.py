@@ -70,7 +70,7 @@ def _absence(result: ReadResult | None, waiting: str) -> Span:
 def peak_lines(
     scope: ListScope, cluster: ClusterModel, width: int
 ) -> tuple[list[tuple[Span, ...]], list[Detail]]:
-    """The charts of the last two days, and what else is to say about that time."""
+    """The charts of an object's peaks in the last two days, and the notes below them."""
     read = _peaks_read(scope, cluster)
     if read is None:
         return [], []
@@ -122,7 +122,10 @@ def _chart(
 
 
 def _highest_by_cell(values: Sequence[int | None], cells: int) -> list[int]:
-    """The peak of the windows of each cell. Only a cell without any measurement stays blank."""
+    """Reduce values to at most ``cells`` columns of a chart, each with its highest value.
+
+    Only a column without any measurement gets 0, and stays blank.
+    """
     highest = [0] * min(cells, len(values))
     for number, value in enumerate(values):
         if value is not None:

@@ -140,7 +140,10 @@ class BackupMode:
         return [*segments, *filter(wal.HISTORY.fullmatch, log.names())]
 
     def _add(self, top: Path, path: str, data: bytes) -> None:
-        """Write one file for the database's owner. Folders that ``top`` has stay as they are."""
+        """Write one file below ``top``, owned by the database's user.
+
+        Missing folders are created, and existing ones stay as they are.
+        """
         parent, name = posixpath.split(posixpath.join(self._folder.inner, path))
         folder = ""
         for part in filter(None, parent.split("/")):

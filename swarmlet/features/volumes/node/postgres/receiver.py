@@ -64,7 +64,7 @@ class SnapshotSource(msgspec.Struct, frozen=True, kw_only=True):
 async def note_source(
     data: Path, volume: str, node_id: str, database: DatabaseAccess | None
 ) -> None:
-    """Before a snapshot is completed: record whether a log follows it, and from which node."""
+    """Record beside an unfinished snapshot which node will send its database's log, if any."""
     file = trio.Path(data.with_name(_SOURCE_FILE))
     if database and volume_of(database.path) == volume:
         await file.write_bytes(
@@ -236,7 +236,7 @@ class LogReceivers:
         return VolumeReply()
 
     async def _fence(self, volume: str, number: int) -> _Snapshot | None:
-        """Make sure that no stream for a snapshot begins again, also after a crash."""
+        """Refuse all further log streams for a snapshot, in a way that survives a crash."""
         folder = (await self._storage.data(volume, number)).parent
         if await trio.Path(folder, _SOURCE_FILE).exists():
             # The others would let a stream in. And they share files with this one, which change.
