@@ -49,7 +49,9 @@ def store(cluster):
     return cluster.world.volumes.restic.store
 
 
-def test_enable_takes_the_file_with_its_ca_and_prints_only_the_password_as_data(cluster, env_file):
+def test_backup_enable_reads_the_env_file_and_its_ca_and_prints_only_the_password_to_stdout(
+    cluster, env_file
+):
     add_volume(cluster, "data")
     ca = cluster.get("/swarm")["TLSInfo"]["TrustRoot"]
     env_file.write_text(f"{KEYS}RESTIC_CACERT=ca.pem")

@@ -66,7 +66,7 @@ def test_a_ca_rotation_cannot_be_cancelled_and_names_the_down_node_that_it_waits
     assert cluster.finish(follower).status == 0
 
 
-def test_an_import_and_an_upgrade_have_stopped_halfway_when_their_command_is_gone(cluster):
+def test_an_import_or_upgrade_is_listed_as_stopped_halfway_once_its_command_is_gone(cluster):
     with cluster.app() as app:
 
         def call(method, path, body):

@@ -186,7 +186,7 @@ def test_the_only_task_of_a_service_keeps_its_connections_while_its_node_may_be_
             sock.recv(1)
 
 
-def test_a_client_that_is_refused_during_a_reload_connects_afterwards(fresh):
+def test_a_client_is_not_refused_during_a_reload_of_the_rules_and_connects_afterwards(fresh):
     space = fresh.hosts[1].space
     with fresh.client.socket() as client, space.socket() as server:
         server.bind(("10.88.0.1", 0))

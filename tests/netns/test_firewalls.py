@@ -232,7 +232,7 @@ def test_tasks_reach_the_outside_past_a_drop_policy_if_the_engine_has_its_rules_
     eventually(lambda: not passes(lan, "web1", CLIENT))
 
 
-def test_a_bridge_that_the_engines_table_closes_is_reported(lan):
+def test_a_bridge_that_the_engines_nftables_rules_block_is_reported(lan):
     host = lan.hosts[1]
     host.space.run("nft", "-f", "-", stdin=ENGINE_TABLE % "drop")
     assert not passes(lan, "web2", "10.10.9.11")

@@ -88,7 +88,9 @@ def test_a_renamed_project_can_take_its_data_along_and_the_old_name_is_then_refu
     assert "its data is in store_" in compose("-p shop up -d", STOPPED).err
 
 
-def test_a_folder_of_settings_is_renamed_freely_if_its_volume_can_be_compared(make_cluster):
+def test_a_folder_of_settings_may_be_renamed_once_its_old_volume_can_be_compared_with_it(
+    make_cluster,
+):
     cluster = make_cluster(workers=1)
     cluster.world.registry.push("db:17")
     shop = Shop(cluster)
@@ -162,7 +164,9 @@ def test_another_path_to_a_deployed_data_folder_is_refused_with_the_name_of_its_
     assert "a link" in compose("up -d", STOPPED).err
 
 
-def test_a_fresh_clone_deploys_and_is_stopped_only_for_a_renamed_path(shop, compose, install):
+def test_a_fresh_clone_deploys_and_is_refused_only_if_a_data_path_was_renamed(
+    shop, compose, install
+):
     install()
     shop.cluster.env["PATH"] = os.environ["PATH"]
     shutil.rmtree(DATA_MARKS)
@@ -220,7 +224,9 @@ def test_up_advises_no_restore_of_files_that_were_already_uploaded(shop, compose
     assert "restore" not in compose("up -d").err
 
 
-def test_a_backup_is_not_mixed_into_a_folder_that_is_sent(shop, compose, install):
+def test_up_refuses_to_mix_an_unpacked_backup_into_the_volume_of_a_sent_folder(
+    shop, compose, install
+):
     put("data", {"settings": "mine"})
     install(down=False)
     assert "--to" in compose("fetch", 1).err
@@ -383,7 +389,7 @@ def before_copy(shop, *paths):
     return fetch_sources(cluster, paths, lambda words: shop.cluster.run(*words).status)
 
 
-def test_each_copy_by_a_script_gets_the_present_data(shop, install):
+def test_the_data_is_fetched_again_before_each_copy_that_a_script_makes(shop, install):
     install()
     for source in ("data/table", ".", "..", "data"):
         put(shop.engine.folder(VOLUME), {"table": source})
@@ -430,7 +436,9 @@ def test_the_folder_of_a_removed_project_is_copied_once_its_marks_are_gone(shop,
     assert before_copy(shop, ".") == ""
 
 
-def test_a_script_above_its_project_cannot_unpack_a_backup_unnoticed(shop, install, monkeypatch):
+def test_a_script_run_from_a_parent_folder_fails_if_it_unpacks_a_backup_only_locally(
+    shop, install, monkeypatch
+):
     install(down=False)
     monkeypatch.chdir("..")
     monkeypatch.setattr(Client, "connection_after", mock.MagicMock())
@@ -514,7 +522,9 @@ def test_a_script_cannot_archive_a_nodes_folder_locally_even_after_down(
 
 
 @pytest.mark.parametrize("restores", [True, False])
-def test_a_script_learns_of_a_nodes_folder_from_its_own_up(shop, compose, photos, script, restores):
+def test_a_script_cannot_archive_a_nodes_folder_that_its_own_up_has_just_mounted(
+    shop, compose, photos, script, restores
+):
     videos = photos.with_name("videos")
     backup = shop.folder.parent / "backup"
     put(backup if restores else videos, MONDAY)
@@ -546,7 +556,7 @@ def test_a_copy_from_the_backup_of_a_project_fetches_nothing_into_that_backup(sh
     ("line", "is_noted"),
     [("down -v", True), ("run --rm -v ./data:/x db ls", True), ("exec nobody ls", False)],
 )
-def test_a_refused_step_of_compose_is_noted_for_the_end_of_the_script(
+def test_a_refused_compose_command_is_recorded_so_that_as_docker_can_report_it(
     shop, compose, tmp_path, line, is_noted
 ):
     mount("./data:/d", "/cache")

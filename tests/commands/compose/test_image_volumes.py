@@ -92,7 +92,7 @@ def test_an_image_that_must_never_be_pulled_is_not_pulled_for_its_volumes(shop, 
     assert targets(shop) == []
 
 
-def test_no_empty_volume_covers_the_data_of_a_task_that_began_without_it(shop, compose):
+def test_up_refuses_to_mount_a_new_empty_volume_over_the_data_of_a_running_task(shop, compose):
     shop.cluster.script(ROUTE, (404, {"message": "page not found"}))  # before an upgrade
     compose("up -d")
     shop.cluster.script(ROUTE, None)

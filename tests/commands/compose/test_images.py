@@ -38,7 +38,7 @@ def test_a_scripts_docker_pull_upgrades_that_tag_at_its_next_up(compose, shop, t
 
 
 @pytest.mark.usefixtures("running")
-def test_a_new_service_gets_the_image_that_others_of_its_tag_run(compose, shop):
+def test_a_new_service_gets_the_digest_that_other_services_with_its_tag_already_run(compose, shop):
     shop.move_tag("app:latest", "2")
     compose("up -d tools")
     assert shop.version("tools") == "1"
@@ -124,7 +124,7 @@ def test_build_passes_its_options_on_and_also_builds_the_services_used_as_contex
     assert words[-3:] == ("--build-arg=A=1", "--no-cache=true", str(shop.folder / "base"))
 
 
-def test_a_refused_up_says_that_the_next_one_takes_its_build(compose, shop, builder):
+def test_a_refused_up_says_that_its_built_image_stays_for_the_next_up(compose, shop, builder):
     shop.write("services: {web: {build: ., environment: {KEY: '${KEY:-}'}}}")
     compose("up -d", env={"KEY": "1"})
     assert "build stays as shop_web:latest" in compose("up -d --build", 7).err

@@ -29,7 +29,7 @@ def test_deployment_without_the_second_file_stops_until_it_is_confirmed(compose,
     assert shop.history()[0]["Origin"] == {"Files": ["stdin"], "Variables": ["COLOUR"]}
 
 
-def test_variable_is_remembered_through_other_commands_and_a_rollback(compose, shop):
+def test_a_deployed_variable_is_still_required_after_other_commands_and_a_rollback(compose, shop):
     compose("up --wait", env=BLUE)
     compose("restart web")
     compose("up -d --no-recreate")
@@ -50,7 +50,7 @@ def test_file_may_be_left_out_if_that_changes_nothing(compose, shop):
     assert shop.container("web")["Env"] == ["COLOUR=blue"], "more.yml is no longer asked for"
 
 
-def test_yes_of_a_pipeline_does_not_accept_a_missing_variable(compose, shop):
+def test_the_yes_option_does_not_accept_a_missing_variable(compose, shop):
     compose("up -d -y", env=BLUE)
     with shop.unchanged():
         assert "add --accept-inputs" in compose("up -d --yes", 7).err
@@ -71,7 +71,9 @@ def test_service_of_a_file_that_is_left_out_is_pruned_with_a_warning(compose, sh
         ("compose.override.yml", "", "compose.override.yml"),
     ],
 )
-def test_clone_prunes_nothing_for_lack_of_an_ignored_file(compose, shop, file, dotenv, ignored):
+def test_remove_orphans_is_refused_in_a_clone_that_lacks_a_file_which_git_ignores(
+    compose, shop, file, dotenv, ignored
+):
     Path(file).write_text("services: {cache: {image: 'db:17'}}")
     Path(".env").write_text(dotenv)
     compose("up -d cache db")
@@ -110,7 +112,7 @@ def test_override_of_a_developer_is_deployed_only_if_it_is_named(compose):
 
 
 @pytest.mark.usefixtures("running")
-def test_deployment_that_has_waited_stops_if_it_lacks_a_variable_of_the_one_before(cluster, shop):
+def test_a_queued_deployment_is_refused_if_it_lacks_a_variable_of_the_one_before_it(cluster, shop):
     variables = BLUE | {"USER": "Zoë\x1b"}
     first = shop.hold_before_its_first_change("compose", "up", "--wait", env=variables)
     late = shop.hold_before_its_first_change("compose", "up", "-d")

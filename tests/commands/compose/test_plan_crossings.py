@@ -18,7 +18,7 @@ def site(cluster):
     return Site(cluster)
 
 
-def test_status_still_reports_half_a_deployment_after_compose_run(site, monkeypatch):
+def test_status_still_reports_an_unfinished_deployment_after_compose_run(site, monkeypatch):
     monkeypatch.setattr("swarmlet.cli.task.one_off.attend", mock.Mock(return_value=0))
     site.migrating(2)
     site.end_migration(1)
@@ -82,7 +82,7 @@ def test_a_repeated_restart_does_not_warn_that_it_undoes_a_change_by_hand(site):
         assert "loses" not in told
 
 
-def test_a_deployment_that_waits_for_a_job_goes_on_after_the_stop_that_it_advises(site):
+def test_a_deployment_that_waits_for_a_job_goes_on_once_the_job_is_stopped_as_advised(site):
     site.migrating(2)
     correction = site.up(3, "--replace")
     site.cluster.until(lambda: "to cut it short: swarmlet stop shop_migrate" in correction.err)
@@ -115,7 +115,9 @@ def test_a_job_that_runs_gets_its_new_labels_after_its_end(shop):
 
 
 @pytest.mark.parametrize("line", ["restart shop", "compose restart"])
-def test_a_restart_that_has_waited_does_not_promote_the_release_before_it(shop, compose, line):
+def test_a_queued_restart_is_refused_if_the_deployment_before_it_has_begun_a_canary_release(
+    shop, compose, line
+):
     text = """
     services:
       db: {image: "app:N", restart: always, pull_policy: never}

@@ -160,7 +160,7 @@ def test_a_write_that_no_log_entry_can_hold_fails_its_plan(site, monkeypatch):
 # --- one writer ---
 
 
-def test_deployments_wait_in_view_and_run_in_the_order_of_their_commands(site):
+def test_queued_deployments_say_whom_they_wait_for_and_run_in_the_order_of_their_commands(site):
     commands = [site.migrating(2, caller=Caller(role=ClientRole.ADMIN, name="ann"))]
     commands += [site.in_line(3), site.in_line(4)]
     assert "shop: waiting for the deployment by ann" in commands[1].err
@@ -260,7 +260,7 @@ def test_an_unfinished_deployment_stays_a_problem_after_many_deployments_of_othe
     assert "but not shop_web" in "".join(site.run("status", 9)[1:3])
 
 
-def test_replace_fails_the_first_command_and_spares_its_migration(site):
+def test_up_with_replace_fails_the_running_deployment_but_lets_its_migration_finish(site):
     first = site.migrating(2)
     second = site.up(3, "--replace")
     assert site.status_of(first) == 9
@@ -295,7 +295,7 @@ def test_a_restart_does_not_keep_a_failed_atomic_deployment_from_being_taken_bac
     site.until_runs(web=1, worker=1)
 
 
-def test_a_restart_that_has_waited_keeps_the_version_that_it_finds_then(site):
+def test_a_queued_restart_keeps_the_version_of_the_deployment_that_it_has_waited_for(site):
     site.migrating(2)
     restart = site.cluster.start("compose", "restart", "web")
     site.cluster.until(lambda: "waiting for" in restart.err)
@@ -359,7 +359,7 @@ def test_an_older_command_is_refused_while_a_plan_has_steps_left(site):
     assert site.versions() == {"migrate": 2, "worker": 2}
 
 
-def test_a_stop_of_the_whole_stack_ends_a_deployment_and_lasts(site):
+def test_stopping_the_whole_stack_ends_a_running_deployment_and_nothing_starts_again(site):
     command = site.migrating(2)
     site.run("stop shop")
     assert site.status_of(command) == 9
@@ -423,7 +423,7 @@ def test_a_cancelled_deployment_starts_the_old_program_only_after_the_migration(
     site.until_runs(web=1)
 
 
-def test_a_users_stop_outlasts_the_migration_that_had_stopped_the_service(site):
+def test_a_service_that_a_user_stops_during_a_migration_is_not_started_after_it(site):
     command = site.migrating(2)
     site.run("stop shop_web")
     site.end_migration()
@@ -633,7 +633,7 @@ def test_nothing_stops_for_a_migration_if_another_dependency_cannot_start(site):
     assert {"stop web", "start migrate"}.isdisjoint(site.take_events())
 
 
-def test_a_second_rollback_does_not_return_to_half_a_deployment(site):
+def test_a_second_rollback_does_not_return_to_an_unfinished_deployment(site):
     site.migrating(2)
     rollback = site.cluster.start("compose", "rollback")
     site.until_runs(worker=1)
@@ -687,7 +687,7 @@ def test_a_rollback_keeps_a_release_that_followed_a_failure_of_only_a_migration(
     assert site.versions() == {"web": 1, "worker": 3}
 
 
-def test_a_rollback_returns_to_the_try_that_has_completed_a_release(site):
+def test_a_rollback_returns_to_the_successful_retry_of_a_failed_deployment(site):
     for version, exit_code in ((2, 1), (2, 0), (3, 0)):
         command = site.up(version)
         site.end_migration(exit_code)
@@ -702,7 +702,7 @@ def test_replicas_serve_throughout_a_migration(site):
     assert "serves with its old version during shop_migrate: it has several" in command.err
 
 
-def test_a_migration_that_only_runs_again_stops_nobody(site):
+def test_an_unchanged_migration_that_runs_again_stops_no_service(site):
     site.migrating(1)
     assert site.take_events() == ["start migrate"]
 

@@ -22,7 +22,9 @@ def test_composes_version_and_exit_status_are_imitated_only_under_as_docker(comp
     compose("ps nope", 1)
 
 
-def test_the_lists_have_composes_forms_and_tell_whether_the_project_runs(compose, shop):
+def test_ps_top_ls_and_volumes_print_what_compose_would_for_a_running_or_stopped_project(
+    compose, shop
+):
     shop.write("services: {web: {image: 'db:17', ports: ['8080:80'], volumes: [./data:/data]}}")
     compose("up --detach=true --menu=false --pull if_not_present")
     row = json.loads(compose("ps --format json", env={AS_DOCKER: "1"}).out)
@@ -41,7 +43,9 @@ def test_the_lists_have_composes_forms_and_tell_whether_the_project_runs(compose
     assert compose("volumes -q").out.startswith("shop_data-")
 
 
-def test_outside_as_docker_scripts_get_the_forms_of_0_5(compose, shop, monkeypatch):
+def test_outside_as_docker_the_commands_keep_the_output_and_behaviour_of_release_0_5(
+    compose, shop, monkeypatch
+):
     web = {"image": "db:17", "ports": ["8080:80"], "command": "echo $$A", "scale": 2}
     shop.write(json.dumps({"services": {"web": web}}))
     shown = json.loads(compose("config --format json").out)
@@ -64,7 +68,7 @@ def test_outside_as_docker_scripts_get_the_forms_of_0_5(compose, shop, monkeypat
     assert copies == ["shop_web:/a", "shop_web.1:/b", "shop_web.2:/b"]
 
 
-def test_a_script_reads_in_composes_words_which_containers_have_started(compose, shop):
+def test_under_as_docker_started_and_stopped_containers_are_reported_as_compose_does(compose, shop):
     def progress(line):
         return [text.strip() for text in compose(line).err.splitlines() if "Container" in text]
 
@@ -155,7 +159,9 @@ def test_restart_succeeds_while_only_another_profile_runs(compose, shop):
         compose("restart")
 
 
-def test_run_needs_only_its_own_inputs_and_finds_those_of_an_include(compose, shop, one_offs):
+def test_run_needs_only_its_own_services_files_and_finds_those_of_an_included_file(
+    compose, shop, one_offs
+):
     shop.write("""
         include: [{path: part.yml, env_file: part.env}]
         services: {web: {image: 'db:17', secrets: [key], env_file: generated.env}}

@@ -172,7 +172,9 @@ def test_export_writes_the_archive_of_the_chosen_container_or_no_file(
     assert not (shop.folder / "other.tar").exists()
 
 
-def test_the_network_that_a_script_creates_serves_its_compose_file(script, shop, compose):
+def test_a_network_that_a_script_creates_can_be_the_external_network_of_its_project(
+    script, shop, compose
+):
     assert script("POST /networks/create", {"Name": "proxy", "Driver": "bridge"}).ok
     assert script("GET /networks/proxy").body["Attachable"]
     shop.write(FILE + "networks: {default: {name: proxy, external: true}}")

@@ -89,7 +89,7 @@ def test_up_reads_compose_swarmlet_yml_without_being_told_to(compose, shop):
 
 
 @pytest.mark.usefixtures("with_data")
-def test_the_longest_name_of_a_project_leaves_room_for_its_paths(compose):
+def test_a_project_with_the_longest_allowed_name_can_still_mount_its_paths(compose):
     compose(f"-p {'x' * MAX_STACK_NAME} up --dry-run")
 
 
@@ -105,7 +105,7 @@ def test_a_project_whose_name_leaves_no_room_for_a_service_is_refused(compose, s
     compose("-p s up --dry-run")
 
 
-def test_a_service_with_a_dot_is_named_as_in_its_file(compose, shop):
+def test_commands_accept_a_service_name_with_a_dot_as_the_file_spells_it(compose, shop):
     shop.write("""
         services:
           a.db: {image: "db:17", restart: always}
@@ -116,7 +116,7 @@ def test_a_service_with_a_dot_is_named_as_in_its_file(compose, shop):
     assert shop.take_events() == ["start a-db", "start a-web", "stop a-db"]
 
 
-def test_a_service_with_too_long_a_name_is_named_as_in_its_file(compose, shop):
+def test_commands_accept_a_service_name_that_is_too_long_as_the_file_spells_it(compose, shop):
     name = "worker-" * 8 + "one"
     shop.write(f"services: {{{name}: {{image: 'db:17'}}}}")
     compose(f"up -d {name}")
@@ -132,7 +132,7 @@ def test_without_wait_a_service_need_not_become_healthy(compose, shop):
     compose("up --wait --wait-timeout 25", 9)
 
 
-def test_even_without_wait_a_service_must_start(compose, shop):
+def test_up_fails_if_a_service_cannot_start_even_without_the_wait_option(compose, shop):
     shop.write(
         "services: {web: {image: 'app:1', deploy: {placement: {constraints: [node.role==worker]}}}}"
     )

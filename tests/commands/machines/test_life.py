@@ -133,7 +133,7 @@ def test_a_replacement_inherits_role_and_labels_although_each_step_is_interrupte
     assert successor["Spec"]["Labels"] == {"zone": "c"}
 
 
-def test_a_wrong_replacement_changes_and_copies_nothing(make_encrypted):
+def test_node_add_with_an_invalid_replace_option_changes_and_copies_nothing(make_encrypted):
     cluster, logins = make_encrypted(workers=2, spare=1)
     cluster.machines["n3"].hostname = "n2"
     restart_daemon(cluster, "n3")
@@ -177,7 +177,9 @@ def test_a_node_of_another_cluster_is_neither_added_nor_uninstalled(make_encrypt
     assert logins.steps == []
 
 
-def test_a_lost_node_is_not_replaced_by_one_that_carries_no_traffic(make_encrypted, traffic_check):
+def test_a_lost_node_is_not_removed_if_its_replacement_fails_the_traffic_check(
+    make_encrypted, traffic_check
+):
     cluster, logins = make_encrypted(workers=2, spare=1)
     take_down(cluster, "n3")
     traffic_check.side_effect = ChecksFailed("no answer")

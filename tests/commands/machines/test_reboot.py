@@ -256,7 +256,9 @@ def test_a_site_whose_name_points_to_the_node_is_named_in_the_plan_and_after_the
     assert "the reboot of n2 interrupts a.example.com" in result.err
 
 
-def test_load_balancers_get_their_notice_before_a_reboot_and_after_it(make_logins):
+def test_a_reboot_gives_load_balancers_time_to_react_after_the_drain_and_after_the_return(
+    make_logins,
+):
     cluster, logins = make_logins(workers=1)
     serve_site(cluster, "192.0.2.11", "192.0.2.12")
     cluster.ok("update", "--http-notice=20s")

@@ -75,7 +75,9 @@ def test_a_second_run_goes_on_only_with_the_cluster_of_the_first(disaster, clust
     assert "restored from another backup" in disaster.refusal()
 
 
-def test_a_second_run_from_a_place_goes_on_unless_it_names_another_state(disaster, cluster):
+def test_a_repeated_restore_continues_the_recovery_unless_it_names_another_backup(
+    disaster, cluster
+):
     cluster.ok("backup", "enable", *FROM_PLACE.split())
     *_, ident = cluster.world.volumes.state_restic.snapshots
     cluster.machines["n1"].power_off()
@@ -96,7 +98,9 @@ def test_a_complete_recovery_reminds_the_user_to_change_dns_and_to_renew_clients
     assert "swarmlet client renew" in result.err
 
 
-def test_a_rehearsal_advises_to_move_nothing_and_does_not_become_a_real_cluster(disaster, cluster):
+def test_a_rehearsal_gives_no_dns_advice_and_cannot_be_continued_as_a_real_recovery(
+    disaster, cluster
+):
     create_site(cluster, "shop.test", replicas=1)
     disaster.save()
     result = disaster.restore(f"{FROM_FILE} --rehearse")

@@ -92,7 +92,7 @@ def test_a_drained_node_gets_no_test_task_but_clients_still_connect_through_it(c
     assert clients.visited == {"n1 n2", "n2 n2"}
 
 
-def test_a_lost_connection_is_named_with_what_the_doctor_finds(clients):
+def test_a_failed_connection_is_reported_with_the_findings_of_network_doctor(clients):
     clients.lost = {"n1 n2"}
     clients.cluster.machines["n2"].host.drift.append("the map entries differs")
     result = clients.check("n1", "n2")
@@ -133,7 +133,9 @@ def test_traffic_that_cannot_be_checked_gets_a_warning_and_is_not_reported_as_wo
 @pytest.mark.parametrize(
     ("image", "reason"), [("unstartable:1", "no such file"), ("far.test/app:1", "it needed over")]
 )
-def test_a_task_that_does_not_start_is_removed_and_fails_only_a_broken_node(clients, image, reason):
+def test_a_test_task_that_does_not_start_fails_the_check_only_if_its_node_is_broken(
+    clients, image, reason
+):
     cluster = clients.cluster
     cluster.add_images("unstartable:1")
     cluster.world.registry.delays["far.test"] = 1000

@@ -182,7 +182,7 @@ def test_moved_tag_updates_services_only_with_resolve_image_always(
     assert bool(lookups(result)) == moves
 
 
-def test_a_fixed_tag_that_cannot_be_checked_keeps_its_digest_and_is_named_last(
+def test_a_fixed_tag_that_cannot_be_looked_up_keeps_its_digest_and_the_last_line_says_so(
     cluster, registry, deployed
 ):
     registry.failures[SERVER] = RATE_LIMIT

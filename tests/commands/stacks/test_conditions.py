@@ -59,7 +59,7 @@ def test_a_service_starts_when_its_condition_holds(shop, up, condition, db, erro
 
 
 @pytest.mark.parametrize("db", ["unhealthy", "failing", "ending"])
-def test_a_dependency_counts_as_started_whatever_has_become_of_it_since(shop, db):
+def test_a_dependency_counts_as_started_even_if_it_has_failed_or_ended_since(shop, db):
     """The slow pull of another dependency keeps web waiting until db has failed or ended."""
     shop.cluster.world.registry.push("reg.test/db:1")
     shop.cluster.world.registry.delays["reg.test"] = 7

@@ -232,7 +232,9 @@ def test_with_older_managers_a_service_that_goes_just_before_its_pruning_is_no_e
 
 
 @pytest.mark.parametrize(("image", "is_refused"), [("app:2", True), ("serves:2", False)])
-def test_a_renamed_service_never_writes_beside_its_old_self(shop, image, is_refused):
+def test_a_renamed_service_starts_on_its_volume_only_after_the_old_one_is_removed(
+    shop, image, is_refused
+):
     text = "{services: {%s: {image: '%s', volumes: ['data:%s']}}, volumes: {data: }}"
     shop.deploy(text % ("db", "app:1", "/d"))
     renamed = text % ("pg", image, "/d/")

@@ -61,7 +61,7 @@ def test_a_wrong_name_does_not_hide_the_warning_of_a_removal(shop):
 
 
 @pytest.mark.parametrize("line", ["service rm shop_admin shop_web", "stack rm --yes shop"])
-def test_removing_the_whole_site_opens_nothing(shop, line):
+def test_removing_a_whole_site_gives_no_warning_about_its_guards(shop, line):
     assert "guarded" not in run(shop, line)
 
 
@@ -80,7 +80,9 @@ def test_a_service_that_left_the_file_opens_its_path_only_if_pruned(shop, option
 
 
 @pytest.mark.parametrize(("route", "count"), [(ADMIN, 0), (OPEN_ADMIN, 1)])
-def test_a_path_that_moves_to_another_service_warns_only_without_its_guard(shop, route, count):
+def test_a_path_that_moves_to_another_service_gets_a_warning_only_if_it_loses_its_guard(
+    shop, route, count
+):
     write_file(shop, web={"http": SITE}, admin={}, panel={"http": route})
     assert run(shop, f"{DEPLOY} shop").count(OPENED) == count
 
@@ -112,7 +114,7 @@ def test_a_failed_update_names_the_policy_that_its_rollback_takes_back(shop):
 
 
 @pytest.mark.parametrize("flag", ["--http-trusted-proxies", "--http-proxy-protocol"])
-def test_a_change_of_the_proxies_in_front_names_the_routes_that_it_opens(shop, flag):
+def test_a_change_of_the_trusted_proxies_names_the_routes_whose_guards_it_weakens(shop, flag):
     assert "limits of a.test/admin\n" in run(shop, f"update {flag}=192.0.2.7,2001:db8::/32")
     assert "warning" not in run(shop, f"update {flag}=192.0.2.7")
     assert "may enter a.test/admin\n" in run(shop, f"update {flag}=")
@@ -153,7 +155,7 @@ def test_a_restart_says_that_a_route_keeps_its_earlier_passwords(shop):
     assert "its earlier swarmlet.http.password" in run(shop, "compose -p blog restart")
 
 
-def test_a_new_guard_names_the_nodes_that_cannot_learn_of_it(make_cluster):
+def test_a_new_guard_warns_of_down_nodes_whose_proxies_cannot_apply_it(make_cluster):
     shop = guarded_shop(make_cluster(workers=1))
     assert "are down" not in run(shop, "service update -d --http-allow ::1 shop_web")
     shop.cluster.machines["n2"].power_off()

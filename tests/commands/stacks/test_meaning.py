@@ -138,7 +138,7 @@ def test_a_node_names_the_paths_that_it_lacks(cluster, tmp_path):
 @pytest.mark.parametrize(
     "test", ["wget -qO- http://web:80/ || exit 1", "pg_isready -h web", "curl http://shop_web"]
 )
-def test_a_health_check_that_asks_its_own_service_is_refused_at_once(shop, test):
+def test_a_health_check_that_connects_to_its_own_services_name_is_refused_at_once(shop, test):
     refused = shop.deploy(WEB % f"healthcheck: {{test: '{test}'}}", status=8)
     assert "service shop_web can never become healthy" in refused.err
     assert shop.services() == []

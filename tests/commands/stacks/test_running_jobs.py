@@ -59,7 +59,9 @@ def count_runs(shop):
     [{}, {"volumes": ["./rows:/rows"]}, {"deploy": {"mode": "global"}}],
     ids=["plain", "with data", "global"],
 )
-def test_a_drain_leaves_a_migration_and_its_database_until_it_has_ended(make_cluster, db):
+def test_a_drain_moves_neither_a_migration_nor_its_database_until_the_migration_has_ended(
+    make_cluster, db
+):
     shop = migrating_on_n2(make_cluster, db=db)
     drain = shop.cluster.start("node", "drain", "--wait", "n2")
     shop.cluster.sleep(15)
@@ -119,7 +121,7 @@ def test_a_databases_volume_is_not_restored_under_its_migration(cluster):
     assert WAY_OUT in " ".join(restore.err.split())
 
 
-def test_a_database_does_not_go_back_to_another_nodes_data_under_its_migration(make_cluster):
+def test_a_forced_volume_move_is_refused_while_a_migration_runs_on_the_database(make_cluster):
     shop = migrating_on_n2(make_cluster, db={"volumes": ["./rows:/rows"]})
     volume = shop.run("volume ls -q").out.strip()
     shop.cluster.machines["n1"].engine.create_volume(volume, {})
@@ -145,7 +147,7 @@ def test_a_migration_waits_for_a_restore_of_its_database(cluster):
     cluster.until(lambda: count_runs(shop) == 1)
 
 
-def test_a_deployment_spares_the_database_that_a_job_reaches_through_a_pool(cluster):
+def test_a_databases_update_waits_for_a_job_that_depends_on_it_indirectly(cluster):
     shop = Shop(cluster)
     services = {
         "db": {"image": "app:1"},

@@ -72,7 +72,7 @@ def test_a_node_without_managers_waits_only_for_its_own_tasks(make_cluster):
     assert_app_follows_db(shop, "n2")
 
 
-def test_a_service_starts_in_the_end_without_a_database_that_is_lost(make_cluster, monkeypatch):
+def test_a_service_stops_waiting_for_a_lost_database_after_a_time_limit(make_cluster, monkeypatch):
     monkeypatch.setattr("swarmlet.agent.tasks.start_gate.LONGEST_WAIT", 15)
     cluster = make_cluster(workers=1)
     shop = deployed(cluster, stack(on("n1"), **on("n2")))

@@ -74,7 +74,7 @@ def test_an_atomic_rollback_warns_that_a_routes_allow_list_stays(shop):
 
 
 @pytest.mark.parametrize("is_older", [False, True])
-def test_a_kept_guard_is_known_by_its_field_or_by_an_older_managers_text(
+def test_a_failed_deployment_reports_a_guard_that_stays_also_with_an_older_manager(
     shop, monkeypatch, is_older
 ):
     real_request = rollback.request

@@ -120,7 +120,7 @@ def test_a_folder_that_a_service_may_write_is_data_and_is_not_fetched(machine, m
     assert "photo" not in {call.args[0].name for call in blocks.call_args_list}
 
 
-def test_a_writable_file_is_sent_later_only_if_it_is_unchanged_text(machine):
+def test_a_writable_file_is_treated_as_data_unless_it_is_unchanged_text(machine):
     machine.write("nginx.conf")
     machine.write("rows.sqlite", b"SQLite\0")
     machine.write("acme.json").touch()

@@ -55,7 +55,9 @@ def imported(move):
     return move
 
 
-def test_a_compose_project_is_chosen_only_if_no_other_can_be_meant(move, docker, monkeypatch):
+def test_import_picks_a_compose_project_by_itself_only_if_it_is_the_only_choice(
+    move, docker, monkeypatch
+):
     monkeypatch.setattr(command, "_import_project", chosen := Mock())
     move.run()
     docker.containers["page1"] = details("page", labels={"project": "wiki"})
@@ -106,7 +108,9 @@ def test_undo_starts_the_containers_with_the_chosen_data_and_warns_if_another_im
         assert not record.containers
 
 
-def test_a_failed_last_copy_starts_only_the_services_that_ran(imported, cluster, monkeypatch):
+def test_an_undo_whose_final_copy_fails_restarts_only_the_services_that_were_running(
+    imported, cluster, monkeypatch
+):
     monkeypatch.setattr(project_ending, "copy_all", Mock(side_effect=CliError("the disk is full")))
     assert "error: the disk is full" in imported.run("--undo", 1)
     stopped = [s["Spec"]["Name"] for s in cluster.get("/services") if s.get("Stopped")]
@@ -133,7 +137,9 @@ def test_an_import_is_undone_if_a_service_fails_but_not_if_it_is_only_slow(
     assert old.read_text() == ("new" if goes_back else "old")
 
 
-def test_an_import_does_not_end_while_the_old_side_differs_from_its_record(imported, docker, old):
+def test_finish_and_undo_are_refused_if_the_old_containers_differ_from_the_imports_record(
+    imported, docker, old
+):
     docker.post("/containers/db1/start")
     assert "shop-db-1 runs again" in imported.refused("--finish")
 

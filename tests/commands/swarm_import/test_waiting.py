@@ -78,7 +78,7 @@ def test_slow_services_stay_in_the_cluster_and_a_second_run_completes(
     assert move.done() == {"db", "web"}
 
 
-def test_services_stay_if_the_timeout_is_too_short_to_watch_them_run(move):
+def test_an_import_is_not_undone_if_its_timeout_was_too_short_to_watch_the_services(move):
     move.docker.add("db")
     assert "too short" in move.run("--timeout 1s", 9)
     assert (move.services(), move.docker.running()) == (["db"], [])

@@ -185,7 +185,7 @@ def test_df_adds_the_free_space_and_the_largest_owners_beside_its_table(cluster,
     ]
 
 
-def test_df_keeps_its_table_beside_nodes_of_other_releases(cluster):
+def test_df_prints_its_usual_table_although_other_nodes_run_other_releases(cluster):
     table = cluster.ok("system", "df").out
     cluster.script("GET /swarmlet/disks/owners", (404, {"message": "page not found"}))
     done = cluster.ok("system", "df")
@@ -216,7 +216,7 @@ def test_verbose_df_says_how_to_free_each_kind_and_does_not_wait_for_engines(clu
     assert 0 < int(re.search(r"n2 state (\d+)", rows)[1]) < MIB
 
 
-def test_verbose_df_says_what_it_does_not_know(cluster, cli, monkeypatch):
+def test_verbose_df_marks_incomplete_sizes_and_names_silent_nodes(cluster, cli, monkeypatch):
     monkeypatch.setattr(disk_meter, "COUNT_TIMEOUT", 0)
     host = cluster.machines["n1"].host
     host.disk_space = replace(host.disk_space, inodes=1000, free_inodes=3)

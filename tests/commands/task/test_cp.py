@@ -128,7 +128,7 @@ def test_a_missing_source_is_named_as_it_was_typed(cluster, there, here):
     assert "there is no file or folder web:/www/*.html" in done.err
 
 
-def test_files_in_memory_are_refused_as_the_engine_would_miss_them(cluster, here):
+def test_cp_refuses_paths_on_a_tmpfs_which_the_engine_cannot_reach(cluster, here):
     start_with_files(cluster, "--mount type=tmpfs,dst=/srv")
     uploads = ("old web:/srv", "old web:/link", "dir/. web:/srv")
     for words in (*uploads, "web:/srv/file dir", "web:srv dir", "web:/dev/shm/a dir"):

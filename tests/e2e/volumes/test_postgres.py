@@ -241,7 +241,7 @@ def test_commits_stop_waiting_for_a_copy_once_the_label_or_the_service_is_remove
 # --- with backups ---------------------------------------------------------------------------------
 
 
-def test_a_restore_reaches_any_second_also_one_before_an_earlier_restore(db):
+def test_a_database_is_restored_to_any_second_even_one_before_an_earlier_restore(db):
     with_backups(db)
     db.sql("create database shop", "insert into t values (1)")
     first = db.moment()

@@ -19,7 +19,7 @@ async def test_a_manager_whose_clock_is_a_year_behind_keeps_its_certificate(worl
 
 
 @story()
-async def test_the_only_node_follows_its_slow_clock_and_renews_after_the_correction(world, n1):
+async def test_a_single_node_renews_its_certificate_when_its_slow_clock_is_corrected(world, n1):
     def has_valid_certificate():
         begin, end = ca.validity(n1.membership.identity.cert)
         return begin < world.true_time() < end

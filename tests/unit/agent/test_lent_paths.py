@@ -8,7 +8,9 @@ from swarmlet.model.one_offs import LentPath
 
 
 @pytest.mark.parametrize(("volume", "mode"), [("a" * 64, 0o777), ("shop_data", 0o700), ("", 0o700)])
-async def test_only_an_anonymous_volume_is_opened_to_all_users(tmp_path, volume, mode):
+async def test_a_lent_folder_is_made_writable_for_all_users_only_in_an_anonymous_volume(
+    tmp_path, volume, mode
+):
     tmp_path.chmod(0o700)
     engine = mock.AsyncMock()
     mount = {"Name": volume, "Source": str(tmp_path), "Destination": "/backup"}

@@ -288,7 +288,7 @@ def test_the_clients_of_a_command_share_one_ssh_until_the_command_ends(lab, ssh,
     assert len(ssh.read_text().splitlines()) == 2
 
 
-def test_the_first_request_uses_the_connection_that_was_begun(lab, ssh, tmp_path):
+def test_the_first_request_reuses_the_ssh_connection_that_was_opened_in_advance(lab, ssh, tmp_path):
     with closing(App(SshAddress("lab-1", path=tmp_path / "lab.sock"))) as app:
         app.begin_connecting()
         with mock.patch("subprocess.Popen", side_effect=AssertionError("a second ssh")):

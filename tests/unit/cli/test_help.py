@@ -24,7 +24,7 @@ def test_every_command_shows_an_example(path):
 @pytest.mark.parametrize(
     "noun", ["exec", "run", "cp", "forward", "stats", "service", "task", "job"]
 )
-def test_the_examples_call_services_as_a_stack_does(noun):
+def test_the_examples_in_the_help_use_full_service_names_with_their_stack(noun):
     helps = [CliRunner().invoke(cli, [*p, "--help"]).output for p in paths() if p[0] == noun]
     lines = [line for text in helps for line in text.partition("Example:")[2].splitlines()]
     short_name = re.compile(r"(?<!--name)(?<!-h)[ =](web|db|backup)\b")

@@ -92,7 +92,9 @@ def test_status_warns_that_a_0_3_manager_reports_fewer_kinds_of_problems(api, cl
         ({"Reason": DIFFERS_IN_0_4, "NodeCause": ""}, "problems"),
     ],
 )
-def test_doctor_knows_a_differing_state_by_its_cause_or_the_text_of_0_4(api, cli, fields, check):
+def test_doctor_recognizes_a_diverged_manager_by_its_cause_or_by_the_text_of_0_4(
+    api, cli, fields, check
+):
     api.on("GET /swarmlet/host", {})
     listing(api, entry("manager-unreachable", "m2", "title", Advice="do this", **fields))
     shown = json.loads(cli("doctor", "--only=state", "--only=problems", "--format=json").out)

@@ -175,7 +175,7 @@ def needed(world, names, pulled):
     return needs.needed_in_engine(world.store, uses, names, pulled)
 
 
-def test_an_engine_keeps_an_old_version_only_if_it_may_be_the_last_copy(world):
+def test_an_engine_keeps_an_old_image_only_if_it_cannot_be_pulled_again(world):
     for number in range(1, 9):
         deploy(world, f"app:{number}")
     names = [f"app:{number}" for number in range(10)]

@@ -94,7 +94,7 @@ def test_a_volume_on_a_server_is_replaced_by_an_empty_one(mount):
         bind("/runs"),
     ],
 )
-def test_a_mount_of_the_machines_own_files_stays(mount):
+def test_a_rehearsal_keeps_a_mount_of_the_machines_local_files(mount):
     assert assignment(running(mounts=(mount,))).spec.container.mounts == (mount,)
 
 

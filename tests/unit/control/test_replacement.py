@@ -91,7 +91,7 @@ def waiting(world):
 
 @pytest.mark.parametrize("replicas", [1, None], ids=["replicated", "global"])
 @pytest.mark.parametrize("needs", NEEDS.values(), ids=NEEDS)
-def test_a_rejected_successor_leaves_the_old_task_and_its_version(needs, replicas):
+def test_the_old_task_and_its_version_stay_when_the_successor_is_rejected(needs, replicas):
     world = cluster(replicas=replicas, **needs)
     (old,) = serving(world)
     world.update(a_service(replicas=replicas, image=TYPO, **needs))
@@ -204,7 +204,7 @@ def test_with_a_replica_limit_per_node_each_successor_is_placed_on_its_predecess
     assert [task.node_id for task in held(world)] == [task.node_id for task in serving(world)]
 
 
-def test_a_restart_does_not_take_the_place_of_a_task_whose_successor_fits_nowhere():
+def test_a_crashed_task_restarts_on_its_own_node_while_the_new_version_fits_nowhere():
     options = {"replicas": 2} | NEEDS["place"]
     world = cluster(2, **options)
     first, second = serving(world)
@@ -345,7 +345,7 @@ def test_a_successor_is_prepared_where_the_volume_of_a_plugin_is_attached():
         (TaskState.FAILED, {"cause": TaskCause.EXIT_CODE}, NEW),
     ],
 )
-def test_the_old_version_returns_to_its_data_only_if_the_new_one_had_no_process(
+def test_the_old_version_restarts_on_its_volume_only_if_the_new_one_never_had_a_process(
     end, details, image
 ):
     world = cluster(service=with_volume(a_service(replicas=1)))

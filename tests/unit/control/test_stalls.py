@@ -151,7 +151,7 @@ def test_an_update_starts_no_task_beside_one_that_may_still_run(update_is_first,
     assert [task.spec.container.image for task in started_in_slot(world, first)] == ["app:2"]
 
 
-def test_a_successor_is_waited_for_although_its_predecessor_is_still_lost():
+def test_a_replacement_whose_own_node_stalls_is_not_replaced_at_once_either():
     world, first = start()
     world.node_state(first.node_id, NodeState.DOWN)
     world.run()

@@ -150,7 +150,7 @@ def test_an_older_format_stores_no_stop(world):
     assert fsm.apply(world.store, decode(data), world.store.index + 1) == [STALE]
 
 
-def test_a_start_gives_new_attempts_to_a_slot_that_has_given_up(world):
+def test_starting_a_stopped_service_revives_a_slot_that_had_used_up_its_restarts(world):
     create(world, a_service(replicas=1, restart=NEVER))
     world.report(world.running()[0].id, TaskState.FAILED)
     stop(world)
@@ -357,7 +357,7 @@ def test_a_stopped_service_that_had_failed_does_not_hold_up_a_restore():
     assert world.wanted() == []
 
 
-def test_replicas_return_to_their_slots_and_nodes_without_a_policy():
+def test_stopped_replicas_return_to_their_slots_and_nodes_even_without_a_volume_policy():
     world = VolumeWorld()
     service = with_volumes("web", "data{{.Task.Slot}}", replicas=3)
     create(world, service)

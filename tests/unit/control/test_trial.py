@@ -196,7 +196,9 @@ def test_a_new_replica_that_cannot_start_does_not_fail_the_version(world):
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-def test_a_task_that_stops_serving_in_its_first_minute_gets_its_time_to_serve(world, recovers):
+def test_a_task_that_stops_serving_in_its_first_minute_is_rolled_back_unless_it_recovers(
+    world, recovers
+):
     release(world, update=ROLLS_BACK)
     (task,) = world.running(WEB)
     world.report(task.id, TaskState.RUNNING, unready="it does not listen")
@@ -294,7 +296,7 @@ def test_a_sidecar_on_trial_is_not_rolled_back_with_a_later_update_of_its_main_s
 
 
 @pytest.mark.parametrize("image", ["bad", "log:1"])
-def test_a_sidecar_that_is_added_in_sleep_wakes_its_service_for_a_trial(world, image):
+def test_adding_a_sidecar_wakes_a_sleeping_service_so_that_the_sidecar_is_tested(world, image):
     sleeper = web(replicas=0, labels={"swarmlet.scale.min": "0"}, ports=PORTS)
     world.deploy(sleeper)
     world.send(sleeper, log(image), atomic=True)

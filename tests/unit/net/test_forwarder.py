@@ -649,7 +649,9 @@ async def test_rules_that_the_kernel_accepts_but_does_not_keep_are_found_and_rep
     assert faults(rig.forwarder) == {}
 
 
-async def test_a_difference_is_a_fault_only_while_it_keeps_returning(host, autojump_clock):
+async def test_a_changed_kernel_setting_is_a_fault_only_while_it_returns_after_each_repair(
+    host, autojump_clock
+):
     async def disturb() -> list[Fault]:
         host.kernel.set_sysctl("net/ipv4/conf/swl0/send_redirects", "1")
         await trio.sleep(30)

@@ -31,7 +31,7 @@ async def problems(manager):
 
 
 @scenario("Manager", "Manager")
-async def test_a_new_leader_saves_the_secret_that_the_lost_one_has_not(n1, n2):
+async def test_a_new_leader_backs_up_a_secret_that_the_lost_leader_had_not_saved_yet(n1, n2):
     body = {"Place": PLACE, "Secret": SECRET}
     assert (await n2.call("POST", f"{PATH}/enable", body)).ok
     await trio.sleep(6 * SETTLED)

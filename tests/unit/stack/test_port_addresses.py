@@ -89,7 +89,9 @@ def test_an_address_label_in_the_file_applies_to_the_ports_without_an_address():
         ),
     ],
 )
-def test_a_port_that_would_be_open_at_other_addresses_is_refused(ports, reason):
+def test_a_port_is_refused_if_it_cannot_be_limited_to_the_addresses_that_the_file_gives(
+    ports, reason
+):
     with pytest.raises(StackError) as caught:
         stack_of(_stack(ports))
     [problem] = caught.value.problems

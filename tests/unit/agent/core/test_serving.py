@@ -155,7 +155,7 @@ def test_a_check_that_alternately_fails_and_times_out_does_not_change_the_report
     assert verdicts == {Serving((80,), "it hangs", timed_out=True)}
 
 
-def test_a_new_cause_is_reported_once_even_if_the_reason_stays():
+def test_a_new_cause_is_reported_once_even_if_the_text_of_the_reason_is_the_same():
     assignment = replace(task(), state=TaskState.RUNNING)
     status = replace(RUNNING, unready="slow", cause=TaskCause.UNREADY)
     hung = Serving((80,), "slow", timed_out=True)
@@ -248,7 +248,7 @@ def test_an_unhealthy_task_runs_on_and_serves_once_it_is_healthy(before, state):
     assert (status.state, status.unready, status.cause) == (TaskState.RUNNING, "", None)
 
 
-def test_the_end_of_an_unhealthy_task_is_judged_like_any_other():
+def test_with_optional_readiness_an_unhealthy_tasks_exit_is_treated_like_any_other_exit():
     observed = ObservedTask(container=replace(UNHEALTHY, state="exited"), status=RUNNING)
     assert next_step(OPTIONAL, observed, 2).status.state is TaskState.COMPLETE
     assert next_step(OPTIONAL, replace(observed, host_ended=True), 2).action is TaskAction.START

@@ -100,7 +100,7 @@ def test_a_host_that_was_frozen_and_lost_its_replies_blames_nobody():
     assert not any(network.rounds(20, 2))
 
 
-def test_a_node_that_answers_only_by_tcp_is_left_alone_for_a_minute():
+def test_a_node_that_answers_only_by_tcp_is_not_pinged_for_a_minute():
     network = near(2)
     network.dead = {2}
     network.play(2)

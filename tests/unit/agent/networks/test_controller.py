@@ -812,7 +812,7 @@ async def test_a_network_check_ignores_transient_differences(fake, directory, au
         assert (await node.networking.check()).differences == ("route gone",)
 
 
-async def test_a_dns_server_is_a_fault_only_if_it_is_not_back_in_a_moment(
+async def test_a_stopped_dns_server_is_reported_only_if_it_does_not_restart_at_once(
     fake, directory, monkeypatch
 ):
     monkeypatch.setattr(networks_diagnostics, "CHECK_INTERVAL", 0)
@@ -840,7 +840,7 @@ async def test_a_process_that_never_answers_is_a_fault(autojump_clock):
     assert "does not answer" in await networks_diagnostics.lasting_problem(trio.sleep_forever)
 
 
-async def test_a_task_that_waits_for_refused_rules_is_told_their_error(
+async def test_waiting_for_the_network_fails_with_the_error_of_the_refused_nftables_rules(
     fake, directory, monkeypatch
 ):
     monkeypatch.setattr("swarmlet.agent.networks.controller.READY_WITHIN", 0.01)

@@ -96,7 +96,7 @@ def test_the_files_of_a_sent_database_are_never_mixed_with_those_that_a_task_has
     assert files_in(volume) == before
 
 
-def test_a_database_that_no_program_has_written_to_changes_with_its_journal(volume):
+def test_an_untouched_database_is_replaced_together_with_its_journal(volume):
     longest = "x" * 255
     for files in ({"a.db": "1", "a.db-wal": "1", longest: "1"}, {"a.db": "2", "a.db-wal": "2"}, {}):
         assert not place(volume, files)
@@ -126,7 +126,7 @@ def test_a_conflict_ends_when_the_user_copies_the_new_file_in_and_later_versions
     assert files_in(volume) == {"a": "3"}
 
 
-def test_files_and_folders_take_each_others_place_unless_a_folder_has_data(volume):
+def test_a_file_can_replace_a_folder_and_the_reverse_unless_the_folder_has_data(volume):
     place(volume, {"a": "1", "b": {"x": "1"}, "c": {"x": "1"}})
     change(volume / "c/own")
     assert place(volume, {"a": {"x": "2"}, "b": "2", "c": "2"}) == ["c"]
@@ -152,7 +152,7 @@ def test_a_new_mode_or_owner_is_applied_but_not_to_a_folder_with_data(volume):
     assert [details(volume / name)[0] for name in ("data", "empty")] == [501, 2000]
 
 
-def test_a_fresh_volume_gets_its_owner_also_if_a_subpath_came_first(volume):
+def test_a_new_volume_gets_its_owner_even_if_a_subpath_was_created_in_it_first(volume):
     placing.make_subpath(volume, "a/b", None)
     place(volume, {}, owner=Owner(33))
     assert details(volume) == (33, 0o750)
@@ -177,7 +177,7 @@ def test_a_rollback_brings_the_old_files_back_but_an_old_task_that_restarts_does
     assert files_in(volume) == old
 
 
-def test_an_old_task_does_not_take_back_a_new_mode(volume):
+def test_an_old_task_that_restarts_does_not_undo_a_files_new_mode(volume):
     place(volume, {"run": "1"}, by="worker.1")
     place(volume, {"run": "1"}, by="web.1", in_use=True, mode=0o755)
     place(volume, {"run": "1"}, by="worker.1", in_use=True)
@@ -234,7 +234,7 @@ def test_a_folder_with_the_most_files_allowed_can_be_placed_by_many_replicas(vol
     assert files_in(volume) == files
 
 
-def test_links_that_a_container_has_made_lead_no_write_out_of_the_volume(volume, tmp_path):
+def test_placing_never_follows_a_containers_links_out_of_the_volume(volume, tmp_path):
     outside = tmp_path / "outside"
     (outside / "a").write_text("1")
     place(volume, {"a": "1", "folder": {"a": "1"}, "old": {"a": "1"}})

@@ -120,7 +120,7 @@ async def test_a_deploy_only_client_cannot_run_one_offs(api, ids):
     assert (reply.status, "may only deploy" in reply.message) == (403, True)
 
 
-async def test_the_node_checks_a_deployers_volumes_and_gets_the_login_only_for_its_registry(
+async def test_a_deployers_one_off_is_confined_to_its_stack_and_gets_no_login_for_another_registry(
     api, backend, ids, offered
 ):
     service = backend.store.service(ids["shop_web"])
@@ -186,7 +186,7 @@ async def test_the_refusal_of_a_one_off_says_that_a_node_or_manager_is_too_old(a
     assert backend.store.attached_containers() == []
 
 
-async def test_only_a_one_off_with_lent_paths_goes_by_a_method_that_older_nodes_refuse(
+async def test_only_a_one_off_with_lent_paths_uses_the_rpc_method_that_older_nodes_lack(
     api, ids, offered
 ):
     for body in ({}, {"LentPaths": [{"Target": "/backup"}]}):

@@ -555,7 +555,9 @@ async def test_a_node_gets_the_clusters_key_for_a_deployer_who_never_sees_it(sho
 
 
 @pytest.mark.parametrize("place", ["/place/x/../volumes", "/place/cluster", "/place"])
-async def test_the_clusters_key_goes_to_no_other_place_that_a_deployer_names(shop, asked, place):
+async def test_the_clusters_backup_password_is_not_used_for_another_place_that_a_deployer_names(
+    shop, asked, place
+):
     add_group(shop, "shop_data")
     await shop.refused("GET", f"/swarmlet/volumes/shop_data/backups?repository={place}")
     assert asked == []

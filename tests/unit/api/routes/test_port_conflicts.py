@@ -144,7 +144,7 @@ async def test_the_address_of_one_port_is_refused_while_a_manager_is_older(api, 
     assert not list(backend.store.services())
 
 
-async def test_a_private_port_cannot_become_public_by_getting_another_number(api):
+async def test_an_address_label_for_a_port_that_the_service_does_not_publish_is_refused(api):
     body = spec(port(8081), **{ADDRESS.name: "8080=127.0.0.1"})
     reply = await ask(api, "POST", "/services/create", body)
     assert "the service does not publish port 8080" in reply.message

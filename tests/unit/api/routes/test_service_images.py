@@ -138,7 +138,7 @@ async def test_an_image_tag_is_pinned_to_a_known_digest_with_a_warning_if_the_re
 
 
 @pytest.mark.parametrize("tag", ["latest", "1"])
-async def test_a_tag_that_dockers_client_could_not_resolve_is_not_taken_for_unchanged(
+async def test_an_update_with_an_unresolved_tag_is_refused_or_warns_that_it_keeps_the_old_digest(
     api, backend, registry, tag
 ):
     name = f"reg.example/app:{tag}"

@@ -20,7 +20,7 @@ class Host:
         self.check = Mock()
 
 
-def test_only_nodes_without_a_manager_are_survivors(cli):
+def test_only_nodes_whose_cluster_has_lost_its_managers_count_as_survivors(cli):
     """``x`` and ``y`` are what an interrupted run has made."""
     alone, oldest = Host("b", "old", fails="membership"), Host("c", "old", version="0.1.0")
     hosts = [Host("x", "new", is_manager=True), Host("y", "new"), Host("z"), alone, oldest]
@@ -35,7 +35,9 @@ def test_only_nodes_without_a_manager_are_survivors(cli):
         (Host("a", "old", fails="quorum", is_manager=True), False, "--force-new-cluster"),
     ],
 )
-def test_a_node_of_a_cluster_that_may_go_on_is_refused(cli, host, is_rehearsal, advice):
+def test_a_restore_refuses_a_machine_whose_cluster_may_still_be_working(
+    cli, host, is_rehearsal, advice
+):
     with pytest.raises(CliError) as refusal:
         survivors.find(cli.app(), [Host("x"), host], is_rehearsal=is_rehearsal)
     assert advice in refusal.value.advice

@@ -40,7 +40,7 @@ def test_a_mounted_link_is_followed_and_a_missing_path_is_an_empty_folder(tmp_pa
     assert read_archive(packed(tmp_path / "missing")) == [ArchiveEntry((), EntryKind.FOLDER, 0o755)]
 
 
-def test_a_version_depends_on_modes_and_owners_but_not_on_times_or_on_who_deploys(
+def test_an_archives_version_depends_on_modes_and_owners_but_not_on_times_or_the_deployer(
     tmp_path, monkeypatch
 ):
     (tmp_path / "a").touch(0o600)

@@ -57,7 +57,7 @@ def test_a_missing_leader_does_not_count_as_planned_work_if_all_managers_answer(
     assert not leaderless.is_planned(world.store, problem_of(world, voters), voters, world.now)
 
 
-def test_the_leader_learns_of_the_problem_once_and_without_a_second_message(world):
+def test_a_leaderless_problem_is_stored_once_and_is_not_notified_a_second_time(world):
     world.ok(leaderless.hand_over(world.store, problem_of(world)))
     assert (len(world.store.reported_problems), len(world.store.outbox)) == (1, 0)
     assert leaderless.hand_over(world.store, problem_of(world)) is None

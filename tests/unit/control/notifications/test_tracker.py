@@ -216,7 +216,7 @@ def test_the_long_wait_for_the_end_of_a_returned_problem_outlasts_leaders(world)
     assert messages == [[], [], [], [], [], [UP]]
 
 
-def test_short_returns_of_a_problem_do_not_put_off_the_message_about_its_end(world):
+def test_brief_recurrences_of_a_problem_do_not_delay_the_message_that_it_is_resolved(world):
     for state in (NodeState.DOWN, NodeState.READY, NodeState.DOWN):
         world.node_state("a", state)
         world.watch(200)

@@ -47,7 +47,7 @@ def test_a_fault_that_only_a_newer_node_knows_is_listed(world):
     assert (problem.title, problem.advice) == ("host-a {is} odd", "ask host-a")
 
 
-def test_a_task_that_waits_for_refused_rules_follows_from_that_fault(world):
+def test_refused_network_rules_are_listed_as_the_cause_of_a_task_that_waits_for_them(world):
     world.service(a_service(image="slow:1", replicas=1, placement=ON_A))
     world.run()
     world.report(waiting(world).id, TaskState.PREPARING, err="the network is not ready")

@@ -255,7 +255,7 @@ def test_a_volume_is_at_risk_while_its_service_is_scaled_to_zero_but_not_after_i
     assert "volume data" not in str(risks(world))
 
 
-def test_a_volume_without_a_backup_is_named_before_one_that_would_lose_only_writes():
+def test_the_disk_risk_names_volumes_without_a_backup_before_those_that_have_one():
     world = cluster()
     world.secrets(a_secret())
     deploy(world, service("db", "a", **HOURLY))
@@ -326,7 +326,7 @@ def test_a_service_that_follows_a_managed_volume_is_not_named_but_a_global_one_i
     assert risks(world)["unmanaged-data"].title.endswith("data of name-agent")
 
 
-def test_an_upgraded_cluster_is_led_to_the_default_policy_and_is_not_called_safe_without_it():
+def test_an_upgraded_cluster_is_advised_the_default_policy_and_keeps_a_risk_if_it_declines():
     world, _ = with_database("none")
     found = risks(world)
     assert found["empty-volume"].title == "name-db can start on another node with an empty volume"

@@ -245,7 +245,7 @@ def test_a_volume_that_was_added_after_the_backup_does_not_start_empty_beside_th
     assert "volume files is not back" in chore
 
 
-def test_the_backup_of_an_earlier_volume_with_the_name_is_not_taken():
+def test_a_recovery_does_not_restore_the_backup_of_an_earlier_volume_with_the_same_name():
     world = backed_up()
     world.ok(commands.DeleteService(id="db"))
     world.rest()
@@ -299,7 +299,7 @@ def test_a_volume_whose_new_place_has_no_backup_yet_comes_from_the_clusters():
 # --- failures, and the day after ------------------------------------------------------------------
 
 
-def test_a_failing_restore_tries_other_nodes_then_waits_for_the_next_run():
+def test_a_failing_restore_tries_other_nodes_and_then_waits_for_the_user_to_try_again():
     world = backed_up()
     world.failing.add(OperationKind.RESTORE)
     world.recover()

@@ -83,7 +83,7 @@ def test_a_survivor_keeps_the_writes_since_the_last_backup(new):
     assert list(lines) == ["volume data: keeps the data that is on host-n1"]
 
 
-def test_a_volume_without_a_backup_or_a_stamp_stays_with_its_survivor():
+def test_a_volume_without_a_backup_or_a_stamp_is_used_on_the_survivor_that_was_its_primary():
     world = Outlived()
     world.ok(operations.write(replace(world.group(), stamp=0)))
     world.save_state()
@@ -236,7 +236,7 @@ UNMANAGED = {
         ("n2", [], "stays stopped"),
     ],
 )
-def test_unmanaged_data_counts_if_its_service_can_run_only_on_its_survivor(
+def test_a_service_with_unmanaged_data_starts_only_if_it_must_run_on_the_survivor_with_it(
     service, kept, new, chore
 ):
     world = Outlived(service, policy="none")

@@ -117,7 +117,7 @@ def test_a_rollback_of_a_release_restores_the_main_service_and_its_sidecar(world
     assert tuple(world.images()[name] for name in ("shop_web", "shop_log")) == OLD
 
 
-def test_a_client_that_rolls_back_a_sidecar_has_time_to_write_the_main_service_itself(world):
+def test_after_a_sidecars_rollback_the_leader_waits_a_while_before_rolling_back_its_main(world):
     world.deploy(log(), web(labels=IN_STEPS))
     world.write(log("log:2"))
     world.write(web("web:2", labels=IN_STEPS))

@@ -204,7 +204,7 @@ def test_nothing_expires_while_a_repository_is_damaged(world):
     assert saved(world)[-1].backup.keep == 0
 
 
-def test_a_check_without_a_verdict_is_a_problem_keeps_the_damage_and_is_repeated(world):
+def test_a_check_that_cannot_finish_is_a_problem_keeps_the_known_damage_and_is_repeated(world):
     world.damage = lost("old")
     check_now(world)
     world.failing = {Kind.CHECK}
@@ -216,7 +216,7 @@ def test_a_check_without_a_verdict_is_a_problem_keeps_the_damage_and_is_repeated
     assert "no result" not in reasons(world)[0]
 
 
-def test_only_the_damage_that_a_user_has_seen_is_forgotten(world):
+def test_forget_damaged_removes_only_the_backups_that_were_already_reported_as_damaged(world):
     world.damage = lost("old")
     check_now(world)
     world.damage = lost("newer")
@@ -302,7 +302,7 @@ def test_a_failed_verification_is_noted_in_the_repository_and_a_pass_takes_that_
     assert (world.orders[-1].refuted, world.orders[-1].verified) == ((), (latest,))
 
 
-def test_a_backup_that_failed_after_a_pass_keeps_its_mark_when_the_next_one_fails(world):
+def test_a_backup_that_passed_and_then_failed_verification_is_not_marked_as_verified_again(world):
     ask(world, Kind.BACKUP)
     first = world.group().backups[0].backup_id
     ask(world, Kind.VERIFY, backup_id=first)
@@ -355,7 +355,7 @@ def test_a_user_can_cancel_the_pending_backup_of_a_volume(world):
     assert len(saved(world)) == 1
 
 
-def test_a_backup_of_everything_reaches_a_node_that_was_down_and_the_state_does_not_wait(world):
+def test_a_full_backup_saves_the_state_at_once_and_a_down_nodes_volume_when_it_returns(world):
     node_id = world.group().primary
     world.node_state(node_id, NodeState.DOWN)
     back_up_all(world)

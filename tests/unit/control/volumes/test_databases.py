@@ -84,7 +84,7 @@ def lost_writes(world):
     return [problem.headline for problem in listed if problem.kind is ProblemKind.WRITES_LOST]
 
 
-def test_no_copy_pauses_a_database_whose_data_is_not_found_yet():
+def test_no_copy_is_made_before_the_node_has_reported_the_databases_data_folder():
     world = deployed()
     assert not world.group().copies
     report(world)
@@ -220,7 +220,7 @@ def test_automatic_failover_needs_managers_that_keep_a_majority_if_either_node_i
     assert has_referee(world.store, "n1", "n2") == expected
 
 
-def test_the_copy_avoids_the_only_manager():
+def test_a_databases_copy_is_not_placed_on_the_only_manager():
     world = protected(managers=("n2",))
     assert (copy(world).node_id, copy(world).may_take_over) == ("n3", True)
 

@@ -165,7 +165,7 @@ def test_a_drain_takes_the_data_along_and_the_spec_stays_as_it_was():
     assert warnings(world, "db") == ""
 
 
-def test_a_service_waits_for_its_lost_node_and_names_the_ways_out():
+def test_a_service_waits_for_its_lost_node_and_the_problem_lists_the_remedies():
     world, home = with_database()
     lose(world, home)
     assert nodes_of(world, "db") == []
@@ -205,7 +205,7 @@ def test_a_service_starts_empty_after_its_node_was_removed_only_if_a_user_says_s
     assert world.group().by_default
 
 
-def test_a_new_constraint_takes_the_data_along():
+def test_a_new_constraint_moves_the_volume_together_with_its_service():
     world, home = with_database()
     there = other_than(home)
     deploy(world, service("db", on=there))
@@ -541,7 +541,7 @@ def test_a_job_runs_beside_the_volume_of_a_service():
     assert {task.node_id for task in world.store.tasks_of_service("dump")} == {home}
 
 
-def test_a_label_that_leaves_a_node_does_not_part_a_service_from_its_data():
+def test_a_service_does_not_start_without_its_data_when_a_node_label_moves_elsewhere():
     world = cluster()
 
     def label(node_id, **labels):
@@ -571,7 +571,7 @@ def test_replicas_that_need_several_nodes_spread_while_the_database_stays_with_t
 
 
 @pytest.mark.parametrize("replicas", [3, None], ids=["three", "global"])
-def test_a_service_starts_beside_tasks_that_have_spread_and_stops_none(replicas):
+def test_a_new_service_does_not_stop_replicas_that_use_its_volume_on_several_nodes(replicas):
     world = cluster()
     deploy(world, service("web", replicas=replicas))
     before = {task.id for task in world.running("web")}
@@ -611,7 +611,7 @@ def test_a_volume_that_is_only_read_may_be_on_every_node():
     assert world.group("certs") is None
 
 
-def test_settings_for_a_service_that_ran_apart_make_a_user_choose_the_data():
+def test_a_policy_for_a_service_with_its_own_copy_of_a_volume_makes_a_user_choose_the_data():
     world = cluster()
     deploy(world, service("db", on="n1"))
     deploy(world, service("web", on="n2"))

@@ -64,7 +64,7 @@ def sent_as_new(world):
     return {name for name, since in request.new_since.items() if since}
 
 
-def test_the_problem_lasts_through_later_backups_and_names_both_ways():
+def test_an_empty_start_beside_old_backups_stays_a_problem_and_names_both_remedies():
     world = started_empty()
     wait(world, 86_400)
     (problem,) = result_of(find_problems(world.store, world.now))
@@ -119,7 +119,7 @@ def test_the_problem_stays_when_the_service_gets_a_second_volume():
     assert "volume data is new" in problems(world)
 
 
-def test_a_volume_that_a_user_has_removed_is_new_again():
+def test_a_volume_that_a_user_has_removed_counts_as_new_when_it_is_created_again():
     world = backed_up()
     ask_restore(world)
     world.ok(*user_requests.forget(world.store, "data", world.new_id))

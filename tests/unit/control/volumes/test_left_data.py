@@ -203,7 +203,7 @@ def test_each_replica_keeps_its_own_volume(source):
     assert nodes_by_slot(world) == first
 
 
-def test_a_replica_that_had_to_join_another_returns_to_its_data():
+def test_a_replica_that_was_drained_onto_anothers_node_returns_to_its_data_at_an_update():
     world = VolumeWorld()
     world.service(database(replicas=3))
     world.rest()
@@ -224,7 +224,7 @@ def test_a_rebalance_moves_no_task_away_from_its_data():
     assert (plan.moves, plan.skipped) == ([], {"db": "its data is local"})
 
 
-def test_the_history_names_the_node_while_a_manager_is_older():
+def test_with_an_older_manager_a_task_finds_its_data_from_the_history_of_its_slot():
     world = VolumeWorld()
     world.store.format = world.store.effective_format = formats.V0_4
     world.do = lambda *commands: [world.ok_in_format(formats.V0_4, *commands)] * len(commands)
@@ -280,7 +280,7 @@ def test_what_a_successor_wrote_during_an_outage_is_listed_when_the_first_task_i
     assert (nodes_by_slot(world), left_on(world)) == ({1: "n1"}, [successor.node_id])
 
 
-def test_a_task_from_before_the_upgrade_counts_when_its_node_is_lost():
+def test_data_of_a_task_from_before_the_upgrade_is_reported_as_left_when_its_node_is_lost():
     world = crowded(database())
     world.store.volume_uses.rows.clear()
     world.node_state("n1", NodeState.DOWN)
@@ -375,7 +375,7 @@ def test_the_clusters_setting_restarts_nothing_and_hides_no_data_that_was_left(f
     assert (world.group().primary, left_on(world)) == (task.node_id, [first])
 
 
-def test_replicas_that_spread_under_the_default_return_to_their_data_and_list_what_they_leave():
+def test_scaled_up_replicas_return_to_the_first_data_and_a_drain_reports_it_as_left_behind():
     world, first = with_database()
     for replicas in (0, 2):
         deploy(world, service("db", replicas=replicas))

@@ -150,7 +150,7 @@ def test_no_failover_while_a_users_restore_fetches_its_backup():
     assert (world.group().primary, world.group().operation) == ("n1", None)
 
 
-def test_a_copy_on_a_down_node_is_replaced_only_when_it_has_missed_a_round():
+def test_a_copy_on_a_down_node_is_replaced_only_after_it_has_missed_a_refresh():
     world = deployed(**COPIES)
     lose(world, "n2")
     assert [copy.node_id for copy in world.group().copies] == ["n2"]

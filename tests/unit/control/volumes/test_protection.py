@@ -177,7 +177,7 @@ def test_restoring_a_set_aside_volume_also_restores_the_volumes_set_aside_with_i
         user_requests.sources_for(group, "data", "old", LISTED)
 
 
-def test_volumes_that_a_backup_of_other_volumes_once_created_are_restored_together():
+def test_volumes_that_were_restored_under_new_names_are_still_their_own_sources():
     listed = {
         name: replace(LISTED[name], labels={RESTORED_LABEL: f"other-{name}"})
         for name in ("data", "wal")

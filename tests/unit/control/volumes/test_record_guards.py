@@ -49,7 +49,7 @@ def test_no_copy_has_all_writes_after_a_restore():
     assert not protection.has_all_writes(after(install(Kind.RESTORE, "n1"), idle), copy)
 
 
-def test_a_volume_that_a_restore_left_alone_need_not_have_the_new_stamp():
+def test_a_restore_of_only_some_volumes_of_a_group_records_no_stamp():
     restore = install(Kind.RESTORE, "n1")
     assert after(restore, stamp=30).stamp == 30
     assert after(restore, replace(GROUP, names=("data", "wal")), stamp=30).stamp == 0

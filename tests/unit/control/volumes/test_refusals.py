@@ -77,7 +77,7 @@ def test_a_failed_restore_stays_in_the_problem_of_a_lost_node():
         (Kind.VERIFY, {"repository": "/typo"}, False),
     ],
 )
-def test_a_failed_request_is_a_problem_only_with_the_settings_of_the_service(
+def test_a_failed_request_is_a_problem_only_if_it_used_the_services_own_backup_settings(
     kind, changes, is_problem
 ):
     world = backed_up()

@@ -202,7 +202,7 @@ async def test_a_check_reports_the_lost_admin_key_of_the_volumes_and_enable_adds
     assert await Repository(location, SECRET, cluster.root).open(create=False)
 
 
-async def test_a_refused_try_changes_nothing_and_the_next_has_the_same_generated_password(cluster):
+async def test_a_refused_enable_changes_nothing_and_retries_generate_the_same_password(cluster):
     cluster.node_errors["m1"] = "no such folder"
     with pytest.raises(FailedPrecondition, match=r"cannot use .* no such folder"):
         await cluster.enable(b"")
@@ -287,7 +287,9 @@ async def test_a_password_that_release_0_5_has_stored_keeps_its_exact_value(clus
     assert (await cluster.enable(b"")).password == "a$b 'c' #d"
 
 
-async def test_a_file_whose_comment_has_joined_the_password_still_enables_its_place(cluster):
+async def test_a_password_that_an_older_release_read_with_its_comment_still_opens_its_place(
+    cluster,
+):
     earlier = b"RESTIC_PASSWORD=words # mine\n"
     await cluster.enable(earlier)
     await cluster.rig.proposer.propose(SetClusterBackups(settings=None))

@@ -154,7 +154,7 @@ async def test_each_kind_of_data_is_counted_once_under_its_owner(machine):
     assert sum(sizes) == disk.space.size - disk.space.free
 
 
-async def test_owners_are_on_their_own_disks_and_no_file_server_is_read(machine):
+async def test_data_is_counted_on_the_disk_that_holds_it_and_no_file_server_is_read(machine):
     database = fill(machine.root / "mnt/db/table", 3).parent
     machine.mount(database, "8:16", "xfs /dev/sdb")
     (machine.root / "link").symlink_to(database)

@@ -151,7 +151,9 @@ async def test_an_image_that_was_loaded_is_not_replaced_by_a_registrys(node):
     assert (node.engine.tags, node.engine.pulls) == ({TAG: 7}, 0)
 
 
-async def test_a_persons_tag_stays_after_the_cluster_has_moved_it(node):
+async def test_a_tag_that_a_person_pulled_is_kept_after_the_cluster_has_pulled_a_newer_image_for_it(
+    node,
+):
     await node.engine.pull(TAG)
     node.engine.latest = 2
     await node.release(TAG)

@@ -181,7 +181,9 @@ async def start_empty(node):
 
 
 @needs("restic")
-async def test_the_backups_of_a_new_volume_are_not_restored_on_a_guess_until_it_is_accepted(node):
+async def test_a_restore_needs_a_backup_id_until_the_user_accepts_the_new_volume_over_the_old_one(
+    node,
+):
     earlier = await start_empty(node)
     for _ in range(2):
         reply = await node.back_up(pause=False, keep=1)

@@ -172,7 +172,9 @@ async def test_a_lost_piece_whose_log_the_database_no_longer_has_calls_for_a_bac
     assert rig.shipper.unreached_backup == rig.first.id
 
 
-async def test_a_database_whose_backups_another_has_taken_over_saves_no_log(rig, monkeypatch):
+async def test_a_database_saves_no_log_once_another_database_has_taken_over_its_backups(
+    rig, monkeypatch
+):
     await rig.shipper.ship_now()
     own_order = rig.order
     await rig.back_up(series="recovered")
@@ -251,7 +253,7 @@ async def test_a_database_that_is_behind_its_saved_log_adds_nothing_to_it(rig, t
     assert (await rig.unpacked(rig.first, tmp_path / "work"))[segment_name(3)] == segment(3)
 
 
-async def test_older_files_are_noticed_also_within_the_segment_that_was_saved_last(rig):
+async def test_a_database_that_was_set_back_is_detected_even_within_the_last_saved_segment(rig):
     rig.write(3, pages=4)
     await rig.shipper.ship_now()
     rig.write(3, pages=6)

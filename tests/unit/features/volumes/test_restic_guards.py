@@ -189,7 +189,7 @@ async def test_a_restore_takes_its_own_volumes_latest_backup_from_a_shared_repos
     assert [entry.id for entry in listed] == restored == ["own"]
 
 
-async def test_a_backup_after_a_failed_part_of_its_command_expires_nothing(node, program):
+async def test_a_backup_whose_command_partly_failed_lets_no_older_backup_expire(node, program):
     program.snapshots = {"old": "volume:data"}
     last = BackupRecord(repository="/restic", repository_id="repository", backup_id="old")
     node.engine.wait_exit_code = mock.AsyncMock(side_effect=[0, 113])  # the probe, the command

@@ -436,7 +436,7 @@ async def test_a_restore_from_a_volume_needs_exactly_one_source(cluster):
         ("n3", {ASIDE_LABEL: "data"}, False, False),
     ],
 )
-async def test_new_data_for_one_volume_does_not_take_a_service_from_its_other_volumes(
+async def test_a_restore_of_one_volume_is_refused_if_it_would_leave_the_groups_others_behind(
     cluster, holder, labels, is_primary_lost, is_refused
 ):
     change_group(cluster.world, names=("data", "rows"))
@@ -469,7 +469,9 @@ async def test_a_restore_under_another_name_needs_a_valid_unused_name(
     assert message in reply.message
 
 
-async def test_a_volume_is_not_taken_for_the_only_one_while_a_node_is_silent(cluster, monkeypatch):
+async def test_volume_rm_needs_a_node_while_a_silent_node_may_have_a_volume_of_that_name(
+    cluster, monkeypatch
+):
     await cluster.create("logs", "n2", "n3")
     list_volumes = VolumeClient._list
 

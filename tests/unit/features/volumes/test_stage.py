@@ -79,7 +79,9 @@ async def test_a_mirror_of_a_snapshot_has_its_files_as_they_were_and_copies_newe
     assert await files.in_own_thread(copy.count_placeholders) == 1
 
 
-async def test_the_last_update_writes_only_what_differs_and_also_new_holes(copy):
+async def test_the_final_update_writes_only_the_changed_blocks_including_those_that_became_holes(
+    copy,
+):
     size = 16 * stage._BLOCK
     (large := copy.source / "large").write_bytes(b"x" * size)
     await update(copy)

@@ -117,7 +117,7 @@ def test_a_line_that_cannot_be_used_is_named_by_its_number(line, reason):
 
 
 @given(TEXTS)
-def test_every_password_of_an_earlier_release_is_still_tried(text):
+def test_a_password_is_also_tried_in_the_way_that_earlier_releases_read_it(text):
     data = f"RESTIC_PASSWORD={text}\r\n".encode()
     today = parse_backup_secret(data, "/b")["RESTIC_PASSWORD"]
     assert earlier_password(data) == ("" if today == text else text)

@@ -77,7 +77,7 @@ def daily_pieces(days):
     return [piece(day, day + 1, day * DAY + 2, backup_id=str(day)) for day in range(1, days + 1)]
 
 
-def test_the_log_expires_with_the_backup_before_it():
+def test_pieces_of_the_log_expire_together_with_the_backup_that_they_follow():
     kept = [base(day, day * DAY, str(day)) for day in (3, 19, 20)]
     pieces = daily_pieces(20)
     expired = log_pieces.expired(kept, pieces, 40 * DAY)

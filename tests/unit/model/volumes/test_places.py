@@ -103,7 +103,7 @@ def test_an_address_copied_from_another_tool_is_refused_with_the_form_that_resti
     "place",
     ["s3://minio/prod", "s3:https://s3.test", f"{PROD}?x=1", f"{PROD}//a", "/mnt/b ", "//mnt/b"],
 )
-def test_a_flawed_place_that_a_release_could_use_keeps_its_spelling(place):
+def test_a_flawed_place_that_an_earlier_release_could_use_is_accepted_unchanged(place):
     assert flaw_of(place)
     assert parse_place(place) == place
 

@@ -63,5 +63,5 @@ DROPS = NftSet((NftType.INTERFACE,), {"swl0": "drop"}, NftType.VERDICT)
     ],
     ids=str,
 )
-def test_a_text_rule_or_a_map_to_drop_leaves_the_whole_transaction_to_libnftables(command):
+def test_a_transaction_with_a_command_that_we_cannot_encode_is_left_to_libnftables(command):
     assert encode_transaction([FLUSH, command]) is None

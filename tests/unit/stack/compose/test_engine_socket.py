@@ -46,7 +46,7 @@ def test_a_service_is_not_tied_to_a_node_without_a_socket_watcher_or_if_it_opts_
     assert not is_gathered(project(tmp_path, proxy, web), "web")
 
 
-def test_a_service_with_a_place_of_its_own_is_left_there_with_a_warning(tmp_path):
+def test_a_service_with_its_own_constraints_is_not_tied_to_the_proxy_and_gets_a_warning(tmp_path):
     result = project(tmp_path, web=ON_MANAGER)
     assert not is_gathered(result, "web")
     assert any("proxy will not see web" in warning for warning in result.warnings)

@@ -26,7 +26,7 @@ def test_a_service_in_the_hosts_network_and_its_client_share_a_managed_volume(tm
 
 
 @pytest.mark.parametrize("deploy", ["{mode: global}", "{placement: {constraints: [node.id==a]}}"])
-def test_the_users_placement_is_left_alone(tmp_path, deploy):
+def test_services_with_their_own_placement_are_not_tied_to_one_node(tmp_path, deploy):
     assert _gathered(rewritten(tmp_path, FILE % f"deploy: {deploy}")) == []
 
 

@@ -152,7 +152,7 @@ def test_a_forgotten_file_is_sent_once_it_exists(tmp_path):
     assert [pack["path"][-5:] for pack in sent(second, "web").values()] == ["a.yml", "b.yml"]
 
 
-def test_a_fresh_checkout_changes_nothing_for_the_files_that_it_lacks(tmp_path):
+def test_services_keep_the_files_that_a_fresh_checkout_lacks(tmp_path):
     text = compose(web=["./key:/key:ro", "./app.yml:/app.yml", "./certs:/certs", "./data:/data"])
     write(tmp_path, "laptop/key", "laptop/app.yml", "laptop/certs/a.pem", "ci/certs/.gitignore")
     first = rewritten(tmp_path / "laptop", text)
@@ -203,7 +203,7 @@ def test_the_files_that_a_checkout_would_take_away_are_named_once(tmp_path, mode
     assert rewritten(tmp_path / "ci", text, **after(second)).warnings == []
 
 
-def test_files_of_a_data_folder_inside_a_sent_one_are_never_missed(tmp_path):
+def test_removed_files_of_a_data_folder_inside_a_sent_folder_cause_no_warning(tmp_path):
     write(tmp_path, "app/a")
     text = compose(web=["./app:/app"], db=["./app/db:/db"])
     first = rewritten(tmp_path, text)
@@ -257,7 +257,7 @@ def test_a_data_folder_is_not_sent_with_the_folder_that_contains_it(tmp_path):
     assert sent(result, "app")["/app"] == {"path": str(tmp_path), "without": ["pgdata/"]}
 
 
-def test_a_service_whose_profile_is_off_counts_only_where_it_shares_a_path(tmp_path):
+def test_a_service_of_an_inactive_profile_affects_only_the_paths_that_it_shares(tmp_path):
     text = compose(web=["./certs:/certs:ro"])
     text += "  bot: {image: app, profiles: [tools], volumes: [./certs:/certs, ./own:/own]}\n"
     result = rewritten(tmp_path, text)
@@ -272,7 +272,9 @@ def test_nothing_is_sent_into_a_volume_that_was_restored(tmp_path):
     assert sent(result, "db") == {}
 
 
-def test_a_folder_that_the_stack_wrote_to_without_the_option_stays_on_its_node(tmp_path):
+def test_a_folder_that_the_stack_wrote_to_before_as_compose_stays_a_bind_mount_on_its_node(
+    tmp_path,
+):
     mount = {"Type": "bind", "Source": "/opt/shop/data", "Target": "/data"}
     spec = msgspec.convert({"TaskTemplate": {"ContainerSpec": {"Mounts": [mount]}}}, ServiceSpec)
     text = compose(db=["./data:/data"])

@@ -52,7 +52,7 @@ def test_a_service_whose_completion_is_awaited_becomes_a_job_with_its_own_restar
     assert LATER not in labels
 
 
-def test_a_deployed_service_keeps_its_mode_whoever_awaits_it(tmp_path):
+def test_a_deployed_service_keeps_its_mode_whether_or_not_another_awaits_its_completion(tmp_path):
     job = ServiceSpec(mode=ServiceMode(replicated_job=ReplicatedJob()))
     assert init(tmp_path, "", deployed={"init": job})[0] == "ReplicatedJob"
     assert init(tmp_path, "", AWAITS, deployed={"init": ServiceSpec()})[0] == "Replicated"
@@ -78,5 +78,5 @@ def test_an_unhealthy_task_runs_on_unless_a_second_file_says_otherwise(tmp_path,
 
 
 @pytest.mark.parametrize("settings", ["5", "{ready: 5}"])
-def test_a_wrong_setting_is_not_overwritten(tmp_path, settings):
+def test_an_invalid_x_swarmlet_setting_is_refused_and_not_replaced_by_a_default(tmp_path, settings):
     assert refusals(tmp_path, f"services:\n  a: {{image: a, deploy: {{x-swarmlet: {settings}}}}}")

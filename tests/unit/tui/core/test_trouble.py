@@ -120,7 +120,7 @@ def test_a_long_error_of_an_action_is_shown_in_full(user):
     assert user.lines[-1].endswith("do this instead")
 
 
-def test_a_narrow_screen_shows_every_view_and_the_keys_that_lead_further(user):
+def test_a_narrow_screen_shows_all_tabs_and_the_hints_for_why_filter_command_and_help(user):
     assert all(tab in user.text for tab in ("0 Problems", "V Volumes", "J Jobs", "C Contexts"))
     assert all(hint in user.lines[-1] for hint in ("W why", "/ filter", ": cmd", "? help"))
 

@@ -27,7 +27,7 @@ def printing(log):
     return SimpleNamespace(image="other", run=mock.AsyncMock(return_value=LegoOutput(log, [])))
 
 
-async def test_no_image_is_run_if_the_installed_lego_serves_the_setting():
+async def test_no_image_is_run_if_the_installed_lego_supports_the_provider():
     image = printing("")
     assert await check([InstalledLego(), image], USABLE, wall_clock()) == LegoVerdict()
     assert not image.run.called

@@ -94,7 +94,9 @@ async def test_a_shutdown_waits_for_a_load_balancer_that_checked_before_a_reload
 
 
 @pytest.mark.parametrize("is_watched", [True, False])
-async def test_a_drained_node_keeps_connections_only_without_a_load_balancer(site, is_watched):
+async def test_a_drained_node_keeps_connections_alive_only_if_no_load_balancer_checks_it(
+    site, is_watched
+):
     site.set_peer("other", 2)
     await site.add_service("streams", site.route("h2.test", plain=False, http2="true"))
     await site.certify("h2.test")

@@ -59,7 +59,7 @@ def test_working_route_has_no_fault(world):
     assert route.certificate.state == "pending"
 
 
-def test_a_proxy_that_has_the_route_under_its_earlier_name_is_still_loading(world):
+def test_a_proxy_that_still_serves_a_routes_earlier_host_name_counts_as_loading(world):
     def with_name(host):
         status = replace(SERVING.status, urls={"web.0": (f"https://{host}",)}, certified=(SHOP,))
         return ProxyCheck(status=status)

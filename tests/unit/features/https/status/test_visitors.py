@@ -142,7 +142,7 @@ def test_a_rehearsal_does_not_advise_to_change_dns(world, monkeypatch):
 
 
 @pytest.mark.parametrize("has_server", [False, True])
-def test_a_name_may_point_to_an_excluded_node_that_runs_another_server(
+def test_a_name_that_points_to_a_node_without_the_proxy_is_fine_if_another_server_runs_there(
     world, has_server, monkeypatch
 ):
     monkeypatch.setattr(type(world.store), "cluster_labels", {NODES.name: "node.hostname==a"})
