@@ -10,10 +10,9 @@ from swarmlet.control.network_policies import records as network_policies
 from swarmlet.control.sidecars import admission as sidecars
 from swarmlet.control.sidecars.admission import Planned
 from swarmlet.errors import NotAllowed
-from swarmlet.model import host_access
+from swarmlet.model import capabilities, host_access
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 
@@ -44,7 +43,7 @@ def confine(
     """The spec as it is stored in the stack of a deployer."""
     if by_deployer:
         return verdict.confine(view, spec)
-    is_older = view.format < formats.V0_4  # such a manager reads all limits from the spec
+    is_older = not view.supports(capabilities.CONFINEMENT_RECORDS)
     return network_policies.keep_closed_host(view, spec, old) if is_older else spec
 
 

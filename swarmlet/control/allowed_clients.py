@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
+from swarmlet.model import capabilities
 from swarmlet.model.allowed_clients import ALLOW
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.state import formats
 from swarmlet.state.lookup import older_node_names
 from swarmlet.state.store import StoreView
 
@@ -15,7 +15,7 @@ def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warnings about older nodes, where a port is open to all clients despite the allow label."""
     if ALLOW.name not in spec.labels or not spec.ports:
         return
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.ALLOWED_CLIENTS):
         yield (
             f"{ALLOW.name}: a manager runs an older release, so the ports may be open to all "
             "clients on every node; upgrade swarmlet on all nodes"

@@ -6,13 +6,12 @@ from typing import Final
 
 from swarmlet.control import forwarding
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model import paths
+from swarmlet.model import capabilities, paths
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import PeerRecord
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.objects import NodeState, Service
 from swarmlet.model.tunnels import lane_ports
-from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 _MAX_LINES: Final = 5
@@ -111,7 +110,7 @@ def require_encryptable(view: StoreView, wanted: Encryption) -> None:
     """Raise FailedPrecondition if more overlay encryption would disconnect a node."""
     if wanted <= forwarding.cluster_encryption(view):
         return
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.ENCRYPTION):
         raise FailedPrecondition(
             "the cluster cannot encrypt all traffic: a manager runs an older release of swarmlet",
             advice="upgrade all nodes",

@@ -24,6 +24,7 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.control.placement.pinning import pin_reason
 from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.task_template import TaskTemplate
+from swarmlet.model import capabilities
 from swarmlet.model.objects import (
     Eviction,
     EvictionReason,
@@ -37,7 +38,7 @@ from swarmlet.model.reboots import turn_of
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volumes.labels import is_managed
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
-from swarmlet.state import formats, task_claims, volumes
+from swarmlet.state import task_claims, volumes
 from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.store import StoreView
 
@@ -157,7 +158,7 @@ def drains_gradually(view: StoreView, task: Task) -> bool:
         return False  # its successor gets the volumes only after it has stopped
     if task.node_id in view.down_nodes():
         return False  # it serves nobody, and waiting for its turn would prolong the outage
-    return view.format >= formats.V0_2  # older managers cannot store an eviction
+    return view.supports(capabilities.EVICTIONS)
 
 
 def _orphan_deadline(

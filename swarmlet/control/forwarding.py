@@ -14,6 +14,7 @@ from swarmlet.control.gaps import is_in_gap
 from swarmlet.control.host_shutdown import starts_successor_first
 from swarmlet.control.https.route_notes import passwords_of
 from swarmlet.control.network_policies.records import policy_record
+from swarmlet.model import capabilities
 from swarmlet.model.allowed_clients import allowed_ranges
 from swarmlet.model.autoscaling import is_load_balanced, is_switched_off, scaling_policy
 from swarmlet.model.basic_labels import LINKS, STICKY, WEIGHT
@@ -61,7 +62,6 @@ from swarmlet.model.serving import is_optional
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text, is_template
 from swarmlet.model.templates import BadTemplate, TemplateScope
-from swarmlet.state import formats
 from swarmlet.state.access import enforced_attachments
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
@@ -75,7 +75,7 @@ _REACH: Final = {NodeState.DOWN: Reachability.LOST, NodeState.DISCONNECTED: Reac
 
 def cluster_encryption(view: StoreView) -> Encryption:
     """The level of cluster-wide encryption; off while a manager runs an older version."""
-    if view.cluster is None or view.format < formats.V0_3:
+    if view.cluster is None or not view.supports(capabilities.ENCRYPTION):
         return Encryption.OFF
     return encryption_of(view.cluster.spec.labels)
 

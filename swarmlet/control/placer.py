@@ -14,10 +14,9 @@ from swarmlet.control.migrator import Migrator
 from swarmlet.control.placement import rebalancer
 from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.control.task_queue import TaskQueue
-from swarmlet.model import placement
+from swarmlet.model import capabilities, placement
 from swarmlet.model.specs import Labels
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import formats
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The dirty keys besides the IDs of services that have moves.
@@ -172,7 +171,7 @@ class _AutoRebalancer:
             and not self._plans_all
             and all(rebalancer.is_unsettled(view, s) for s in services)
         )
-        if must_wait or view.format < formats.V0_2:
+        if must_wait or not view.supports(capabilities.EVICTIONS):
             return None
         plan = rebalancer.RebalancePlan(view, services)
         return plan, plan.compute()

@@ -13,11 +13,12 @@ from contextlib import contextmanager
 
 from swarmlet.control import restart, updater
 from swarmlet.control.nodeset import NodeInfo, host_ports
+from swarmlet.model import capabilities
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.reboots import turn_of
 from swarmlet.model.specs import Mount
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import allocator, formats, ingress
+from swarmlet.state import allocator, ingress
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import is_held_for
 from swarmlet.state.volumes import must_stop_first
@@ -35,8 +36,7 @@ def starts_beside(view: StoreView, service: Service, old: Task) -> bool:
 
 def can_hold_successor(view: StoreView, service: Service, old: Task, now: Instant) -> bool:
     """Whether a successor can get a node before ``old`` stops. If not, it would wait for ever."""
-    if view.format < formats.V0_5:
-        # Older managers give a volume or a device to one task only.
+    if not view.supports(capabilities.SHARING_WITH_SUCCESSORS):
         if old.generic_resources or must_stop_first(view, service, old):
             return False
     networks = (attachment.network_id for attachment in allocator.task_attachments(service))

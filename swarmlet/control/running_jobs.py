@@ -6,9 +6,9 @@ Such a job is often a migration. If it were cut, it would run again on half chan
 from collections.abc import Iterator
 
 from swarmlet.control.task_template import is_sent_again
+from swarmlet.model import capabilities
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import ServiceSpec, stack_of
-from swarmlet.state import formats
 from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
@@ -43,7 +43,7 @@ def jobs_by_needed_service(view: StoreView) -> dict[str, str]:
 
 def runs_already(view: StoreView, job: Service, spec: ServiceSpec) -> bool:
     """Whether the run that a write of this spec asks for is under way, and must not begin anew."""
-    if view.format < formats.V0_3 or not is_deployed_job(view, job):
+    if not view.supports(capabilities.JOB_EDITS) or not is_deployed_job(view, job):
         return False
     if job.is_stopped:
         return False  # a rollback may have given it another spec than its tasks have

@@ -41,6 +41,7 @@ from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.sidecars import room
 from swarmlet.control.updater import is_unschedulable, scheduling_priority
 from swarmlet.control.volumes import left_data
+from swarmlet.model import capabilities
 from swarmlet.model.constraints import node_attribute
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.encryption import Encryption
@@ -58,7 +59,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.placement import DEFAULT_POLICY, PlacementPolicy
 from swarmlet.model.reboots import held_slots
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import formats, ingress, volumes
+from swarmlet.state import ingress, volumes
 from swarmlet.state.allocator import network_full_message
 from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.ipam import REST
@@ -142,7 +143,8 @@ def may_fit(view: StoreView, policies: PolicyIndex, task: Task, loads: Iterable[
 def may_preempt(view: StoreView, policies: PolicyIndex, service_id: str) -> bool:
     """Whether any service has a lower priority than this one, or this one is waking."""
     is_higher = policies.policy(service_id).priority > policies.lowest_priority
-    return (is_higher or sleepers.is_waking(view, service_id)) and view.format >= formats.V0_2
+    has_precedence = is_higher or sleepers.is_waking(view, service_id)
+    return has_precedence and view.supports(capabilities.EVICTIONS)
 
 
 def assigned_status(now: Instant) -> TaskStatus:
@@ -567,7 +569,7 @@ class _SchedulingPass:
             state=TaskState.PENDING, at=task.status.at, message=PENDING_MESSAGE, err=text
         )
         # An older format drops the cause, so the stored status would never be the same as this one.
-        if self._view.format >= formats.V0_5:
+        if self._view.supports(capabilities.CAUSES):
             spared_id = spared.id if spared else ""
             status = replace(status, cause=cause, lacks_room=lacks_room, spared_service=spared_id)
         if status != task.status:

@@ -8,6 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.evictions import slot_name
+from swarmlet.model import capabilities
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.https.older_options import unreadable_by_0_4
 from swarmlet.model.https.routes import changed_ports
@@ -24,7 +25,6 @@ from swarmlet.model.serving import (
 )
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND
-from swarmlet.state import formats
 from swarmlet.state.serving import MAX_COMPARED, serving_tasks
 from swarmlet.state.store import StoreView
 
@@ -60,8 +60,8 @@ def with_other_replicas(
         for other in others
     )
     rule = replace(rule, has_stand_in=has_stand_in)
-    # An older manager would send clients to a standby. A group has no use for a standby sidecar.
-    if view.format < formats.V0_5 or task.main_task:
+    # A group has no use for a standby sidecar.
+    if not view.supports(capabilities.STANDBYS) or task.main_task:
         return rule
 
     known = view.exclusive_ports.get(service.id, ())
@@ -120,7 +120,7 @@ def warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None = None)
         for node in view.nodes()
         if node.is_before_0_4 and node_matches(constraints, node)
     ]
-    if view.format < formats.V0_4:
+    if not view.supports(capabilities.READINESS):
         yield "the readiness check does not run: a manager runs an older release of swarmlet"
     elif older:
         yield f"the readiness check does not run on {name_some(older)}: upgrade swarmlet there"

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.control import restart
 from swarmlet.control.decision import is_far_ahead
+from swarmlet.model import capabilities
 from swarmlet.model.defaults import restart_policy, update_policy
 from swarmlet.model.objects import (
     Service,
@@ -27,7 +28,6 @@ from swarmlet.model.serving import rule_of
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import formats
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.store import StoreView
 
@@ -92,8 +92,7 @@ def gives_slot_back(service: Service, tasks: Iterable[Task]) -> bool:
 
 def begin(view: StoreView, service: Service, completed: UpdateStatus) -> UpdateStatus:
     """The status with which a service's update completes: on trial, if it gets one."""
-    # An older manager would take the fallback of a completed update for that of an open one.
-    if view.format < formats.V0_5 or not is_watched(service):
+    if not view.supports(capabilities.UPDATE_TRIALS) or not is_watched(service):
         return completed
     assert service.update_status is not None
     wait = UpdateWait(

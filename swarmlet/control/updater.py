@@ -25,7 +25,7 @@ from swarmlet.control.nodeset import load_of
 from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, is_same_version
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model import causes, older_texts, serving
+from swarmlet.model import capabilities, causes, older_texts, serving
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import (
@@ -54,7 +54,7 @@ from swarmlet.model.service_guards import loosened_guards
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import allocator, formats
+from swarmlet.state import allocator
 from swarmlet.state.commands import AnyCommand, PutService, Refusal, SetUpdateStatus
 from swarmlet.state.https.routes import needs_first_network, resolve_routes
 from swarmlet.state.sidecars import main_of
@@ -468,7 +468,7 @@ class UpdateStep:
         """The command that records what the update waits for; None if unchanged."""
         earlier_message = _without_waiting(self._status)
         wait = UpdateWait(cause=cause, subject=subject, earlier_message=earlier_message)
-        if self._view.format < formats.V0_5:
+        if not self._view.supports(capabilities.CAUSES):
             # Only the message is stored. If the wait could not be found in it again, each decision
             # would append it once more.
             message = older_texts.message_with_wait(earlier_message, subject)

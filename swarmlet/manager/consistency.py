@@ -15,11 +15,11 @@ from swarmlet.errors import SwarmletError
 from swarmlet.manager.membership import MembershipServer
 from swarmlet.manager.proposer import ManagerConnectionPool, Proposer
 from swarmlet.manager.replica import Replica
-from swarmlet.model import causes, older_texts
+from swarmlet.model import capabilities, causes, older_texts
 from swarmlet.model.objects import STATE_DIFFERS, NodeCause, NodeState
+from swarmlet.model.since import knows
 from swarmlet.rpc.calls import DigestRequest, DigestResponse, ResetStateRequest
 from swarmlet.runtime.polling import coarse_deadline
-from swarmlet.state import formats
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
 log = structlog.get_logger()
@@ -85,7 +85,11 @@ class ConsistencyChecker:
     async def _compare(self) -> None:
         voters = self._members.roles.voters()
         reads = self._reads()
-        others = {m for m in voters if m != self._own_id and reads.get(m, 0) >= formats.V0_2}
+        others = {
+            m
+            for m in voters
+            if m != self._own_id and knows(reads.get(m, 0), capabilities.STATE_COMPARISON)
+        }
         if not others or (self._replica.view.index, others) == self._compared:
             return
         await self._proposer.propose_checkpoint()
@@ -137,7 +141,7 @@ class ConsistencyChecker:
         if differs:
             log.error("manager-state-differs", node=member, hostname=node.hostname)
             message = STATE_DIFFERS
-            if self._replica.view.format < formats.V0_5:
+            if not self._replica.view.supports(capabilities.CAUSES):
                 # Only the message is stored. If it were not recognised, it would never be cleared.
                 message = older_texts.STATE_DIFFERS_MESSAGE
             status = replace(node.status, cause=NodeCause.STATE_DIFFERS, message=message)

@@ -25,6 +25,7 @@ from swarmlet.manager.proposer import Committer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.manager.usage import UsagePoller
+from swarmlet.model import capabilities
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT
 from swarmlet.model.objects import (
     Credentials,
@@ -34,6 +35,7 @@ from swarmlet.model.objects import (
     NodeState,
     NodeStatus,
 )
+from swarmlet.model.since import knows
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
@@ -312,9 +314,9 @@ class Dispatcher:
         self.ports[session.node_id] = hello.listen_port
         self.shutdowns[session.node_id] = hello.shutdown
         self.traffic.forget(session.node_id)
-        if hello.reads == formats.FIRST:
+        if not knows(hello.reads, capabilities.USAGE_REPORTS):
             self.traffic.sleep_blockers[session.node_id] = OLD_RELEASE
-        if hello.reads < formats.V0_3:  # it runs no proxy
+        if not knows(hello.reads, capabilities.HTTP_ROUTES):
             self._record_requests(session.node_id, RequestReport())
         host = self.hosts[session.node_id] = await self._host_of(session.node_id, hello, host)
         session.behind_nat = await self._is_behind_nat(session, host)
@@ -360,7 +362,11 @@ class Dispatcher:
         view = self._replica.view
         hello = session.hello
         node = view.node(session.node_id)
-        if node is None or hello.source in ("", session.host) or view.format < formats.V0_3:
+        if (
+            node is None
+            or hello.source in ("", session.host)
+            or not view.supports(capabilities.NODES_BEHIND_NAT)
+        ):
             return False
         has_own_path = hello.description.data_addr not in ("", hello.addr, hello.source)
         if has_own_path or roles.effective_role(node) is Role.MANAGER:
@@ -393,7 +399,7 @@ class Dispatcher:
             return
         warnings = "; ".join(self._clone_warnings.get(node_id, {}).values())
         status = NodeStatus(state=NodeState.READY, addr=host, since=self._now(), message=warnings)
-        if warnings and self._replica.view.format >= formats.V0_5:
+        if warnings and self._replica.view.supports(capabilities.CAUSES):
             status = replace(status, cause=NodeCause.COPIED)
         status = self._with_shutdown(status, session)
         same_status = replace(node.status, since=status.since) == status
@@ -406,7 +412,7 @@ class Dispatcher:
 
     def _with_shutdown(self, status: NodeStatus, session: DispatcherSession) -> NodeStatus:
         """A node's status with the shutdown that it has announced, if the managers can store it."""
-        if self._replica.view.format < formats.V0_5:
+        if not self._replica.view.supports(capabilities.HOST_SHUTDOWNS):
             return status
         return replace(status, shutdown=self.shutdowns[session.node_id])
 
@@ -566,7 +572,11 @@ class Dispatcher:
                     await session.ping(within=SEND_TIMEOUT)
                 await trio.sleep(self._heartbeat_period())
 
-        sessions = [s for s in self.sessions.values() if s.hello.reads == formats.FIRST]
+        sessions = [
+            s
+            for s in self.sessions.values()
+            if not knows(s.hello.reads, capabilities.HEARTBEAT_CHANGES)
+        ]
         async with trio.open_nursery() as nursery:
             for position, session in enumerate(sessions, start=1):
                 nursery.start_soon(poll, session, position / len(sessions))

@@ -22,15 +22,15 @@ from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, Rec
 from swarmlet.manager.core.start_orders import StartOrders
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.manager.session import DispatcherSession
-from swarmlet.model import defaults
+from swarmlet.model import capabilities, defaults
 from swarmlet.model.network_policies.labels import has_policy
 from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.model.serving import ServingRule, rule_of
+from swarmlet.model.since import knows
 from swarmlet.rpc.core.messages import SessionMessage
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_step, run_steps
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state import formats
 from swarmlet.state.serving import MAX_COMPARED
 from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import StoreView, full_change_set, task_batches
@@ -134,7 +134,7 @@ class Fanout:
             node_id,
             self._table,
             session.hello.digests,
-            compress=session.hello.reads > formats.FIRST,
+            compress=knows(session.hello.reads, capabilities.COMPRESSED_RECORDS),
         )
         self._disconnect(node_id)
         self._sessions[node_id] = session, sync

@@ -38,8 +38,9 @@ from swarmlet.manager.membership import MembershipServer, NodeProbe
 from swarmlet.manager.proposer import Committer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor
 from swarmlet.manager.replica import Replica
-from swarmlet.model import defaults, ids
+from swarmlet.model import capabilities, defaults, ids
 from swarmlet.model.objects import HostShutdown, Node, NodeCause, NodeState, NodeStatus
+from swarmlet.model.since import knows
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.runtime.clock import Instant, Rng, SteadyClock, WallClock
@@ -179,7 +180,7 @@ class Leader:
                 with suppress(SwarmletError):
                     await self._proposer.adopt_format(level)
                     log.info("format-raised", format=level)
-                    if level >= formats.V0_3:
+                    if knows(level, capabilities.NETWORK_DESCRIPTIONS):
                         self.dispatcher.renew_sessions()
             await trio.sleep(FORMAT_CHECK)
 

@@ -17,11 +17,10 @@ from swarmlet.consensus.core.replication import generation_of
 from swarmlet.consensus.interface import Consensus
 from swarmlet.errors import OlderLeader, RolledBack, SwarmletError
 from swarmlet.manager.replica import Replica
-from swarmlet.model import ids
+from swarmlet.model import capabilities, ids
 from swarmlet.model.lineage import Descent, Epoch, LeaderPosition, judge_descent
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime.clock import Rng, WallClock
-from swarmlet.state import formats
 from swarmlet.state.commands import BeginEpoch, encode
 
 log = structlog.get_logger()
@@ -76,7 +75,7 @@ class LineageGuard:
     async def begin_epoch(self, term: int, after: int) -> None:
         """Commit a random ID for this leadership if the log format allows. Raises SwarmletError."""
         view = self._replica.view
-        if view.format >= formats.V0_3:
+        if view.supports(capabilities.EPOCHS):
             command = BeginEpoch(epoch=Epoch(ids.new_id(self._rng), after))
             # Not forwarded: another leader has an epoch of its own.
             await self._member.propose(encode((command,), self._now(), view.format))
@@ -86,7 +85,7 @@ class LineageGuard:
     async def await_format(self) -> None:
         """Wait until the log format supports leadership IDs (epochs), then commit the first one."""
         with self._replica.watch() as watch, suppress(SwarmletError):  # the leadership is over
-            while self._replica.view.format < formats.V0_3:
+            while not self._replica.view.supports(capabilities.EPOCHS):
                 watch.take()
                 await watch.wait()
             if not self._replica.view.epochs:

@@ -32,8 +32,9 @@ from swarmlet.manager.lineage import LineageGuard
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.role_changes import ROLE_CHANGE_TIMEOUT, RoleChanger
-from swarmlet.model import defaults, encryption, ids
+from swarmlet.model import capabilities, defaults, encryption, ids
 from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeCause, NodeState, NodeStatus
+from swarmlet.model.since import knows
 from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.obs.audit_entry import AuditEntry, AuditResult
 from swarmlet.obs.audit_log import AuditLog, AuditSeries, to_datetime
@@ -70,7 +71,6 @@ from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security import ca, dates, tokens
-from swarmlet.state import formats
 from swarmlet.state.allocator import LAST_NUMBER
 from swarmlet.state.commands import (
     ChangeNodes,
@@ -198,13 +198,14 @@ class MembershipServer:
         role = await self._role_of(request.token)
         if role is Role.MANAGER:
             self.roles.require_log_format(request.reads)
-        if request.reads < formats.V0_3 and forwarding.cluster_encryption(self._replica.view):
+        encryption = forwarding.cluster_encryption(self._replica.view)
+        if encryption and not knows(request.reads, capabilities.ENCRYPTION):
             raise FailedPrecondition(
                 "the cluster encrypts all traffic between nodes, which the release of swarmlet on "
                 "this machine cannot do",
                 advice="upgrade swarmlet on this machine, and join again",
             )
-        if request.reads < formats.V0_5 and self._replica.view.is_rehearsal:
+        if not knows(request.reads, capabilities.REHEARSALS) and self._replica.view.is_rehearsal:
             raise FailedPrecondition(
                 "the cluster is a rehearsal, and the release of swarmlet on this machine cannot "
                 "keep its tasks from reaching outside",

@@ -23,11 +23,11 @@ from swarmlet.errors import (
 )
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
+from swarmlet.model import capabilities
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import CheckRoleRequest
 from swarmlet.runtime.clock import WallClock
-from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, ChangeNodes, NodeChange, PutNode, encode
 
 log = structlog.get_logger()
@@ -66,7 +66,7 @@ class RoleChanger:
 
     async def check(self, node_id: str, role: Role) -> None:
         """Refuse a role that a node cannot get now. Raises FailedPrecondition, or InvalidInput."""
-        if self._replica.view.format >= formats.V0_3:  # older leaders lack this call
+        if self._replica.view.supports(capabilities.ROLE_CHECKS):
             request = CheckRoleRequest(node_id=node_id, role=role)
             if await self._proposer.ask_leader(request, seconds=2 * ROLE_CHANGE_TIMEOUT):
                 return

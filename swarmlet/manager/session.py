@@ -16,8 +16,10 @@ from msgspec.structs import replace
 from swarmlet.manager.core import assignments
 from swarmlet.manager.core.assignments import PayloadSync
 from swarmlet.manager.core.forwarding_sync import ForwardingSync
+from swarmlet.model import capabilities
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import NodeDescription, Task, TaskState
+from swarmlet.model.since import knows
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.messages import (
     REPORT_WINDOW,
@@ -36,7 +38,6 @@ from swarmlet.rpc.core.messages import (
     Welcome,
 )
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 #: Changes that follow each other within this time (seconds) go out together (swarmkit: 100 ms).
@@ -181,7 +182,7 @@ class DispatcherSession:
 
     def take_position(self, *, orders: bool = False) -> list[PositionUpdate]:
         """Return the leader's log position if the agent lacks it, and mark it as sent."""
-        position = self._position() if self.hello.reads >= formats.V0_3 else None
+        position = self._position() if knows(self.hello.reads, capabilities.EPOCHS) else None
         if position is None or position is self._sent_position:
             return []
         self._sent_position = position

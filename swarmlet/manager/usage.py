@@ -10,12 +10,13 @@ import trio
 
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
+from swarmlet.model import capabilities
 from swarmlet.model.dashboard import TaskUsage
+from swarmlet.model.since import knows
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import UsageRequest, UsageResponse
 from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.pacing import RateLimiter, run_steps
-from swarmlet.state import formats
 
 # Timeout in seconds for an agent's response, which comes from memory.
 ANSWER_TIMEOUT: Final = 2.0
@@ -94,6 +95,10 @@ class UsagePoller:
         async with trio.open_nursery() as nursery:
             for node_id, request in requests.items():
                 session = self._sessions.get(node_id)
-                if session and session.welcomed and session.hello.reads > formats.FIRST:
+                if (
+                    session
+                    and session.welcomed
+                    and knows(session.hello.reads, capabilities.USAGE_REPORTS)
+                ):
                     await self._rate.wait()
                     nursery.start_soon(poll, session, request)

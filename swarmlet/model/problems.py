@@ -1,12 +1,13 @@
 """A present problem of the cluster, as lists and notifications show it."""
 
 import enum
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from swarmlet.model.node_faults import NodeFault
 from swarmlet.model.publish_addresses import OVERRIDE
+from swarmlet.model.since import SwarmletRelease
 from swarmlet.runtime.clock import SECOND, Instant
 
 #: How long an event is listed.
@@ -57,6 +58,11 @@ class ProblemKind(enum.StrEnum):
         """Whether such a problem happens at one moment, and so has no end."""
         return self in {self.SERVICE_ROLLBACK, self.STACK_ROLLBACK, self.WRITES_LOST}
 
+    @property
+    def since(self) -> SwarmletRelease:
+        """The first release with this kind. An earlier one cannot read a list that contains it."""
+        return _KINDS[self].since
+
     def id_for(self, key: str) -> str:
         """The ID of the problem of this kind for an object's name, or for a node's ID."""
         return f"{self}/{key}"
@@ -77,123 +83,151 @@ _WARNING, _DEGRADED, _OUTAGE = Severity
 _WHY: Final = "swarmlet service why {}"
 _DOCTOR: Final = "on {}: sudo swarmlet doctor"
 
-#: The usual severity, title and advice of each kind. ``{}`` stands for the object.
-KINDS_SINCE_0_6: Final = {
-    ProblemKind.WORK_UNFINISHED: (_DEGRADED, "work on {} is not finished", "swarmlet work ls"),
-}
-KINDS_SINCE_0_5: Final = {
-    ProblemKind.BACKUP_FAILING: (
-        _WARNING,
-        "the cluster's {} is not protected",
-        "swarmlet backup ls",
-    ),
-    ProblemKind.NETWORK_BROKEN: (_DEGRADED, "the network of node {} is broken", _DOCTOR),
-    ProblemKind.DAEMON_FAULT: (_WARNING, "a part of the daemon of node {} does not work", _DOCTOR),
-    ProblemKind.RECOVERY_UNFINISHED: (
-        _OUTAGE,
-        "{} has not come back from its backup",
-        "swarmlet volume ls",
-    ),
-    ProblemKind.DATA_LEFT_BEHIND: (
-        _DEGRADED,
-        "data of volume {} was left behind",
-        "swarmlet volume ls",
-    ),
-    ProblemKind.FILES_UNAPPLIED: (_WARNING, "{} runs without your version of a file", _WHY),
-}
-KINDS_SINCE_0_4: Final = {
-    ProblemKind.QUORUM_LOST: (
+
+class _Declared(NamedTuple):
+    """A kind's release, and its usual severity, title and advice. ``{}`` stands for the object."""
+
+    since: SwarmletRelease
+    severity: Severity
+    title: str
+    advice: str
+
+
+_KINDS: Final = {
+    ProblemKind.QUORUM_LOST: _Declared(
+        "0.4",
         _OUTAGE,
         "the cluster has lost its quorum",
         "only if lost for good, run on one manager: sudo swarmlet init --force-new-cluster",
     ),
-    ProblemKind.QUORUM_AT_RISK: (
+    ProblemKind.NODE_DOWN: _Declared("0.3", _DEGRADED, "node {} is down", _DOCTOR),
+    ProblemKind.MANAGER_UNREACHABLE: _Declared(
+        "0.3", _DEGRADED, "manager {} is unreachable", _DOCTOR
+    ),
+    ProblemKind.QUORUM_AT_RISK: _Declared(
+        "0.4",
         _WARNING,
         "one more lost manager costs the quorum",
         "if lost for good: swarmlet node add --replace NODE USER@HOST",
     ),
-    ProblemKind.RESTART_NEEDED: (
+    ProblemKind.DISK_FULL: _Declared(
+        "0.3", _WARNING, "node {} is short of disk space", "swarmlet system df {}"
+    ),
+    ProblemKind.NETWORK_BROKEN: _Declared(
+        "0.5", _DEGRADED, "the network of node {} is broken", _DOCTOR
+    ),
+    ProblemKind.DAEMON_FAULT: _Declared(
+        "0.5", _WARNING, "a part of the daemon of node {} does not work", _DOCTOR
+    ),
+    ProblemKind.RESTART_NEEDED: _Declared(
+        "0.4",
         _WARNING,
         "the daemon of node {} needs a restart",
         "on {}: sudo systemctl restart swarmletd",
     ),
-    ProblemKind.POLICY_UNENFORCED: (
+    ProblemKind.POLICY_UNENFORCED: _Declared(
+        "0.4",
         _WARNING,
         "node {} does not enforce network policies in full",
         "swarmlet network doctor",
     ),
-    ProblemKind.ROUTE_FAILING: (_DEGRADED, "{} answers with errors", "swarmlet service logs {}"),
-    ProblemKind.SERVICE_UNREACHABLE: (
-        _DEGRADED,
-        "some clients cannot reach {}",
-        "swarmlet network doctor",
+    ProblemKind.PROXY_FAILED: _Declared("0.3", _DEGRADED, "node {} serves no routes", _DOCTOR),
+    ProblemKind.RECOVERY_UNFINISHED: _Declared(
+        "0.5", _OUTAGE, "{} has not come back from its backup", "swarmlet volume ls"
     ),
-    ProblemKind.OUT_OF_MEMORY: (
-        _DEGRADED,
-        "processes of {} are killed for lack of memory",
-        "swarmlet service update --limit-memory SIZE {}",
+    ProblemKind.SERVICE_UNHEALTHY: _Declared(
+        "0.3", _DEGRADED, "service {} does not run as asked", _WHY
     ),
-    ProblemKind.LOG_UNLIMITED: (
-        _WARNING,
-        "the log of {} will fill its disk",
-        "swarmlet service update --log-driver json-file --log-opt max-size=10m {}",
+    ProblemKind.ROUTE_UNSERVED: _Declared(
+        "0.3", _OUTAGE, "a route of service {} is not served", _WHY
     ),
-    ProblemKind.PORT_TAKEN: (
+    ProblemKind.ROUTE_FAILING: _Declared(
+        "0.4", _DEGRADED, "{} answers with errors", "swarmlet service logs {}"
+    ),
+    ProblemKind.SERVICE_UNREACHABLE: _Declared(
+        "0.4", _DEGRADED, "some clients cannot reach {}", "swarmlet network doctor"
+    ),
+    ProblemKind.PORT_TAKEN: _Declared(
+        "0.4",
         _WARNING,
         "{} takes a port from a program of its host",
         f"if it should keep it: swarmlet service update --label-add {OVERRIDE.name}=true {{}}",
     ),
-    ProblemKind.WRITES_LOST: (
+    ProblemKind.OUT_OF_MEMORY: _Declared(
+        "0.4",
+        _DEGRADED,
+        "processes of {} are killed for lack of memory",
+        "swarmlet service update --limit-memory SIZE {}",
+    ),
+    ProblemKind.LOG_UNLIMITED: _Declared(
+        "0.4",
+        _WARNING,
+        "the log of {} will fill its disk",
+        "swarmlet service update --log-driver json-file --log-opt max-size=10m {}",
+    ),
+    ProblemKind.UPDATE_PAUSED: _Declared(
+        "0.3", _WARNING, "the update of service {} is paused", _WHY
+    ),
+    ProblemKind.WORK_UNFINISHED: _Declared(
+        "0.6", _DEGRADED, "work on {} is not finished", "swarmlet work ls"
+    ),
+    ProblemKind.WORK_WAITING: _Declared(
+        "0.4", _WARNING, "planned work on {} waits for its budget", _WHY
+    ),
+    ProblemKind.SERVICE_ROLLBACK: _Declared("0.3", _WARNING, "service {} was rolled back", _WHY),
+    ProblemKind.STACK_ROLLBACK: _Declared(
+        "0.3", _WARNING, "stack {} was rolled back", "swarmlet stack history {}"
+    ),
+    ProblemKind.JOB_FAILED: _Declared("0.3", _OUTAGE, "job {} does not succeed", _WHY),
+    ProblemKind.WRITES_LOST: _Declared(
+        "0.4",
         _WARNING,
         "volume {} has lost its latest writes",
         "if the old node returns, its data is kept; to find it and use it: swarmlet volume ls",
     ),
-    ProblemKind.VOLUME_DIFFERS: (
+    ProblemKind.DATA_LEFT_BEHIND: _Declared(
+        "0.5", _DEGRADED, "data of volume {} was left behind", "swarmlet volume ls"
+    ),
+    ProblemKind.BACKUP_FAILING: _Declared(
+        "0.5", _WARNING, "the cluster's {} is not protected", "swarmlet backup ls"
+    ),
+    ProblemKind.VOLUME_UNPROTECTED: _Declared(
+        "0.3", _WARNING, "volume {} is not protected", "swarmlet volume inspect {}"
+    ),
+    ProblemKind.VOLUME_DIFFERS: _Declared(
+        "0.4",
         _WARNING,
         "{} runs with another volume than it asks for",
         "rename the volume in the service, or delete it with its data: docker volume rm VOLUME",
     ),
-    ProblemKind.IMAGE_LOST: (
+    ProblemKind.FILES_UNAPPLIED: _Declared(
+        "0.5", _WARNING, "{} runs without your version of a file", _WHY
+    ),
+    ProblemKind.IMAGE_LOST: _Declared(
+        "0.4",
         _WARNING,
         "new tasks of {} may find no image",
         "push it again: swarmlet image push IMAGE",
     ),
-    ProblemKind.NETWORK_FULL: (
+    ProblemKind.NETWORK_FULL: _Declared(
+        "0.4",
         _WARNING,
         "network {} is running out of addresses",
         "move services to a network with a larger --subnet",
     ),
-    ProblemKind.RECEIVER_FAILING: (_WARNING, "receiver {} gets no messages", "swarmlet notify ls"),
-    ProblemKind.CLIENT_EXPIRING: (
+    ProblemKind.CERTIFICATE_FAILED: _Declared(
+        "0.3", _DEGRADED, "the certificate of {} is not issued or renewed", "swarmlet route ls"
+    ),
+    ProblemKind.RECEIVER_FAILING: _Declared(
+        "0.4", _WARNING, "receiver {} gets no messages", "swarmlet notify ls"
+    ),
+    ProblemKind.CLIENT_EXPIRING: _Declared(
+        "0.4",
         _WARNING,
         "the certificate of client {} expires soon",
         "swarmlet client renew {0}, or if it is not needed: swarmlet client rm {0}",
     ),
-    ProblemKind.WORK_WAITING: (_WARNING, "planned work on {} waits for its budget", _WHY),
 }
-_FIRST_KINDS: Final = {
-    ProblemKind.NODE_DOWN: (_DEGRADED, "node {} is down", _DOCTOR),
-    ProblemKind.MANAGER_UNREACHABLE: (_DEGRADED, "manager {} is unreachable", _DOCTOR),
-    ProblemKind.DISK_FULL: (_WARNING, "node {} is short of disk space", "swarmlet system df {}"),
-    ProblemKind.PROXY_FAILED: (_DEGRADED, "node {} serves no routes", _DOCTOR),
-    ProblemKind.SERVICE_UNHEALTHY: (_DEGRADED, "service {} does not run as asked", _WHY),
-    ProblemKind.ROUTE_UNSERVED: (_OUTAGE, "a route of service {} is not served", _WHY),
-    ProblemKind.UPDATE_PAUSED: (_WARNING, "the update of service {} is paused", _WHY),
-    ProblemKind.SERVICE_ROLLBACK: (_WARNING, "service {} was rolled back", _WHY),
-    ProblemKind.STACK_ROLLBACK: (_WARNING, "stack {} was rolled back", "swarmlet stack history {}"),
-    ProblemKind.JOB_FAILED: (_OUTAGE, "job {} does not succeed", _WHY),
-    ProblemKind.VOLUME_UNPROTECTED: (
-        _WARNING,
-        "volume {} is not protected",
-        "swarmlet volume inspect {}",
-    ),
-    ProblemKind.CERTIFICATE_FAILED: (
-        _DEGRADED,
-        "the certificate of {} is not issued or renewed",
-        "swarmlet route ls",
-    ),
-}
-_KINDS: Final = _FIRST_KINDS | KINDS_SINCE_0_4 | KINDS_SINCE_0_5 | KINDS_SINCE_0_6
 
 
 class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -223,21 +257,21 @@ class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     @classmethod
     def of(cls, kind: ProblemKind, name: str, reason: str, since: int = 0) -> "ClusterProblem":
         """A problem of the object with this name, with the usual severity and advice."""
-        severity, _, advice = _KINDS[kind]
+        usual = _KINDS[kind]
         return cls(
             id=kind.id_for(name),
             kind=kind,
             object=name,
             reason=reason,
             since=Instant(since),
-            severity=severity,
-            advice=advice.format(name),
+            severity=usual.severity,
+            advice=usual.advice.format(name),
         )
 
     @property
     def title(self) -> str:
         """The problem without its reason, such as ``node w1 is down``."""
-        return self.headline or _KINDS[self.kind][1].format(self.object)
+        return self.headline or _KINDS[self.kind].title.format(self.object)
 
 
 def kind_of(fault: NodeFault) -> ProblemKind:

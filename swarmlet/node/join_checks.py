@@ -11,15 +11,16 @@ from typing import Final, NamedTuple
 import trio
 
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model import capabilities
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 from swarmlet.model.paths import GIVE_IPV4, NEEDS_IPV4, is_public, obstacle
+from swarmlet.model.since import knows
 from swarmlet.model.specs import Role
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.node import addresses, transport
 from swarmlet.node.state_dir import NodeFile
 from swarmlet.rpc.calls import JoinCheckResponse
-from swarmlet.state import formats
 
 _NONCE_BYTES: Final = 16
 
@@ -109,7 +110,7 @@ def _lack_behind_nat(joiner: Joiner, check: JoinCheckResponse) -> tuple[str, str
     """Why a worker behind NAT cannot use tunnels, and the remedy; None if it can."""
     if joiner.no_tunnel:
         return "it has no WireGuard", joiner.no_tunnel
-    if check.format < formats.V0_3:
+    if not knows(check.format, capabilities.NODES_BEHIND_NAT):
         return "a manager runs an older release of swarmlet", "upgrade all managers"
     if not addresses.is_wildcard(addresses.split_host_port(joiner.file.listen_addr)[0]):
         return "it listens at one address only", "leave out --listen-addr"

@@ -36,21 +36,22 @@ from swarmlet.model.objects import (
 from swarmlet.model.problems import ClusterProblem
 from swarmlet.model.recovery import VolumeGap
 from swarmlet.model.schedules.runs import JobRun
+from swarmlet.model.since import FORMATS, NEWEST_FORMAT
 from swarmlet.model.specs import ResourceRequirements, Role
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes import records as volumes
 
 #: The format of swarmlet 0.1, of an empty log, and of a manager that reports no format.
-FIRST: Final = 5
+FIRST: Final = FORMATS["0.1"]
 #: The format of swarmlet 0.2. It adds autoscaling, canary releases, scheduled jobs, evictions,
 #: images, volume groups and further ingress networks. Any update of a job runs it again; names that
 #: differ only in letter case conflict; a removed service leaves its labels while it has tasks, and
 #: leaves a large number of tasks to the reaper.
-V0_2: Final = 6
+V0_2: Final = FORMATS["0.2"]
 #: The format of swarmlet 0.3. It adds epochs, the deployments of stacks, tunnel capabilities of
 #: nodes, IPv6 publish addresses and client limits. Volume groups have stamps and a background
 #: operation, and only one group at a time uses a backup repository.
-V0_3: Final = 7
+V0_3: Final = FORMATS["0.3"]
 #: The format of swarmlet 0.4. A standby copy names a plain container that would block its takeover.
 #: Every address that counts as free is allocated, also if the clocks of managers differ.
 #: A service that keeps some of its routes gets no spec that rules routes out.
@@ -59,7 +60,7 @@ V0_3: Final = 7
 #: The cluster remembers which stacks have used a name. A deployer's service is confined without
 #: additions to its spec, and gets a network of its stack in place of the ingress network.
 #: A client can have several certificates, and a deployer can be limited to deployments.
-V0_4: Final = 8
+V0_4: Final = FORMATS["0.4"]
 #: The format of swarmlet 0.5. The status of a node says whether its host shuts down.
 #: Reported problems may have the kinds network-broken and daemon-fault.
 #: A failed deployment names the service that caused it, and a service's history keeps the cause of
@@ -84,7 +85,7 @@ V0_4: Final = 8
 #: A volume group knows which of its volumes are new, where its data is found when its primary is
 #: lost, and which request it has refused.
 #: A cluster remembers its recovery on new machines.
-V0_5: Final = 9
+V0_5: Final = FORMATS["0.5"]
 #: The format of swarmlet 0.6. A volume group knows how long its last backup has paused its tasks.
 #: Several volume groups may read one backup repository at the same time.
 #: Repositories are checked, and the cluster remembers their backups and their damage.
@@ -97,9 +98,9 @@ V0_5: Final = 9
 #: A volume group may have a database, whose copies receive its log and whose restores replay it.
 #: A node says whether it runs the hooks of containers.
 #: A volume that a recovery has left out names the node whose data its advice offers.
-V0_6: Final = 10
+V0_6: Final = FORMATS["0.6"]
 #: The newest format that this version reads.
-NEWEST: Final = V0_6
+NEWEST: Final = NEWEST_FORMAT
 
 #: The format that added each field of a stored object, if that is not the first format.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {

@@ -12,6 +12,7 @@ from collections.abc import Set as AbstractSet
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from swarmlet.model.access.grants import StackGrants
+from swarmlet.model.capabilities import Capability
 from swarmlet.model.cluster_backups.settings import ROW, BackupProgress, ClusterBackups
 from swarmlet.model.encryption_changes import EncryptionChange
 from swarmlet.model.forwarding import Attachment
@@ -42,6 +43,7 @@ from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.labels import CRONJOB_ENABLE, is_cronjob_tool
 from swarmlet.model.schedules.runs import ScheduleStatus
 from swarmlet.model.sidecars import main_name
+from swarmlet.model.since import Introduced, knows
 from swarmlet.model.specs import Labels, PortConfig, Role
 from swarmlet.model.stack_plans import Plan
 from swarmlet.model.stacks import Deployment
@@ -276,6 +278,15 @@ class StoreView:
     def cluster_labels(self) -> Labels:
         """The labels that hold the cluster's settings; none before the cluster is created."""
         return self.cluster.spec.labels if self.cluster else {}
+
+    def supports(self, thing: Introduced) -> bool:
+        """Whether all managers have a capability, a label or a kind of problem."""
+        return knows(self.format, thing)
+
+    def require(self, capability: Capability) -> None:
+        """Raise FailedPrecondition unless all managers have a capability."""
+        if not self.supports(capability):
+            raise formats.older_manager(capability.lack)
 
     @property
     def is_rehearsal(self) -> bool:

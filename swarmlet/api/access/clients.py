@@ -22,6 +22,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
+from swarmlet.model import capabilities
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.api import clients as declared
 from swarmlet.model.api.clients import (
@@ -44,7 +45,6 @@ from swarmlet.rpc.nodes import NodeMethod, for_each_node
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import SECOND, Instant, Nanos, format_time
 from swarmlet.security import api_certificates
-from swarmlet.state import formats
 from swarmlet.state.commands import PutCluster
 
 # The longest lifetime: half of the root certificate's.
@@ -193,8 +193,7 @@ async def renew_client(call: ApiCall, body: CertificateRequest) -> SignedClient:
     view = await fresh_view(call)
     cluster, now = require_cluster(call.backend), call.backend.now()
     old = _find(cluster, call.params["id"])
-    if view.format < formats.V0_4:
-        raise formats.older_manager("knows only one certificate for each client")
+    view.require(capabilities.CLIENT_RENEWAL)
     earlier = tuple(replace(c, earlier=()) for c in _valid_certificates(old, cluster, now))
     if len(earlier) >= _MAX_CERTIFICATES:
         raise FailedPrecondition(

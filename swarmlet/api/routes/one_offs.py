@@ -27,6 +27,7 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.manager.core.assignments import all_payloads, one_off_assignment
+from swarmlet.model import capabilities
 from swarmlet.model.access.grants import MANAGERS
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.one_offs import OneOffRequest, with_request
@@ -36,7 +37,6 @@ from swarmlet.rpc.channel import OlderPeer
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.splice import splice
-from swarmlet.state import formats
 from swarmlet.state.commands import AttachContainer
 from swarmlet.state.lookup import node_name
 from swarmlet.state.secrets import missing_references
@@ -114,8 +114,7 @@ def exact_service(view: StoreView, reference: str) -> Service:
 async def _read_request(call: ApiCall) -> OneOffRequest:
     request = await call.body(OneOffRequest)
     require_upgrade(call)
-    if call.backend.view().format < formats.V0_5:
-        raise formats.older_manager("cannot record a one-off")
+    call.backend.view().require(capabilities.ONE_OFFS)
     return request
 
 

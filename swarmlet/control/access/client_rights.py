@@ -6,13 +6,13 @@ from typing import Final
 
 from swarmlet.control.access.ownership import present_stacks
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model import capabilities
 from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.objects import ApiClient, Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.specs import stack_of
-from swarmlet.state import formats
 from swarmlet.state.access import has_deployer, own_grants, selected_services
 from swarmlet.state.store import StoreView
 
@@ -47,20 +47,20 @@ def require_enforceable(view: StoreView, client: ApiClient, *, is_limited: bool)
         raise InvalidInput(
             "only a deployer can be limited to deployments", advice="add --role deployer"
         )
-    if client.role is not ClientRole.ADMIN and view.format < formats.V0_3:
+    if client.role is not ClientRole.ADMIN and not view.supports(capabilities.CLIENT_ROLES):
         raise FailedPrecondition(
             f"a manager with an older release of swarmlet would take a {client.role} for an admin",
             advice="upgrade swarmlet on all managers, and start those that are down",
         )
-    if client.deploy_only and view.format < formats.V0_4:
-        raise formats.older_manager("would let this client enter tasks and remove data")
+    if client.deploy_only:
+        view.require(capabilities.DEPLOY_ONLY_CLIENTS)
     require_known_patterns(view, client.stacks)
 
 
 def require_known_patterns(view: StoreView, selectors: Iterable[str]) -> None:
     """Refuse patterns while a manager would neither confine their stacks nor count their quota."""
-    if view.format < formats.V0_5 and any(map(stack_patterns.is_pattern, selectors)):
-        raise formats.older_manager("knows no patterns of stacks")
+    if any(map(stack_patterns.is_pattern, selectors)):
+        view.require(capabilities.STACK_PATTERNS)
 
 
 def require_apart(view: StoreView, client: ApiClient) -> None:

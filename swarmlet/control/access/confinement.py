@@ -6,12 +6,13 @@ The scheduler asks at each placement, so nothing of it is in a spec (docs/access
 from collections.abc import Iterable, Iterator
 
 from swarmlet.control.access.denials import grant_remedy
+from swarmlet.model import capabilities
 from swarmlet.model.access.grants import ALIAS, MANAGERS, OPEN_HOST
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.specs import Role, ServiceSpec, stack_of
 from swarmlet.model.volumes.labels import has_local_data
-from swarmlet.state import formats, ingress, volumes
+from swarmlet.state import ingress, volumes
 from swarmlet.state.access import enforced_attachments, grants_of, is_by_deployer, lost_aliases
 from swarmlet.state.lookup import network_by_name
 from swarmlet.state.sidecars import group_spec, sidecars_of
@@ -54,7 +55,8 @@ def nodes_for_one_off(view: StoreView, service: Service, nodes: Iterable[Node]) 
 
 
 def _is_limited(view: StoreView, service: Service) -> bool:
-    if not view.grants or view.format < formats.V0_4:  # until then, specs have a constraint
+    # Without the records, specs have a constraint instead.
+    if not view.grants or not view.supports(capabilities.CONFINEMENT_RECORDS):
         return False
     members = (service, *sidecars_of(view, service))
     return any(

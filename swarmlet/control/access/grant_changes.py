@@ -6,10 +6,10 @@ from swarmlet.control.access import quota, verdict
 from swarmlet.control.access.client_rights import name_warnings, require_known_patterns
 from swarmlet.control.access.denials import StackScope
 from swarmlet.errors import InvalidInput, NotFound
+from swarmlet.model import capabilities
 from swarmlet.model.access import grants, stack_patterns
 from swarmlet.model.paths import name_some
 from swarmlet.model.quantities import quote_input
-from swarmlet.state import formats
 from swarmlet.state.access import granting_patterns, own_grants, selected_services
 from swarmlet.state.store import StoreView
 
@@ -21,8 +21,7 @@ def changed_values(
     view: StoreView, stack: str, added: GrantValues, removed: GrantValues
 ) -> dict[str, tuple[str, ...]]:
     """The grants of a stack after a change. Raises InvalidInput, NotFound, FailedPrecondition."""
-    if view.format < formats.V0_3:
-        raise formats.older_manager("cannot store grants")
+    view.require(capabilities.GRANTS)
     stack_patterns.require_selector(stack)
     require_known_patterns(view, [stack])
     values = {name: set(granted) for name, granted in own_grants(view, stack).values.items()}

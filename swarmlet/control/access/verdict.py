@@ -11,7 +11,7 @@ from swarmlet.control.access.denials import Denial, Denials, StackScope
 from swarmlet.control.access.fields import spec_denials
 from swarmlet.control.access.labels import RULES
 from swarmlet.control.access.ownership import specs_in_use
-from swarmlet.model import placement, sidecars
+from swarmlet.model import capabilities, placement, sidecars
 from swarmlet.model.access.grants import MANAGERS, OPEN_HOST, WORKERS_ONLY
 from swarmlet.model.constraints import node_matches, parse_constraint
 from swarmlet.model.network_policies import labels as network_policy
@@ -19,7 +19,6 @@ from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, stack_of
 from swarmlet.model.volumes.labels import has_local_data
-from swarmlet.state import formats
 from swarmlet.state.access import grants_of, is_bound_to_managers, lost_aliases, short_names
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
@@ -34,7 +33,7 @@ def confine(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
 
     Such a manager reads all limits from the spec (:mod:`swarmlet.state.confined_specs`).
     """
-    if view.format >= formats.V0_4:
+    if view.supports(capabilities.CONFINEMENT_RECORDS):
         return spec
     stack = stack_of(spec)
     template = spec.task_template

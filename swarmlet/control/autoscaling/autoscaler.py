@@ -16,6 +16,7 @@ from swarmlet.control.autoscaling.task_load import TRAFFIC_METRICS, MetricReadin
 from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.control.restart import runs_once
 from swarmlet.control.traffic import TrafficTable
+from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import (
     MAX_REPLICAS,
     MetricSummary,
@@ -31,7 +32,6 @@ from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.quantities import format_bytes, format_duration
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant, format_time
-from swarmlet.state import formats
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.stopping import is_stopped
@@ -460,7 +460,7 @@ def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
     yield ", ".join((f"{policy.minimum} to {policy.maximum} replicas", *targets, *sleep))
     if is_stopped(view, service):
         return
-    if view.format < formats.V0_2:
+    if not view.supports(capabilities.AUTOSCALING):
         yield "autoscaling waits until all managers run this release of swarmlet"
     elif not service.spec.replicas and policy.sleeps:
         yield "asleep until it is needed"

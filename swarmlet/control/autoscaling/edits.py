@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.task_template import is_same_version
 from swarmlet.errors import InvalidInput
+from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import (
     CURRENT_LABEL,
     MAX,
@@ -23,7 +24,6 @@ from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 
@@ -151,7 +151,7 @@ def edit_warnings(
 ) -> list[str]:
     """Warnings that the autoscaler will ignore a new spec, or that it undoes manual settings."""
     policy = scaling_policy(stored)
-    if policy is not None and view.format < formats.V0_2:
+    if policy is not None and not view.supports(capabilities.AUTOSCALING):
         return ["autoscaling waits until all managers run this release of swarmlet"]
     if policy is not None and not policy.sleeps and requested.replicas and not stored.replicas:
         return [f"{stored.name} was scaled to 0 by hand, and stays so until you scale it up"]

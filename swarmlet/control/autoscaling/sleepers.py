@@ -1,12 +1,12 @@
 """Placement of services that sleep when idle: the slot, resources and data needed to wake."""
 
 from swarmlet.control.filters import is_eligible
+from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import has_local_data, is_managed
-from swarmlet.state import formats
 from swarmlet.state.sidecars import group_spec, main_of
 from swarmlet.state.store import StoreView
 
@@ -68,7 +68,9 @@ def has_unmanaged_data(spec: ServiceSpec) -> bool:
 
 def data_nodes(view: StoreView, service: Service) -> tuple[str, ...] | None:
     """The nodes with each slot's local volumes, stored while the service is scaled to zero."""
-    if view.format < formats.V0_3 or not has_unmanaged_data(group_spec(view, service)):
+    if not view.supports(capabilities.DATA_OF_SLEEPERS):
+        return None
+    if not has_unmanaged_data(group_spec(view, service)):
         return None
     nodes = dict(enumerate(service.scaling.data_nodes if service.scaling else (), start=1))
     nodes |= {t.slot: t.node_id for t in view.active_tasks(service.id) if t.running_at}

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.cluster_backups.coverage import awaits_backup
 from swarmlet.control.volumes.protection import is_misdated, missed_backup
+from swarmlet.model import capabilities
 from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.cluster_backups.settings import (
     LEAST_KEPT,
@@ -20,7 +21,6 @@ from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.volumes.checks import SHORT_ID, RepositoryCheck
 from swarmlet.model.volumes.retention import is_recent, parse_retention
 from swarmlet.runtime.clock import SECOND, Instant, format_time, remaining
-from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.commands import AnyCommand, RequestClusterBackup, RequestVolumeBackups
 from swarmlet.state.store import StoreView
@@ -62,7 +62,7 @@ def time_until_backup(view: StoreView, now: Instant, *, has_changed: bool) -> in
 
 def full_backup(view: StoreView) -> FullBackup | None:
     """The next request to back up everything; None if the cluster cannot take one."""
-    if view.format < formats.V0_6 or is_paused(view):
+    if not view.supports(capabilities.FULL_BACKUPS) or is_paused(view):
         return None
     return FullBackup(number=progress_of(view).requested + 1, index=view.index + 1)
 

@@ -3,6 +3,7 @@
 from collections.abc import Container, Iterator, Mapping
 from typing import Final
 
+from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.https.options import GUARDS, LOGIN, PASSWORD, password_digests
 from swarmlet.model.https.routes import declared_routes, has_routes, route_pairs, route_problems
@@ -11,7 +12,6 @@ from swarmlet.model.loosening import Loosening
 from swarmlet.model.objects import NodeState, Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.state import formats
 from swarmlet.state.https.routes import lacks_routes, route_refusal
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
@@ -24,7 +24,7 @@ def inactive_notes(view: StoreView, service: Service) -> Iterator[str]:
     is_open = lacks_guards(view, service)
     if not (is_open or lacks_routes(view, service)):
         return
-    if view.format < (formats.V0_4 if is_open else formats.V0_3):
+    if not view.supports(capabilities.ROUTE_OPTIONS if is_open else capabilities.HTTP_ROUTES):
         reason = "a manager runs an older release of swarmlet"
     elif problem := next(route_problems(service.spec), None):
         reason = ": ".join(problem)
@@ -82,7 +82,7 @@ def write_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warnings for a service with routes that is created or updated."""
     if not has_routes(spec):
         return
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.HTTP_ROUTES):
         yield "the route labels are not in effect: a manager runs an older release of swarmlet"
         return
     nodes = [node for node in view.nodes() if runs_proxy(view.cluster_labels, node)]

@@ -5,11 +5,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.https.certificate_upkeep import serving
+from swarmlet.model import capabilities
 from swarmlet.model.https.acme_settings import AcmeSettings
 from swarmlet.model.https.certificates import HostCertificate, IssuedCertificate, is_acme
 from swarmlet.model.https.names import is_wildcard_host, wildcard_above
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 #: Refusals of a wildcard after which the names below it stop waiting. With one, a provider's
@@ -19,7 +19,7 @@ MAX_REFUSALS: Final = 2
 
 def covering(view: StoreView, host: str, row: HostCertificate) -> HostCertificate | None:
     """The record of the wildcard that has or will get a certificate for this name, if any."""
-    if view.format < formats.V0_5:  # a copy would lose its mark, and pass for the name's own
+    if not view.supports(capabilities.WILDCARD_COPIES):
         return None
     name = wildcard_above(host)
     wildcard = view.certificates.get(name)

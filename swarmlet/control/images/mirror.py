@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from swarmlet.control.images.store import holder_notes, live_holders, settings
+from swarmlet.model import capabilities
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.images.store import STORE_ADDRESSES, ImageReference
 from swarmlet.model.objects import Node, Service, StoredImage
 from swarmlet.model.specs import stack_of
-from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 NO_DIGEST: Final = "it was deployed without a digest, so the cluster cannot copy it"
@@ -53,8 +53,7 @@ def download_for(view: StoreView, service: Service, image: str) -> Download:
 
 
 def is_mirroring(view: StoreView) -> bool:
-    # An older format drops ``open_to``, which would open a private image to every stack.
-    return view.format >= formats.V0_5 and settings(view).mirror
+    return view.supports(capabilities.IMAGE_MIRROR) and settings(view).mirror
 
 
 def architectures_to_copy(view: StoreView, download: Download) -> frozenset[str]:

@@ -5,10 +5,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from swarmlet.control.images.needs import RECENT_IMAGES, ImageUse, image_uses
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model import capabilities
 from swarmlet.model.images.store import INDEX_TYPES, ImageReference, ImageSettings, read_settings
 from swarmlet.model.objects import ImageSource, Service, StoredImage, TaskState
 from swarmlet.model.specs import ServiceSpec, stack_of
-from swarmlet.state import formats, history
+from swarmlet.state import history
 from swarmlet.state.commands import ImageChange
 from swarmlet.state.store import StoreView
 
@@ -23,7 +24,7 @@ def image_source(view: StoreView, image: str, stack: str | None = None) -> Image
     if stored is not None and not stored.cached:
         return ImageSource(stored.id)
     is_pinned = "@" in image
-    if not is_pinned or view.format < formats.V0_2:
+    if not is_pinned or not view.supports(capabilities.IMAGE_STORE):
         return None
     if stored is not None and not stored.is_open_to(stack):
         return None  # the copy was made with the login of another stack

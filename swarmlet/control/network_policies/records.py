@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model import capabilities
 from swarmlet.model.access.grants import OPEN_HOST
 from swarmlet.model.forwarding import NetworkPolicy, PublishedPort, ServiceRecord
 from swarmlet.model.naming import STACK_LABEL
@@ -26,7 +27,6 @@ from swarmlet.model.paths import name_some
 from swarmlet.model.sidecars import is_sidecar, main_name
 from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.model.stacks import DeploymentState
-from swarmlet.state import formats
 from swarmlet.state.access import enforced_spec, grants_of, has_deployer
 from swarmlet.state.lookup import older_node_names
 from swarmlet.state.sidecars import main_of, sidecars_of
@@ -155,7 +155,7 @@ def require_enforceable(view: StoreView, spec: ServiceSpec, old: ServiceSpec | N
     ]
     if not changed or not has_policy(spec.labels):
         return
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.NETWORK_POLICIES):
         reason = "a manager with an older release of swarmlet cannot enforce a policy"
     elif older := older_node_names(view):
         reason = f"nodes with an older release cannot enforce a policy: {name_some(older)}"
@@ -287,7 +287,7 @@ def gaps(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def _older_release_gaps(view: StoreView, name: str) -> Iterator[str]:
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.NETWORK_POLICIES):
         yield f"a manager runs an older release, so the policy may not hold; {_ADVICE}"
     elif older := older_node_names(view):
         yield (

@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.notifications.tracker import is_silenced
-from swarmlet.control.problems.subjects import is_known_in, node_problem, open_problem
+from swarmlet.control.problems.subjects import node_problem, open_problem
 from swarmlet.control.roles import quorum
 from swarmlet.model.notifications.records import ReportedProblem
 from swarmlet.model.objects import Node
@@ -65,7 +65,7 @@ def hand_over(view: StoreView, problem: ClusterProblem) -> ReportProblems | None
     """Store a problem as reported. The leader then misses it, and reports its end as any other."""
     if not view.receivers or open_problem(view, problem.id):
         return None
-    if not is_known_in(view.format, problem.kind):
+    if not view.supports(problem.kind):
         return None  # an older manager would stop at the command
     old = view.reported_problems.get(problem.id)
     record = ReportedProblem(problem=problem, version=old.version if old else 0)

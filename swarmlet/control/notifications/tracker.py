@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from swarmlet.control.notifications.redaction import without_secrets
 from swarmlet.control.problems.listing import object_exists, worst_first
-from swarmlet.control.problems.subjects import is_known_in, open_problem
+from swarmlet.control.problems.subjects import open_problem
+from swarmlet.model import capabilities
 from swarmlet.model.https.certificates import DAY
 from swarmlet.model.notifications.records import MAX_ENTRIES, MAX_SILENCE, ReportedProblem
 from swarmlet.model.problems import ClusterProblem
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import formats
 from swarmlet.state.commands import PutSilence, ReportProblems
 from swarmlet.state.store import StoreView
 
@@ -154,9 +154,9 @@ def _is_news(view: StoreView, problem: ClusterProblem) -> bool:
     Older managers store no severity, and cannot read the newer kinds.
     """
     old = view.reported_problems.get(problem.id)
-    has_older = view.format < formats.V0_4
+    has_older = not view.supports(capabilities.PROBLEM_SEVERITIES)
     if old is None or old.status == "resolved":
-        return is_known_in(view.format, problem.kind)
+        return view.supports(problem.kind)
     return not (has_older or old.ended_at) and problem.severity > old.problem.severity
 
 

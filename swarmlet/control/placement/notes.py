@@ -8,11 +8,10 @@ from swarmlet.control.evictions import eviction_of
 from swarmlet.control.placement.measured_use import expected_usage
 from swarmlet.control.placement.preferences import find_partner
 from swarmlet.control.restart import newest_attempt
-from swarmlet.model import placement
+from swarmlet.model import capabilities, placement
 from swarmlet.model.labels import Place
 from swarmlet.model.objects import EvictionReason, Service
 from swarmlet.model.quantities import format_bytes
-from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 _MAX_LINES: Final = 3
@@ -38,7 +37,7 @@ def policy_notes(view: StoreView, service: Service) -> Iterator[str]:
             if find_partner(view, service, name) is None:
                 yield f"{label.name} names {name}, and there is no such service"
     policy = placement.placement_policy(labels, cluster)
-    if view.format < formats.V0_2 and (policy.measured or policy.priority):
+    if not view.supports(capabilities.PLACEMENT_POLICIES) and (policy.measured or policy.priority):
         yield placement.NEEDS_UPGRADE
         return
     usage = expected_usage(view, service.id) if policy.measured else None

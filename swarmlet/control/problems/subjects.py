@@ -4,26 +4,16 @@ from msgspec.structs import replace
 
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.problems import (
-    KINDS_SINCE_0_4,
-    KINDS_SINCE_0_5,
-    KINDS_SINCE_0_6,
     ClusterProblem,
     ProblemKind,
 )
+from swarmlet.model.since import knows
 from swarmlet.model.specs import stack_of
-from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 
 def is_known_in(level: int, kind: ProblemKind) -> bool:
-    """Whether a release that reads this format knows a kind. It fails on a list with another."""
-    if kind in KINDS_SINCE_0_6:
-        return level >= formats.V0_6
-    if kind in KINDS_SINCE_0_5:
-        return level >= formats.V0_5
-    if kind in KINDS_SINCE_0_4:
-        return level >= formats.V0_4
-    return True
+    return knows(level, kind)
 
 
 def fault_id(kind: ProblemKind, node_id: str, fault: str) -> str:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarmlet.control.autoscaling.edits import keep_range
 from swarmlet.control.task_template import has_same_endpoint, is_same_version
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.https.routes import changed_ports
 from swarmlet.model.objects import (
@@ -25,7 +26,6 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.releases import MAX_STEPS, PROMOTE, STEPS, ReleaseStep
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import formats
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.https.routes import needs_first_network
 from swarmlet.state.store import StoreView
@@ -240,7 +240,7 @@ def _require_promotable(service: Service, *, same_version: bool) -> None:
 
 def _require_possible(old: Service, new: ServiceSpec, view: StoreView) -> None:
     skip = f"or skip the steps with the label {PROMOTE.name}=full"
-    if view.format < formats.V0_2:
+    if not view.supports(capabilities.CANARY_RELEASES):
         raise FailedPrecondition(
             f"{STEPS.name}: a manager with an older release of swarmlet cannot update in steps",
             advice=f"upgrade swarmlet on all managers, {skip}",

@@ -13,6 +13,7 @@ from swarmlet.control import updater
 from swarmlet.control.decision import Decision, change_commands, earlier, shut_down
 from swarmlet.control.schedules import runs as job_runs
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model import capabilities
 from swarmlet.model.cron import NEVER
 from swarmlet.model.objects import (
     THE_CLUSTER,
@@ -29,7 +30,6 @@ from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleStatus
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
@@ -49,7 +49,7 @@ def inactive_reason(view: StoreView, policy: SchedulePolicy) -> str:
     tool = view.cronjob_tool() if policy.is_cronjob else None
     if tool is not None:
         return f"the service {tool.spec.name} starts its runs; remove that, and swarmlet does"
-    return _OLD_MANAGER if view.format < formats.V0_2 else ""
+    return "" if view.supports(capabilities.SCHEDULED_JOBS) else _OLD_MANAGER
 
 
 def active_policy(view: StoreView, service: Service) -> SchedulePolicy | None:
@@ -65,7 +65,7 @@ def is_scheduled_job(view: StoreView, service: Service) -> bool:
 
 def require_supported(view: StoreView, spec: ServiceSpec) -> None:
     """Raise FailedPrecondition if an older manager would run a scheduled job at once."""
-    if schedules.SCHEDULE.name in spec.labels and view.format < formats.V0_2:
+    if schedules.SCHEDULE.name in spec.labels and not view.supports(capabilities.SCHEDULED_JOBS):
         raise FailedPrecondition(_OLD_MANAGER, advice="upgrade all managers, then try again")
 
 

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.sidecars.status import missing_main
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model import capabilities
 from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
@@ -18,7 +19,6 @@ from swarmlet.model.sidecars import (
     release_problem,
 )
 from swarmlet.model.specs import ServiceSpec, stack_of
-from swarmlet.state import formats
 from swarmlet.state.access import grants_of
 from swarmlet.state.lookup import older_node_names
 from swarmlet.state.sidecars import main_of, sidecars_of
@@ -76,7 +76,7 @@ def require_possible(
 
 def _require_new_nodes(view: StoreView, spec: ServiceSpec) -> None:
     older = older_node_names(view)
-    if older or view.format < formats.V0_3:
+    if older or not view.supports(capabilities.SIDECARS):
         raise FailedPrecondition(
             f"service {spec.name} cannot be a sidecar while nodes run an older release of "
             f"swarmlet{f' ({name_some(older)})' if older else ''}",

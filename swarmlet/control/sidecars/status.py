@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from swarmlet.control import restart
 from swarmlet.control.access.confinement import bars
 from swarmlet.control.filters import is_eligible
+from swarmlet.model import capabilities
 from swarmlet.model.objects import GroupMember, Node, Service, Task, TaskState
 from swarmlet.model.sidecars import START, STARTED, is_sidecar, main_name
-from swarmlet.state import formats
 from swarmlet.state.sidecars import main_of, sidecars_of, tasks_beside, version_to_start
 from swarmlet.state.store import StoreView
 
@@ -60,7 +60,7 @@ def missing_main(view: StoreView, service: Service) -> str:
     name = main_name(service.spec)
     if not is_sidecar(service.spec) or main_of(view, service):
         return ""
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.SIDECARS):
         return "it has no task until all managers are upgraded"
     main = view.service_by_name(name)
     if main is not None and is_sidecar(main.spec):

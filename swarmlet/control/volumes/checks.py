@@ -9,6 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import settings
+from swarmlet.model import capabilities
 from swarmlet.model.cron import NEVER
 from swarmlet.model.specs import Role
 from swarmlet.model.volumes.checks import (
@@ -31,7 +32,6 @@ from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.requests import ListedBackup, VolumeReply
 from swarmlet.model.volumes.retention import is_recent
 from swarmlet.runtime.clock import SECOND, Instant, format_time, remaining
-from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, NoteExpiredBackups, PutRepositoryCheck
 from swarmlet.state.repositories import LOCK_LIFETIME, check_of, with_damage_of_original
 from swarmlet.state.store import StoreView
@@ -48,7 +48,9 @@ _MAX_GIVEN_UP: Final = 1000
 
 def are_on(view: StoreView) -> bool:
     """Whether repositories are checked. A check may write, and would hold up a recovery."""
-    return view.format >= formats.V0_6 and not (view.is_rehearsal or view.is_recovering)
+    if view.is_rehearsal or view.is_recovering:
+        return False
+    return view.supports(capabilities.BACKUP_CHECKS)
 
 
 def usual_record(view: StoreView, group: VolumeGroup) -> BackupRecord | None:
@@ -364,7 +366,7 @@ def after_failed_read(
     view: StoreView, name: str, repository: str, found: Damage | None
 ) -> PutRepositoryCheck | None:
     """The command that has a volume's usual repository checked, and records what was ``found``."""
-    if view.format < formats.V0_6:
+    if not view.supports(capabilities.BACKUP_CHECKS):
         return None
     group = view.volumes.get(name)
     record = group.backup_record(repository) if group else None
@@ -390,7 +392,7 @@ def conclude(
 
     ``group`` already has the operation's result.
     """
-    if view.format < formats.V0_6 or op.backup is None:
+    if not view.supports(capabilities.BACKUP_CHECKS) or op.backup is None:
         return []
     commands: list[AnyCommand] = [*_record_health(view, group, op, reply, now)]
     if common := remembered_by_others(view, group, op.backup.repository, reply.expired):

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.volumes import checks, settings
 from swarmlet.control.volumes.settings import has_referee
+from swarmlet.model import capabilities
 from swarmlet.model.objects import Service
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.databases import (
@@ -33,7 +34,7 @@ from swarmlet.model.volumes.records import (
     slot_volumes,
 )
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import formats, volumes
+from swarmlet.state import volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
@@ -43,7 +44,7 @@ _NO_BACKUP: Final = "none"
 
 def service_of(view: StoreView, group: VolumeGroup) -> Service | None:
     """The service whose label says that a group's volumes have its database."""
-    if group.shared or view.format < formats.V0_6:
+    if group.shared or not view.supports(capabilities.DATABASES):
         return None
     owners = filter(None, (view.service(service_id) for service_id, _ in group.owners))
     return next((owner for owner in owners if labels.DATABASE.read(owner.spec.labels)), None)

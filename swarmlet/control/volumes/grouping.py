@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import databases, operations, settings, sources
 from swarmlet.control.volumes.protection import is_misdated
 from swarmlet.control.volumes.settings import is_lost
-from swarmlet.model import older_texts
+from swarmlet.model import capabilities, older_texts
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.defaults import failure_timeouts
 from swarmlet.model.naming import STACK_LABEL
@@ -25,7 +25,7 @@ from swarmlet.model.volumes.records import (
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.requests import NodeVolume
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import formats, volumes
+from swarmlet.state import volumes
 from swarmlet.state.access import grants_of, is_by_deployer
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.store import ChangeSet, StoreView
@@ -175,7 +175,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
     if any(stale.node_id == updated.primary and stale.volumes for stale in updated.stale):
         # The cleanup would set aside the very data that counts.
         updated = operations.without_stale(updated, updated.primary)
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.VOLUME_STAMPS):
         # The log would drop the fields below, and the same write would be proposed for ever.
         return updated
 
@@ -314,7 +314,7 @@ def with_survey(
         return group
     if is_lost(view, group.primary):
         group = with_found_data(group, listings)
-    if view.format < formats.V0_5:
+    if not view.supports(capabilities.VOLUME_LOCATIONS):
         return group  # the log would drop the rest, and it would be news at each survey
     return sources.with_listings(group, listings)
 

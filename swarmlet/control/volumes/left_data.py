@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from swarmlet.model import capabilities
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
@@ -15,7 +16,7 @@ from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import task_volumes
 from swarmlet.model.volumes.requests import NodeVolume
 from swarmlet.model.volumes.uses import VolumeUse, written_volumes
-from swarmlet.state import formats, volumes
+from swarmlet.state import volumes
 from swarmlet.state.commands import NoteVolumeData
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
@@ -262,7 +263,7 @@ def note_others(
 
     The service runs on, on what may be an empty volume. Without this, nothing would say so.
     """
-    if not primary or view.format < formats.V0_5:
+    if not primary or not view.supports(capabilities.VOLUME_LOCATIONS):
         return None
     others = _nodes_with_files(name, listings)
     # A node that is down lists nothing, but a task has written there.

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import checks, databases
 from swarmlet.control.volumes.operations import is_by_hand
 from swarmlet.control.volumes.settings import keeps_by_default, services_of
-from swarmlet.model import rehearsal
+from swarmlet.model import capabilities, rehearsal
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes import requests as rpc
@@ -24,7 +24,6 @@ from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.retention import DEFAULT
 from swarmlet.runtime.clock import SECOND
-from swarmlet.state import formats
 from swarmlet.state.repositories import check_of
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels, tasks_of
@@ -220,7 +219,7 @@ def _backup_request(
         max_pause=_max_pause(view, group),
         last=last,
         repository_id=repository_id,
-        inherits=view.format < formats.V0_3,
+        inherits=not view.supports(capabilities.BACKUP_RECORDS),
         is_scheduled=not is_by_hand(group, op),
         verified_id=group.verified_id,
         new_since=group.new_since,

@@ -7,6 +7,7 @@ from typing import Final
 from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import databases, default_policy, left_data, own_places, protection
 from swarmlet.control.volumes.settings import has_other_data, is_lost
+from swarmlet.model import capabilities
 from swarmlet.model.cron import NEVER
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
@@ -23,7 +24,7 @@ from swarmlet.model.volumes.records import (
 )
 from swarmlet.model.volumes.reports import DrainWait
 from swarmlet.runtime.clock import SECOND, Instant, format_time
-from swarmlet.state import formats, volumes
+from swarmlet.state import volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
@@ -56,7 +57,7 @@ _PREPARATIONS: Final = {
 
 def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
     """Why the data of a service is less safe in this cluster than its owner may think."""
-    if labels.is_managed(spec) and view.format < formats.V0_2:
+    if labels.is_managed(spec) and not view.supports(capabilities.MANAGED_VOLUMES):
         yield SpecNotice(NEEDS_UPGRADE)
     if missing := protection.missing_secret(view, spec.labels):
         yield SpecNotice(missing)

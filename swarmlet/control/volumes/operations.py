@@ -19,6 +19,7 @@ from swarmlet.control.volumes.settings import (
     keeps_by_default,
     usual_backup_spec,
 )
+from swarmlet.model import capabilities
 from swarmlet.model.cron import NEVER
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.quantities import format_age
@@ -42,7 +43,6 @@ from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.requests import ListedBackup, VolumeReply
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import Instant, format_time
-from swarmlet.state import formats
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
@@ -153,7 +153,7 @@ def note_copy(
         )
     image_error = found.image_error
     # An older format would drop the writer, which would then be news at each check.
-    writer = found.writer if view.format >= formats.V0_4 else ""
+    writer = found.writer if view.supports(capabilities.VOLUME_WRITERS) else ""
     on_node = [other for other in group.copies if other.node_id == copy.node_id]
     # A registry may word its error differently each time. That is not worth a write and a warning.
     if all(bool(c.image_error) == bool(image_error) and c.writer == writer for c in on_node):
@@ -264,7 +264,7 @@ def _conclude_failure(
     # stored apart, and only for the user who asked.
     if op.request_id:
         return fail(view, group, op, reason, now, reply.output)
-    if reply.output and view.format >= formats.V0_4:  # older formats store no output
+    if reply.output and view.supports(capabilities.VERIFICATION_OUTPUT):
         reason += f"; swarmlet volume verify {group.id} shows its output"
     return fail(view, group, op, reason, now)
 
@@ -621,7 +621,7 @@ def refuse(
     """End a user's request that has changed nothing, without an alarm. Any other one fails."""
     # A move stays queued. And without a node, a failed restore is why the service is still down.
     is_over = op.request_id and op.kind is not Kind.MOVE and not is_lost(view, group.primary)
-    if not is_over or view.format < formats.V0_5:
+    if not is_over or not view.supports(capabilities.VOLUME_REFUSALS):
         return _record_failure(view, group, op, reason, now)
     message = _failure_message(view, op, reason)
     ended = _with_result(group, op, message, now, failures=1)

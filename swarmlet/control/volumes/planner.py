@@ -20,9 +20,11 @@ from swarmlet.control.volumes import (
 from swarmlet.control.volumes.operations import without_operation, write
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.model import capabilities
 from swarmlet.model.cron import CronSchedule
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import HostShutdown, Task, TaskState
+from swarmlet.model.since import is_too_old, knows
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.log_pieces import END_OF_LOG
 from swarmlet.model.volumes.records import (
@@ -39,7 +41,7 @@ from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import formats, volumes
+from swarmlet.state import volumes
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.stopping import is_stopped
@@ -189,7 +191,7 @@ class _Planner:
 
     def _with_awaited_since(self, group: VolumeGroup) -> VolumeGroup:
         """Note since when this leader waits for a lost primary, so that all can date a failover."""
-        if self._view.format < formats.V0_4:
+        if not self._view.supports(capabilities.FAILOVER_DATES):
             return group  # the log would drop the field, and the write would be proposed for ever
         since = Instant(self._now - self._inputs.lost_for if group.lost_at else 0)
         # It is the difference of two clocks. Without a tolerance, each plan would write it anew.
@@ -222,10 +224,11 @@ class _Planner:
 
     def _has_stamps(self, node_id: str) -> bool:
         """Whether the managers and a node support data version stamps and background operations."""
-        return min(self._view.format, self._inputs.format_of(node_id)) >= formats.V0_3
+        oldest = min(self._view.format, self._inputs.format_of(node_id))
+        return knows(oldest, capabilities.VOLUME_STAMPS)
 
     def _can_check(self, node_id: str) -> bool:
-        return self._inputs.format_of(node_id) >= formats.V0_6
+        return knows(self._inputs.format_of(node_id), capabilities.BACKUP_CHECKS)
 
     def _is_in_use(self, node_id: str) -> bool:
         return any(task.is_placed and task.node_id == node_id for task in self._tasks)
@@ -637,7 +640,7 @@ class _Planner:
         """Refuse what a node's older release would get wrong. Raises FailedPrecondition."""
         view = self._view
         has_log = self._group.database or (op.backup and 0 < op.backup.until < END_OF_LOG)
-        if has_log and 0 < self._inputs.format_of(op.target) < formats.V0_6:
+        if has_log and is_too_old(self._inputs.format_of(op.target), capabilities.DATABASES):
             if op.kind in {Kind.RESTORE, Kind.VERIFY}:  # it would leave out the log in silence
                 raise FailedPrecondition("the node runs an older release of swarmlet; upgrade it")
         # 0.2.0 cannot verify, and would overlook the sources and so restore the wrong data.
@@ -651,7 +654,7 @@ class _Planner:
             node_id = self._group.primary
         else:
             return
-        if node_id and 0 < self._inputs.format_of(node_id) < formats.V0_4:
+        if node_id and is_too_old(self._inputs.format_of(node_id), capabilities.VOLUME_WRITERS):
             # That node refuses to go on beside a reader, but only after the tasks have stopped. The
             # service would be down for nothing.
             for task, _ in settings.other_users(view, op.names, node_id):
@@ -765,7 +768,7 @@ class _Planner:
             return None
         # It begins with the images: without them, no task would start on the copy. Managers of
         # format 6 do not know that phase of a failover.
-        phase = Phase.PREPARE if view.format >= formats.V0_3 else Phase.INSTALL
+        phase = Phase.PREPARE if view.supports(capabilities.PREPARED_FAILOVERS) else Phase.INSTALL
         return operations.failover_to(copy, phase)
 
     def _useful_copies(self, copies: list[VolumeCopy]) -> Iterator[VolumeCopy]:
@@ -780,8 +783,10 @@ class _Planner:
     def _to_best_node(self, kind: Kind, among: Collection[str] = ()) -> VolumeOperation | None:
         def is_capable(node_id: str) -> bool:
             is_allowed = not among or node_id in among
-            needed = formats.V0_6 if self._group.database else formats.V0_2
-            return is_allowed and self._inputs.format_of(node_id) >= needed
+            needed = (
+                capabilities.DATABASES if self._group.database else capabilities.MANAGED_VOLUMES
+            )
+            return is_allowed and knows(self._inputs.format_of(node_id), needed)
 
         target = settings.choose_target(self._view, self._group, kind, is_capable)
         if not target:
@@ -925,7 +930,7 @@ class _Planner:
         group = self._group
         when = labels.VERIFY.read(self._labels)
         record = group.backup_record(labels.REPOSITORY.get(self._labels, ""))
-        if not when or record is None or self._view.format < formats.V0_3:
+        if not when or record is None or not self._view.supports(capabilities.BACKUP_RECORDS):
             return None
         if group.requested:
             return None  # a verification can take hours, and must not hold up a user

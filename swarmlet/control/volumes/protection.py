@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.control.volumes import checks, databases, settings, sources
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model import capabilities
 from swarmlet.model.cron import CronSchedule
 from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
 from swarmlet.model.paths import name_first
@@ -14,7 +15,7 @@ from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup, VolumeOperation
 from swarmlet.runtime.clock import SECOND, Instant, format_time
-from swarmlet.state import formats, volumes
+from swarmlet.state import volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.repositories import check_of
 from swarmlet.state.store import StoreView
@@ -96,7 +97,11 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
     if primary and primary.is_drained and not group.lost_in_service:
         # A drained node was probably switched off on purpose, and still has those writes.
         return f"node {primary.hostname} was drained, and the copy lacks its last writes"
-    if view.format < formats.V0_3 and primary and settings.is_lost(view, primary.id):
+    if (
+        not view.supports(capabilities.VOLUME_STAMPS)
+        and primary
+        and settings.is_lost(view, primary.id)
+    ):
         # This format has no ``lost_at``. The copy must not age while the failover waits.
         lacking = abs(primary.status.since - copy.data_at)
     else:
@@ -385,7 +390,7 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
         )
         return
     # Without stamps, an empty or older volume of this name would overwrite the good copies.
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.VOLUME_STAMPS):
         older = "a manager"
     elif group.protected and not group.stamp and not group.operation:
         older = f"node {node}"  # it has answered without a stamp, and no operation brings one
@@ -529,7 +534,7 @@ def last_copy_failure(view: StoreView, group: VolumeGroup) -> str:
     last = group.result(Kind.COPY)
     if not awaits_last_copy(view, group):
         return ""
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.VOLUME_STAMPS):
         return "a manager runs an older release"
     if settings.is_lost(view, group.primary):
         return "the node is down"

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import settings
+from swarmlet.model import capabilities
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import choice, earlier_volume
@@ -25,7 +26,6 @@ from swarmlet.model.volumes.records import (
 )
 from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
 from swarmlet.runtime.clock import Instant, format_time
-from swarmlet.state import formats
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
@@ -174,7 +174,7 @@ def _copies(group: VolumeGroup) -> Iterator[VolumeSource]:
 def _backups(view: StoreView, group: VolumeGroup) -> list[VolumeSource]:
     """The latest backup in each repository."""
     times = {record.repository: record.data_at or group.backed_up_at for record in group.backups}
-    if view.format < formats.V0_3 and group.backed_up_at:  # this format has no records
+    if not view.supports(capabilities.BACKUP_RECORDS) and group.backed_up_at:
         times[settings.usual_place(view, group)] = group.backed_up_at
     by_key = {
         repository_key(place): VolumeSource(kind=SourceKind.BACKUP, repository=place, data_at=at)

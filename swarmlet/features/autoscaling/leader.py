@@ -26,6 +26,7 @@ from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.features import prometheus
 from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import (
     ScalingPolicy,
     ScalingReport,
@@ -39,7 +40,6 @@ from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.clock import SECOND, Instant, next_tick
 from swarmlet.runtime.pacing import RateLimiter, run_step, run_steps
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state import formats
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.stopping import is_stopped
@@ -145,7 +145,7 @@ class Autoscaler(LeaderTask):
     def _wake_command(self, service_id: str) -> ScaleService | None:
         view = self._replica.view
         service = view.service(service_id)
-        if service is None or view.format < formats.V0_2:
+        if service is None or not view.supports(capabilities.AUTOSCALING):
             return None
         return wake_command(view, service, self._traffic, self._placement, self._now())
 
@@ -160,7 +160,7 @@ class Autoscaler(LeaderTask):
         while service_ids := self._by_interval[interval]:
             tick = next_tick(trio.current_time(), interval)
             await trio.sleep_until(tick)
-            if self._replica.view.format < formats.V0_2:
+            if not self._replica.view.supports(capabilities.AUTOSCALING):
                 continue
             due = {ident: self._scalers[ident] for ident in service_ids - self._measuring}
             usage = await self._usage.tasks([i for i, s in due.items() if s.policy.needs_usage])

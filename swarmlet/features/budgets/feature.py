@@ -9,12 +9,12 @@ from swarmlet.control import evictions, planned_work, reboots
 from swarmlet.control.budgets import budget_of
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
+from swarmlet.model import capabilities
 from swarmlet.model.api import nodes, services
 from swarmlet.model.api.services import Overridden
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.node_reports import DrainBudgets
 from swarmlet.model.reboots import Outlook
-from swarmlet.state import formats
 from swarmlet.state.commands import TaskAnnotation
 from swarmlet.state.lookup import find_node, find_service
 from swarmlet.state.sidecars import main_of
@@ -34,8 +34,7 @@ async def inspect_drain(call: ApiCall, _: Nothing) -> DrainBudgets:
 async def inspect_reboot(call: ApiCall, _: Nothing) -> Outlook:
     """What a reboot interrupts, and what it waits for."""
     view = await fresh_view(call)
-    if view.format < formats.V0_4:
-        raise formats.older_manager("cannot keep tasks with their data during a reboot")
+    view.require(capabilities.PLANNED_REBOOTS)
     return reboots.outlook(view, find_node(view, call.params["id"]), call.backend.now())
 
 
@@ -45,8 +44,7 @@ async def override(call: ApiCall, _: Nothing) -> Overridden:
     service = find_service(view, call.params["id"])
     service = main_of(view, service) or service
     policy.require_changeable(call, service)
-    if view.format < formats.V0_4:
-        raise formats.older_manager("cannot store an override")
+    view.require(capabilities.BUDGET_OVERRIDES)
     tasks = planned_work.due_tasks(view, service)
     if not budget_of(view, service):
         tasks = [task for task in tasks if planned_work.refused_successor(view, task)]

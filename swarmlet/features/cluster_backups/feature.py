@@ -12,7 +12,7 @@ from swarmlet.control.volumes import checks
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.base import Feature
 from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
-from swarmlet.model import rehearsal
+from swarmlet.model import capabilities, rehearsal
 from swarmlet.model.api import cluster_backups as declared
 from swarmlet.model.api.cluster_backups import (
     BackupCheckRequest,
@@ -38,7 +38,6 @@ from swarmlet.model.volumes.records import OperationResult
 from swarmlet.model.volumes.retention import parse_retention
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.commands import (
     NoteBackupPassword,
@@ -66,8 +65,7 @@ def _require_on(view: StoreView) -> ClusterBackups:
 def _require_writable(view: StoreView) -> None:
     if view.is_rehearsal:
         raise rehearsal.refusal("saves no backups")
-    if view.format < formats.V0_5:
-        raise formats.older_manager("cannot back up the cluster")
+    view.require(capabilities.CLUSTER_BACKUPS)
 
 
 async def show_backups(call: ApiCall, _: Nothing) -> BackupOverview:
@@ -95,7 +93,7 @@ async def show_backups(call: ApiCall, _: Nothing) -> BackupOverview:
         place="",
         volumes=tuple(volumes),
         left_out=tuple(coverage.left_out(view)),
-        takes_full_backups=view.format >= formats.V0_6,
+        takes_full_backups=view.supports(capabilities.FULL_BACKUPS),
         repositories=tuple(_repository(view, check) for check in health.repositories(view)),
     )
     if settings is None:
@@ -234,8 +232,7 @@ async def request_check(call: ApiCall, body: BackupCheckRequest) -> Nothing:
 
     async def request() -> None:
         view = await fresh_view(call)
-        if view.format < formats.V0_6:
-            raise formats.older_manager("cannot check backups")
+        view.require(capabilities.BACKUP_CHECKS)
         if view.is_rehearsal:
             raise rehearsal.refusal("checks no backups")
         if view.is_recovering:

@@ -17,13 +17,13 @@ from swarmlet.features.cluster_backups.node import BackupPlace
 from swarmlet.features.cluster_backups.saving import FAILURES, StateBackup, describe, digest
 from swarmlet.features.volumes.node import damage
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model import capabilities
 from swarmlet.model.cluster_backups.layout import CLUSTER_TAG, SavedState
 from swarmlet.model.cluster_backups.settings import ClusterBackups
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.commands import (
     AnyCommand,
@@ -160,7 +160,9 @@ class StateSaver(LeaderTask):
         def commands(view: StoreView, check: RepositoryCheck) -> list[AnyCommand]:
             ident = settings.cluster_repository_id
             note = NoteClusterBackup(repository_id=ident, progress=progress)
-            if view.format < formats.V0_6 or (progress.error and not backup.damage):
+            if not view.supports(capabilities.BACKUP_CHECKS):
+                return [note]
+            if progress.error and not backup.damage:
                 return [note]
             after = checks.after_backup(
                 view, check, backup.damage, self._now(), needs_check=backup.needs_check

@@ -23,6 +23,7 @@ from swarmlet.features.cluster_backups.repository import ClusterRepository, Wron
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.restic import Repository, WrongPassword
+from swarmlet.model import capabilities
 from swarmlet.model.cluster_backups.layout import enclosing_place
 from swarmlet.model.cluster_backups.settings import (
     DEFAULT_KEEP,
@@ -43,7 +44,6 @@ from swarmlet.rpc.nodes import NodeMethod, for_each_node
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import format_time
 from swarmlet.security import backups
-from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.commands import NoteBackupPassword, SetClusterBackups
 from swarmlet.state.store import StoreView
@@ -327,7 +327,7 @@ async def _sees(client: VolumeClient, node: Node, probe: str) -> bool:
 
 def _is_unseen(view: StoreView, password: str) -> bool:
     """Whether a password would be known only to the cluster, if the answer with it got lost."""
-    if not password or view.format < formats.V0_6:
+    if not password or not view.supports(capabilities.PASSWORD_RECEIPTS):
         return False
     old = view.cluster_backups
     return old is None or old.password != password or progress_of(view).is_password_unseen

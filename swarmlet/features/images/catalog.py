@@ -13,6 +13,7 @@ from swarmlet.errors import FailedPrecondition, NotAllowed, NotFound, SwarmletEr
 from swarmlet.features.images import messages
 from swarmlet.features.images.messages import ImageReply
 from swarmlet.manager.manager import Manager
+from swarmlet.model import capabilities
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.objects import StoredImage
@@ -21,7 +22,6 @@ from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.nodes import NodeCalls, for_each_node
 from swarmlet.runtime.pacing import run_steps
-from swarmlet.state import formats
 from swarmlet.state.commands import ChangeImages, DeleteImages, ImageChange
 from swarmlet.state.store import StoreView
 
@@ -73,8 +73,7 @@ class ImageCatalog:
                 "this node is a worker, and only managers accept images",
                 advice="push on a manager, or run swarmlet update --image-worker-push true there",
             )
-        if self.view.format < formats.V0_2:
-            raise formats.older_manager("cannot store images")
+        self.view.require(capabilities.IMAGE_STORE)
 
     def _find(self, request: messages.LocateImage) -> StoredImage:
         table, repository, reference = self.view.images, request.repository, request.reference

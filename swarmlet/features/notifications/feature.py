@@ -13,6 +13,7 @@ from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.base import Feature
 from swarmlet.features.notifications.leaderless import LeaderlessAlarm
 from swarmlet.features.notifications.node import ReceiverTester
+from swarmlet.model import capabilities
 from swarmlet.model.api import notifications
 from swarmlet.model.api.notifications import (
     NewReceiver,
@@ -34,7 +35,6 @@ from swarmlet.model.notifications.records import (
 )
 from swarmlet.model.specs import stack_of
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import formats
 from swarmlet.state.commands import AddReceiver, DeleteReceiver, PutSilence
 from swarmlet.state.lookup import find_node, find_service, node_name
 from swarmlet.state.notifications import waiting_messages
@@ -43,7 +43,7 @@ from swarmlet.state.store import StoreView
 
 async def _writable_view(call: ApiCall) -> StoreView:
     view = await fresh_view(call)
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.NOTIFICATIONS):
         raise FailedPrecondition(
             "notifications need swarmlet 0.3 on all managers", advice="upgrade the other managers"
         )

@@ -9,7 +9,7 @@ from swarmlet.control import evictions
 from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
-from swarmlet.model import placement
+from swarmlet.model import capabilities, placement
 from swarmlet.model.api import rebalance
 from swarmlet.model.api.rebalance import (
     CancelledMoves,
@@ -22,7 +22,6 @@ from swarmlet.model.api_routes import Nothing
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import EvictionState, Task
 from swarmlet.runtime.pacing import run_steps
-from swarmlet.state import formats
 from swarmlet.state.lookup import find_service, node_name
 from swarmlet.state.store import StoreView, task_batches
 
@@ -30,7 +29,7 @@ from swarmlet.state.store import StoreView, task_batches
 async def start_rebalance(call: ApiCall, body: RebalanceRequest) -> PlannedMoves:
     """Start a rebalance, and return the planned moves."""
     view = await fresh_view(call)
-    if view.format < formats.V0_2 and not body.dry_run:
+    if not view.supports(capabilities.EVICTIONS) and not body.dry_run:
         raise FailedPrecondition(placement.NEEDS_UPGRADE, advice="upgrade all managers first")
     _require_idle(view)
     named = {find_service(view, name) for name in set(body.services)}

@@ -13,12 +13,12 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.manager.loops import STEP_ITEMS
+from swarmlet.model import capabilities
 from swarmlet.model.dashboard import TaskUsage
 from swarmlet.model.specs import Resources
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state import formats
 from swarmlet.state.commands import TaskAnnotation
 from swarmlet.state.store import ChangeSet, StoreView
 
@@ -60,7 +60,7 @@ class UsageRecorder(LeaderTask):
             if not policies.uses_measurements and not previous:
                 await self._needs_usage.wait()
             view = self._replica.view
-            if view.format >= formats.V0_2:
+            if view.supports(capabilities.PLACEMENT_POLICIES):
                 current = {s.id for s in view.services() if policies.policy(s.id).measured}
                 changes = self._changes(current, previous, await self._poller.tasks(current))
                 with suppress(SwarmletError):  # the next round repeats it

@@ -11,7 +11,6 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.control.problems import listing, measured
-from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.engine.folders import data_folders
 from swarmlet.errors import RestartNeeded, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
@@ -103,8 +102,8 @@ class ProblemFinder(NodePart):
         if self._survey is None or self._survey.term != term:
             self._survey = survey.NodeSurvey(self._context, term)
         problems = await self._survey.problems(manager)
-        level = manager.replica.view.format
-        return [problem for problem in problems if is_known_in(level, problem.kind)]
+        view = manager.replica.view
+        return [problem for problem in problems if view.supports(problem.kind)]
 
     def _known(self, view: StoreView) -> list[ClusterProblem]:
         """The last fetched problems. Without a leader, the quorum is checked locally."""

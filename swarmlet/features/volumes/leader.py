@@ -29,7 +29,9 @@ from swarmlet.features.volumes.messages import SHIP_LOG, PrefetchImages, VerifyB
 from swarmlet.features.volumes.searches import DataSearch
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model import capabilities
 from swarmlet.model.objects import Service
+from swarmlet.model.since import is_too_old
 from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
@@ -46,7 +48,6 @@ from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.pacing import run_step
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import ChangeSet, StoreView
@@ -127,7 +128,7 @@ class VolumeController(LeaderTask):
                 if not is_lost(view, node_id):
                     # Else its next outage would count from this one, and fail over at once.
                     self._lost_since.pop(node_id, None)
-        if view.format >= formats.V0_2:
+        if view.supports(capabilities.MANAGED_VOLUMES):
             if names := grouping.dirty_volumes(view, change):
                 self._mark_dirty(names)
             self._search.observe(view, change, names)
@@ -303,7 +304,8 @@ class VolumeController(LeaderTask):
 
     async def _call_nodes(self, ident: str, op: VolumeOperation) -> VolumeReply:
         reply = VolumeReply()
-        if op.kind is OperationKind.CHECK and 0 < self._format_of(op.target) < formats.V0_6:
+        is_check = op.kind is OperationKind.CHECK
+        if is_check and is_too_old(self._format_of(op.target), capabilities.BACKUP_CHECKS):
             raise FailedPrecondition(
                 f"node {node_name(self._replica.view, op.target)} runs an older release, which "
                 "cannot check backups; run swarmlet upgrade"
@@ -378,7 +380,7 @@ class VolumeController(LeaderTask):
         """Check the standby copies of a volume whose snapshot, images or node status changed."""
         view = self._replica.view
         group = self._group(ident)
-        if group is None or not group.copies or view.format < formats.V0_3:
+        if group is None or not group.copies or not view.supports(capabilities.PREPARED_FAILOVERS):
             return
         request = _prefetch_request(view, group, in_use=False)
         images = {task.spec.container.image for task in request.tasks}

@@ -14,11 +14,11 @@ from swarmlet.control.volumes import checks, grouping, operations, settings, sou
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
+from swarmlet.model import capabilities
 from swarmlet.model.volumes import earlier_volume
 from swarmlet.model.volumes.records import BackupSpec, SourceKind, VolumeGroup
 from swarmlet.model.volumes.requests import ListBackups, ListedBackup
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
 from swarmlet.state.volumes import is_unneeded
@@ -57,7 +57,7 @@ class DataSearch:
 
     def observe(self, view: StoreView, change: ChangeSet, changed: Iterable[str]) -> None:
         """Note a change of the state, which affects the ``changed`` groups."""
-        if not view.volumes or view.format < formats.V0_4:
+        if not view.volumes or not view.supports(capabilities.DATA_SEARCHES):
             return
         groups = filter(None, map(view.volumes.get, change.volumes))
         if change.nodes or any(
@@ -69,7 +69,7 @@ class DataSearch:
         self._note(changed)
 
     def _note(self, idents: Iterable[str]) -> None:
-        if self._view().format >= formats.V0_5:
+        if self._view().supports(capabilities.VOLUME_LOCATIONS):
             self._pending.update(idents)
         if self._pending:
             self._has_pending.set()
@@ -113,7 +113,7 @@ class DataSearch:
     async def _survey(self, groups: Sequence[VolumeGroup]) -> VolumeSurvey:
         """List the volumes of all nodes. Measuring reads every folder, so only news is worth it."""
         survey = await self._client.survey()
-        if self._view().format >= formats.V0_5:
+        if self._view().supports(capabilities.VOLUME_LOCATIONS):
             for group in groups:
                 news = set(sources.with_listings(group, survey.listings).found) - set(group.found)
                 if any(source.kind is SourceKind.VOLUME for source in news):

@@ -13,7 +13,7 @@ from swarmlet.api.handler import ApiCall, fresh_view, require_cluster
 from swarmlet.api.local_user import identify_local_user
 from swarmlet.control.access.client_rights import parse_rights
 from swarmlet.errors import FailedPrecondition, NotAllowed, NotFound, OutOfSequence
-from swarmlet.model import daemon_ports
+from swarmlet.model import capabilities, daemon_ports
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.api.web_sessions import LinkRequest, LoginRequest, SessionReport, WebLink
@@ -25,7 +25,6 @@ from swarmlet.model.web import LINK_LIFETIME, SESSION_LIFETIME, WebSession
 from swarmlet.runtime.clock import Instant
 from swarmlet.security import web
 from swarmlet.security.https import host_certificates
-from swarmlet.state import formats
 from swarmlet.state.commands import DeleteWebSessions, PutCertificateIssuers, PutWebSession
 
 _ID_LENGTH: Final = 12
@@ -40,7 +39,7 @@ async def create_link(call: ApiCall, body: LinkRequest) -> WebLink:
     cluster, now = require_cluster(call.unfiltered), call.backend.now()
     client = _client_of(call.caller, cluster)
     role, stacks = _narrowed(call.caller, body)
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.WEB_SESSIONS):
         raise FailedPrecondition(
             "a manager with an older release of swarmlet cannot store sessions",
             advice="upgrade swarmlet on all managers, and start those that are down",

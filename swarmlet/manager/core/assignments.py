@@ -14,7 +14,7 @@ from swarmlet.control.lost_nodes import is_withdrawn
 from swarmlet.control.running_jobs import is_deployed_job
 from swarmlet.control.serving import with_other_replicas
 from swarmlet.manager.core.peers import manager_peers
-from swarmlet.model import daemon_ports, defaults
+from swarmlet.model import capabilities, daemon_ports, defaults
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.logs.settings import select_log_labels
 from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
@@ -23,7 +23,6 @@ from swarmlet.model.serving import ServingRule, moved_targets, rule_of
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, Role, TaskSpec, stack_of
 from swarmlet.rpc.core.messages import Assignment, Payloads, SessionSettings
 from swarmlet.security import ca_rotation
-from swarmlet.state import formats
 from swarmlet.state.access import grants_of
 from swarmlet.state.serving import inherited_ports
 from swarmlet.state.sidecars import main_of
@@ -122,7 +121,7 @@ def _desired_state(view: StoreView, task: Task) -> TaskState:
 
 def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule | None:
     """The ports that a task must listen on. A sidecar may listen on its main service's ports."""
-    if view.format < formats.V0_4 or service.spec.is_job or not task.is_active:
+    if not view.supports(capabilities.READINESS) or service.spec.is_job or not task.is_active:
         return None
     rule = rule_of(service.spec)
     inherited = inherited_ports(view, task)

@@ -14,12 +14,13 @@ import trio
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.https.certificates.node import DELIVER, NO_ORDER, DeliverCertificates
 from swarmlet.features.https.certificates.rows import CertificateRows
+from swarmlet.model import capabilities
 from swarmlet.model.https.settings import runs_proxy
+from swarmlet.model.since import is_too_old
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
-from swarmlet.state import formats
 from swarmlet.state.lookup import node_name
 
 log = structlog.get_logger()
@@ -174,7 +175,7 @@ class CertificateCourier:
 
     async def _deliver(self, node_id: str, recipient: _Recipient) -> None:
         digests = self._digests if recipient.is_proxy else {}
-        if 0 < self._format_of(node_id) < formats.V0_3:
+        if is_too_old(self._format_of(node_id), capabilities.HTTP_ROUTES):
             if digests:
                 raise Unavailable("the node runs a version of swarmlet without routes")
             return

@@ -6,6 +6,7 @@ import trustme
 from swarmlet.control.https.certificate_orders import AcmeProblem
 from swarmlet.features.https.certificates import lego
 from swarmlet.features.https.certificates.acme_types import AcmeFailed
+from swarmlet.model.since import FORMATS
 from swarmlet.state import formats
 
 from tests.fakes.acme import DIRECTORY, MemorySession
@@ -115,6 +116,6 @@ async def test_after_a_corrected_setting_only_the_wildcard_is_ordered(dns, autoj
 
 
 async def test_beside_an_older_manager_each_name_is_ordered(dns, autojump_clock, monkeypatch):
-    monkeypatch.setattr(formats, "V0_5", formats.NEWEST + 1)
+    monkeypatch.setitem(FORMATS, "0.5", formats.NEWEST + 1)
     await route_both(dns)
     assert set(dns.issued) == {WILDCARD, WIKI}
