@@ -244,7 +244,7 @@ def _overcommitted_tasks(view: StoreView, node: Node) -> set[str]:
 
 
 def _follows_any(task: Task, others: list[Task]) -> bool:
-    """Whether a task is held until one of the others has ended."""
+    """Whether a task is held back until one of ``others`` in the same slot has ended."""
     if task.desired is not TaskState.READY:
         return False
     return any(other is not task and other.slot_key == task.slot_key for other in others)

@@ -30,7 +30,7 @@ def tasks_at_work(view: StoreView, job: Service) -> Iterator[Task]:
 
 
 def jobs_by_needed_service(view: StoreView) -> dict[str, str]:
-    """The name of each deployed job at work, by its own and by those of the services it needs."""
+    """Map each running job of a stack, and each service that it needs, to the job's name."""
     jobs = [s for s in view.services() if is_deployed_job(view, s) and any(tasks_at_work(view, s))]
     found = {job.spec.name: job.spec.name for job in jobs}
     for job in jobs:
@@ -52,7 +52,7 @@ def runs_already(view: StoreView, job: Service, spec: ServiceSpec) -> bool:
 
 
 def describe_wait(job: str) -> str:
-    """The end of a sentence that begins with "it waits for"."""
+    """The words "the end of JOB" with how to cut it short, to follow "it waits for"."""
     return f"the end of {job}; {way_out(job)}"
 
 

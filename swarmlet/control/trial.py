@@ -35,7 +35,7 @@ FIRST_MINUTE: Final = 60 * SECOND
 
 
 def applies_to(spec: ServiceSpec) -> bool:
-    """Whether a service's versions get a trial. A ``monitor`` of the user keeps its meaning."""
+    """Whether a service's new versions get a trial: not for a job, nor with ``monitor`` set."""
     has_monitor = spec.update_config is not None and spec.update_config.monitor > 0
     return not (has_monitor or spec.is_job)
 
@@ -65,7 +65,7 @@ def has_crashed(spec: ServiceSpec, task: Task) -> bool:
 
 
 def has_lapsed_early(view: StoreView, task: Task) -> bool:
-    """Whether a task stopped serving in its first minute, and not for its node's sake."""
+    """Whether a task stopped serving in its first minute while its node was working."""
     node = view.node(task.node_id)
     if node is None or node.is_shutting_down or node.id in view.down_nodes():
         return False
@@ -91,7 +91,7 @@ def gives_slot_back(service: Service, tasks: Iterable[Task]) -> bool:
 
 
 def begin(view: StoreView, service: Service, completed: UpdateStatus) -> UpdateStatus:
-    """The status with which a service's update completes: on trial, if it gets one."""
+    """The status for a completed update, marked as on trial if its first minute is watched."""
     if not view.supports(capabilities.UPDATE_TRIALS) or not is_watched(service):
         return completed
     assert service.update_status is not None
@@ -118,7 +118,7 @@ def end(service: Service) -> SetUpdateStatus:
 
 
 def is_news(service: Service, failed: Task) -> bool:
-    """Whether a failure on trial is one that the update did not know when it completed.
+    """Whether a task that had been running failed after its service's update had completed.
 
     Otherwise scaling could fail a version: by fewer slots beside the failures that were tolerated,
     or by a new slot whose node cannot start the task.

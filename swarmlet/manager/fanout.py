@@ -158,7 +158,7 @@ class Fanout:
             self._expiry.deadline = self._withdrawals.wake_at
 
     def doubt_tasks(self, node_id: str) -> None:
-        """Let no task of a node meet a ``depends_on`` until its new session has reported it."""
+        """Let no task of a node satisfy a ``depends_on`` until the reconnected node reports it."""
         view = self._replica.view
         for service_id in sorted(self.start_orders.on_session(view, node_id)):
             self._renew_start_order(view, service_id)

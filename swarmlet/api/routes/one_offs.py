@@ -1,4 +1,4 @@
-"""``run`` and ``exec --image``: connects a client to a container that lives as long as it stays.
+"""``run`` and ``exec --image``: connects a client to a container that ends when it disconnects.
 
 The manager chooses the node, and has the one-off recorded. Then it only passes bytes on.
 """
@@ -132,7 +132,11 @@ def _require_allowed(call: ApiCall, service: Service, task: Task, request: OneOf
 
 
 def _running_main_task(view: StoreView, sidecar: Service, main: Service, slot: str) -> Task:
-    """A sidecar has no network of its own, and must not get one that bypasses its VPN."""
+    """The running main task whose network a sidecar's one-off shares.
+
+    Raises FailedPrecondition if there is none, because a network of its own could bypass the
+    group's VPN.
+    """
     for task in one_offs.tasks_in(view, main, slot):
         if task.is_up and one_offs.has_process(view, task):
             return task
@@ -230,7 +234,11 @@ def node_failure(call: ApiCall, node_id: str, error: Unavailable) -> Unavailable
 
 
 def _require_quota(call: ApiCall, service: Service) -> None:
-    """Checked after the one-off is recorded, or two at once could both take the same rest."""
+    """Refuse a deployer's one-off that exceeds its stack's quota.
+
+    This is checked after the one-off is recorded, or two at once could both take what is left of
+    the quota.
+    """
     if call.caller.is_admin:
         return
     denials = quota.one_off_denials(StackScope.of(call.unfiltered.view(), service.spec))

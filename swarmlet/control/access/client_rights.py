@@ -115,7 +115,7 @@ def require_distinct(deployer: ApiClient, stack: str) -> None:
 
 
 def _shares_names(pattern: str, stack: str) -> bool:
-    """Whether a stack is outside a pattern, but its objects' names fit a stack inside."""
+    """Whether a stack outside a pattern has objects named like those of a stack inside it."""
     if not stack_patterns.is_pattern(pattern) or stack_patterns.matches(pattern, stack):
         return False
     return stack_patterns.matches(pattern, stack.partition("_")[0].lower())

@@ -47,7 +47,10 @@ def bars(view: StoreView, service: Service, node: Node) -> bool:
 
 
 def nodes_for_one_off(view: StoreView, service: Service, nodes: Iterable[Node]) -> list[Node]:
-    """Those that a deployer may use: no manager, unless the service has a task there."""
+    """The ``nodes`` on which a deployer's one-off may run.
+
+    If the stack must avoid managers, a manager counts only if the service has a task there.
+    """
     if not avoids_managers(view, stack_of(service.spec)):
         return list(nodes)
     used = {task.node_id for task in view.active_tasks(service.id)}

@@ -44,7 +44,7 @@ def changed_values(
 
 
 def _require_not_shared(view: StoreView, stack: str, kind: grants.GrantKind, value: str) -> None:
-    """Refuse to take from one stack what it has by a pattern."""
+    """Refuse to withdraw a grant from one stack if the stack has it through a pattern."""
     for pattern in granting_patterns(view, stack):
         if value in own_grants(view, pattern).of(kind):
             raise NotFound(

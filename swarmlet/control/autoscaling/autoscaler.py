@@ -403,7 +403,10 @@ def sidecar_reason(view: StoreView, service: Service) -> str:
 
 
 def trial_reason(view: StoreView, service: Service) -> str:
-    """A message that names a new version in the group, which could not fail while it sleeps."""
+    """Why a service must stay awake: it or a sidecar has a new version on trial; else "".
+
+    A sleeping version could not show that it fails.
+    """
     tried = next((s for s in (service, *sidecars_of(view, service)) if s.is_on_trial), None)
     return f"the new version of {tried.spec.name} is in its first minute" if tried else ""
 
@@ -562,7 +565,7 @@ def _is_overloaded(
 
 
 def scaling_times(service: Service) -> Iterator[tuple[str, Instant]]:
-    """The instants that :func:`scaling_notes` may name, each with its spelling."""
+    """The times that :func:`scaling_notes` may mention, each with its text in the notes."""
     if status := service.scaling:
         for instant in (status.manual_at, status.at):
             yield format_time(instant), instant

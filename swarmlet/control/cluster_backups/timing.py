@@ -72,7 +72,10 @@ def commands_for(request: FullBackup | None) -> list[AnyCommand]:
 
 
 def is_requested(view: StoreView) -> bool:
-    """Whether a requested state is due. It waits for the volumes' backups, to record their IDs."""
+    """Whether a requested backup of the state may begin.
+
+    It waits for the volumes' backups, to record their IDs.
+    """
     progress = progress_of(view)
     if progress.requested <= progress.answered:
         return False
@@ -115,7 +118,7 @@ def expired(settings: ClusterBackups, states: Sequence[SavedState], now: Instant
 def unexpired(
     check: RepositoryCheck, remembered: Sequence[str], listed: Sequence[SavedState]
 ) -> tuple[str, ...]:
-    """The states whose absence is damage even after a backup that no leader has recorded.
+    """The saved states that cannot have expired, even after backups that no leader recorded.
 
     These are the latest ones, which every ``keep`` spares, and those known to be lost.
     """

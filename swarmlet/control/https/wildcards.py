@@ -18,7 +18,7 @@ MAX_REFUSALS: Final = 2
 
 
 def covering(view: StoreView, host: str, row: HostCertificate) -> HostCertificate | None:
-    """The record of the wildcard that has or will get a certificate for this name, if any."""
+    """The record of the wildcard certificate that covers this host name, or soon will."""
     if not view.supports(capabilities.WILDCARD_COPIES):
         return None
     name = wildcard_above(host)

@@ -57,7 +57,10 @@ def is_mirroring(view: StoreView) -> bool:
 
 
 def architectures_to_copy(view: StoreView, download: Download) -> frozenset[str]:
-    """Those of all nodes, and those that the copy has: a node may only be away for a while."""
+    """The architectures for which to copy an image: the nodes', and those copied before.
+
+    The latter stay because a node may only be away for a while.
+    """
     stored = view.images.get(download.reference.image_id)
     present = stored.architectures if stored else ()
     return frozenset({*present, *map(_architecture, view.nodes())} - {""})

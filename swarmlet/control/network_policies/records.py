@@ -232,7 +232,7 @@ def _rules_for_groups(view: StoreView, labels: Mapping[str, str]) -> Iterator[st
 
 
 def _sidecar_gaps(view: StoreView, main: Service) -> Iterator[str]:
-    """The sidecars whose own setting for the host differs from the one that holds."""
+    """Yield a warning for each sidecar whose ``policy.host`` has no effect."""
     for sidecar in sidecars_of(view, main):
         labels = enforced_spec(view, main).labels
         start = f"{HOST.name} of {sidecar.spec.name} has no effect"

@@ -1,4 +1,4 @@
-"""Decides what a manager says when it has no leader, who would otherwise send all messages."""
+"""Decides what a manager reports when there is no leader, who normally sends all notifications."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -62,7 +62,10 @@ def is_planned(
 
 
 def hand_over(view: StoreView, problem: ClusterProblem) -> ReportProblems | None:
-    """Store a problem as reported. The leader then misses it, and reports its end as any other."""
+    """The command that stores a leaderless manager's problem as reported; None if needless.
+
+    The new leader then finds the problem gone, and reports its end like any other.
+    """
     if not view.receivers or open_problem(view, problem.id):
         return None
     if not view.supports(problem.kind):

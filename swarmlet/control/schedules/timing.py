@@ -331,7 +331,7 @@ def schedule_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def schedule_times(view: StoreView, service: Service) -> Iterator[tuple[str, Instant]]:
-    """The instants that :func:`schedule_notes` may name, each with its spelling."""
+    """The times that :func:`schedule_notes` may mention, each with its text in the notes."""
     policy = schedule_policy(service.spec)
     if policy is None or inactive_reason(view, policy):
         return

@@ -66,12 +66,18 @@ def _series(number: int) -> str:
 
 
 def without_terms(group: VolumeGroup) -> VolumeGroup:
-    """No copy receives the log, or counts as complete, before it has got a new snapshot."""
+    """End the terms of all copies of a group.
+
+    Each then needs a new snapshot before it receives the log or counts as complete.
+    """
     return replace(group, copies=tuple(_in_term(copy, 0) for copy in group.copies))
 
 
 def as_new_history(group: VolumeGroup, number: int) -> VolumeGroup:
-    """Note that a database no longer continues its log. ``number`` is a time or a log's index."""
+    """Begin a new history for a database whose data no longer continues its saved log.
+
+    ``number`` names that history, and is a time or an index of the Raft log.
+    """
     old = group.database
     if old is None:
         return group
@@ -96,7 +102,10 @@ def _in_term(copy: VolumeCopy, term: int, *, may_take_over: bool = False) -> Vol
 
 
 def _in_next_term(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> VolumeCopy:
-    """The log's index makes the term unique, as long as one write begins only one."""
+    """Give a copy a new term, which is the present index of the Raft log.
+
+    That is unique as long as one write begins only one term.
+    """
     return _in_term(copy, view.index, may_take_over=has_referee(view, group.primary, copy.node_id))
 
 
@@ -122,7 +131,10 @@ def _volumes_of(group: VolumeGroup, service: Service) -> list[str]:
 
 
 def is_unexamined(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether a database's node has yet to say where its data is. A copy would pause it."""
+    """Whether a running database's node has yet to report its data folder.
+
+    Until then, making a copy would pause the database.
+    """
     record = group.database
     if record is None or record.path or record.error or service_of(view, group) is None:
         return False
@@ -196,7 +208,11 @@ def order(
 
 
 def _last_service(view: StoreView, record: DatabaseRecord) -> str:
-    """The service to release. One that was made anew without the label has read the settings."""
+    """The ID of the service whose database must be freed of swarmlet's settings.
+
+    If the recorded service is gone, one that was created anew on its volume has read those settings
+    too.
+    """
     if view.service(record.service_id):
         return record.service_id
     tasks = volumes.tasks_of(view, volume_of(record.path))
@@ -259,7 +275,10 @@ def _with_finding(group: VolumeGroup, finding: DatabaseFinding) -> VolumeGroup:
 
 
 def event_of(view: StoreView, before: VolumeGroup, after: VolumeGroup) -> str:
-    """The warning for what a report has changed, which outlasts the problem; "" for none."""
+    """The text of a warning event about what a node's report has changed; "" for none.
+
+    Unlike the problem, the event stays visible afterwards.
+    """
     in_step = {copy.node_id for copy in after.copies if copy.is_complete}
     is_used = any(task.is_active for task in volumes.tasks_of(view, *after.names))
     for copy in before.copies:
@@ -294,7 +313,10 @@ def _with_receivers_report(
 def _reported(
     view: StoreView, group: VolumeGroup, copy: VolumeCopy, report: DatabaseReport
 ) -> VolumeCopy:
-    """A copy after a report. A new term releases the commits that wait for it."""
+    """Update a copy's record from the report of the database's node.
+
+    Giving the copy a new term releases the commits that wait for it.
+    """
     is_required = copy.term in report.required
     is_used = any(task.is_active for task in volumes.tasks_of(view, *group.names))
     must_end = (

@@ -429,7 +429,7 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
 
 
 def _merged_record(major: BackupRecord, minor: BackupRecord) -> BackupRecord:
-    """One record for two groups' backups in a repository, with the latest of ``major``."""
+    """Merge two groups' backup records for one repository, keeping ``major``'s latest backup."""
     kept = major.kept
     if kept and minor.repository_id == major.repository_id:
         kept = (*(ident for ident in minor.kept if ident not in kept), *kept)

@@ -1,4 +1,4 @@
-"""Where the data of a volume is that its tasks do not follow, and which of it they have left.
+"""Finds the data of volumes that do not tie tasks to a node, and which of it was left behind.
 
 Such a task may start on any node, as in Swarm. But it prefers the node with its data, and data that
 it leaves behind is a problem until a person has dealt with it, also if a policy is added later.
@@ -95,7 +95,7 @@ def former_writer(view: StoreView, task: Task) -> str:
 
 
 def _written_by_group(service: Service, task: Task) -> list[tuple[str, str]]:
-    """The volumes of a task and its sidecars, each after the name of the service that has it."""
+    """Pairs of a service's name and a volume that it writes, for a task and its sidecars."""
     written: list[tuple[str, str]] = []
     if not labels.is_opted_out(service.spec.labels):
         own = written_volumes(task.spec, task.service_id, task.service_name, task.slot)
@@ -106,7 +106,7 @@ def _written_by_group(service: Service, task: Task) -> list[tuple[str, str]]:
 
 
 def _uses_to_inherit(view: StoreView, service_name: str, name: str) -> list[VolumeUse]:
-    """A service's uses of a volume; before its first, those of the services that were removed.
+    """A service's recorded uses of a volume, or if it has none, those of removed services.
 
     Not those of another service: two databases whose volumes have one name would share their files.
     """
@@ -247,7 +247,7 @@ def _nodes_with_files(name: str, listings: Mapping[str, Collection[NodeVolume]])
 def note_gone(
     left: LeftData, listings: Mapping[str, Collection[NodeVolume]]
 ) -> NoteVolumeData | None:
-    """The command that ends a problem as far as the nodes show that nothing is left behind."""
+    """The command that forgets left-behind data on the nodes that no longer list any."""
     all_listed = (volume for listed in listings.values() for volume in listed)
     if any(volume.name == left.name and volume.storage for volume in all_listed):
         gone = set(left.left_on)  # it was made by hand, on storage that all nodes share
@@ -259,7 +259,7 @@ def note_gone(
 def note_others(
     view: StoreView, name: str, primary: str, listings: Mapping[str, Collection[NodeVolume]]
 ) -> NoteVolumeData | None:
-    """The command that records which data a volume's new group passes over for its ``primary``.
+    """The command that records which nodes besides the chosen ``primary`` have data of a volume.
 
     The service runs on, on what may be an empty volume. Without this, nothing would say so.
     """

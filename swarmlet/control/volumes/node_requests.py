@@ -236,7 +236,10 @@ def _backup_request(
 
 
 def _altered_elsewhere(view: StoreView, group: VolumeGroup) -> tuple[str, ...]:
-    """The altered files of a group's repositories. A new place may be a copy of one of them."""
+    """The files that are known to be corrupted in any of a group's repositories.
+
+    A new place may be a copy of one of them.
+    """
     known = (check_of(view, record.repository, record.repository_id) for record in group.backups)
     return tuple(path for check in known for path in check.altered)
 

@@ -161,7 +161,7 @@ def service_risks(view: StoreView, service: Service, now: Instant) -> Iterator[s
 
 
 def service_times(view: StoreView, service: Service) -> Iterator[tuple[str, Instant]]:
-    """The instants that lines about a service's volumes may name, each with its spelling."""
+    """The times that the lines about a service's volumes may mention, each with its text."""
     if not service.spec.task_template.container.mounts:
         return
     for group in _groups_of(view, service):
@@ -224,7 +224,7 @@ def _database_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
 
 
 def _database_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    """What the cluster or other services keep the label of a database from doing."""
+    """Warn where the cluster or the spec limits the protection of a labelled database."""
     if not labels.DATABASE.read(spec.labels):
         return
     if labels.COPIES.get(spec.labels, 1) > 1 and len(view.nodes()) == 2:

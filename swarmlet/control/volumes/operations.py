@@ -214,18 +214,21 @@ def conclude(
 
 
 def is_by_hand(group: VolumeGroup, op: VolumeOperation) -> bool:
-    """Whether a user has asked for a backup, or a check that has found damage."""
+    """Whether a backup was requested outside the schedule, by a user or after damage was found."""
     return bool(op.request_id) or 0 < group.owed_since <= op.attempt
 
 
 def _is_owed_backup(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> bool:
-    """Whether a backup is the one that a group owes: late enough, and in the place for restores."""
+    """Whether a backup satisfies the group's pending request for one.
+
+    It must have begun after that request, and go to the group's usual repository.
+    """
     is_late_enough = 0 < group.owed_since <= op.attempt
     return is_late_enough and op.backup is not None and is_usual_backup(view, group, op.backup)
 
 
 def _expiry_note(view: StoreView, group: VolumeGroup, backup: BackupSpec, now: Instant) -> str:
-    """Says when a ``keep`` that somebody has set removes the backup that was just made."""
+    """A note on when an explicit retention will remove the backup just made; else ""."""
     settings = group_labels(view, group)
     rule = labels.KEEP.get(settings, Retention())
     if not any(rule) or keeps_by_default(view, group):
@@ -270,7 +273,7 @@ def _conclude_failure(
 
 
 def _success_message(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> str:
-    """The result of an operation that leaves the primary where it is; "" if it has no news."""
+    """The message for a successful operation that keeps the primary; "" if it has none."""
     message = ""
     if reply.message:
         message = f"{reply.message} on node {node_name(view, op.target)}"
@@ -386,7 +389,10 @@ def _with_verified(group: VolumeGroup, backup_id: str, now: Instant) -> VolumeGr
 
 
 def _with_new_copy(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
-    """Record a completed copy. Its node stays stale, so that the snapshot before it is removed."""
+    """Record a completed copy.
+
+    Its node stays marked for a cleanup, which removes the previous snapshot.
+    """
     copy = VolumeCopy(op.target, op.names, op.attempt, op.data_at)
     if previous := next((c for c in group.copies if c.node_id == op.target), None):
         # These obstacles are the node's. Without them, their alarm would end with each new copy.
@@ -601,7 +607,7 @@ def fail(
 
 
 def _tests_protection(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> bool:
-    """Whether a failure in an operation's first phase shows that the volumes are less safe."""
+    """Whether a failure in an operation's first phase means that the volumes' protection fails."""
     if op.kind is Kind.RESTORE:
         return False  # nothing was replaced yet
     if op.backup is None:
@@ -618,7 +624,11 @@ def _tests_protection(view: StoreView, group: VolumeGroup, op: VolumeOperation) 
 def refuse(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reason: str, now: Instant
 ) -> ReplaceVolumeGroups:
-    """End a user's request that has changed nothing, without an alarm. Any other one fails."""
+    """End an operation that was refused before it changed anything.
+
+    A user's request usually ends without a problem being listed; any other operation counts as
+    failed.
+    """
     # A move stays queued. And without a node, a failed restore is why the service is still down.
     is_over = op.request_id and op.kind is not Kind.MOVE and not is_lost(view, group.primary)
     if not is_over or not view.supports(capabilities.VOLUME_REFUSALS):

@@ -190,7 +190,7 @@ class _Planner:
         return self._start()
 
     def _with_awaited_since(self, group: VolumeGroup) -> VolumeGroup:
-        """Note since when this leader waits for a lost primary, so that all can date a failover."""
+        """Record since when the leader waits for a lost primary, to predict the failover."""
         if not self._view.supports(capabilities.FAILOVER_DATES):
             return group  # the log would drop the field, and the write would be proposed for ever
         since = Instant(self._now - self._inputs.lost_for if group.lost_at else 0)
@@ -890,7 +890,10 @@ class _Planner:
         )
 
     def _has_failed_schedule(self, last: OperationResult | None) -> bool:
-        """Whether a scheduled backup has failed. A new schedule must not put its retry off."""
+        """Whether the last scheduled backup has failed.
+
+        Its retry must not be postponed by a change of the schedule.
+        """
         if last is None or not last.failures or last.was_saved or last.request_id:
             return False
         # A user who cancels a backup lets the schedule begin anew.

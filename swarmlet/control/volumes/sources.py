@@ -34,7 +34,7 @@ _MAX_ADVISED: Final = 3
 
 
 def is_sought(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether the tasks of a group need data from somewhere else, or a choice among several."""
+    """Whether a group's data must be searched for: it is lost, outdated, or on several nodes."""
     is_lost = bool(group.primary) and settings.is_lost(view, group.primary)
     return is_lost or group.outdated or bool(group.candidates)
 
@@ -153,7 +153,10 @@ def newest_first(view: StoreView, group: VolumeGroup) -> list[VolumeSource]:
 
 
 def _log_rank(group: VolumeGroup, source: VolumeSource) -> int:
-    """2 for a copy with a database's last commits, 1 for backups that lack a minute, else 0."""
+    """Rank a source by how recent its database commits are.
+
+    A complete copy gets 2, backups with a saved log get 1, and anything else 0.
+    """
     record = group.database
     if source.kind is SourceKind.BACKUP:
         is_saved = record and record.path and not (record.error or record.log_error)
@@ -276,7 +279,7 @@ def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
 
 
 def _newer_copy_away(view: StoreView, group: VolumeGroup) -> VolumeSource | None:
-    """The newest copy, if its node is down and nothing at hand is as new."""
+    """The newest copy on a down node, if it is newer than all data that is available."""
     if settings.is_ready(view, group.found_on):
         return None
     at_hand = max((s.data_at for s in newest_first(view, group) if not s.lacks), default=Instant(0))

@@ -136,7 +136,10 @@ class StateSaver(LeaderTask):
             raise FailedPrecondition(states)
 
     async def _present_states(self, settings: ClusterBackups) -> list[SavedState] | str:
-        """The states in the place, or why it cannot be read. Callers at one time share a look."""
+        """List the saved states in the backup place, or return why it cannot be read.
+
+        Concurrent callers share one listing.
+        """
         asked_at = trio.current_time()
         async with self._looking:
             if self._seen[0] <= asked_at:
@@ -216,7 +219,10 @@ class StateSaver(LeaderTask):
         settings: ClusterBackups,
         commands: Callable[[StoreView, RepositoryCheck], list[AnyCommand]],
     ) -> None:
-        """Propose until it succeeds, or the place is given up. Else the work would be repeated."""
+        """Propose commands until that succeeds or the backup settings change.
+
+        Without their record, the work would be repeated.
+        """
         while (view := self._replica.view).cluster_backups == settings:
             check = check_of(view, settings.cluster_repository, settings.cluster_repository_id)
             with suppress(SwarmletError):

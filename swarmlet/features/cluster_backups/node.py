@@ -55,7 +55,10 @@ _EMPTY_ARCHIVE: Final = bytes(10_240)
 
 
 class EnableBackups(msgspec.Struct, frozen=True, kw_only=True):
-    """What an admin has named. For what is empty, the present setting or the default applies."""
+    """An admin's request to turn backups on.
+
+    An empty field keeps the present setting, or gets the default.
+    """
 
     place: str
     secret: bytes = b""
@@ -152,7 +155,11 @@ class BackupPlace(NodePart):
         return self._context.leading()[0].replica.view
 
     async def _checked_settings(self, request: EnableBackups) -> ClusterBackups:
-        """The requested settings. What may be a mistake passes only for a place with backups."""
+        """Return the requested settings after checking them.
+
+        A place or a password that looks like a mistake is accepted only if the place already has
+        backups.
+        """
         new = _requested_settings(self._view(), request)
         cache = self._root / "cache"
         flaw = places.flaw_of(new.place)
@@ -168,7 +175,7 @@ class BackupPlace(NodePart):
     async def _open_repositories(
         self, new: ClusterBackups, old: ClusterBackups | None
     ) -> ClusterBackups:
-        """Open or create both repositories, and give that of the volumes a key for the nodes."""
+        """Open or create both repositories, and add the nodes' password to the one for volumes."""
         states = self.repository(new.place, new.secret)
         volumes = Repository(new.volumes_repository, new.secret, self._root / "cache")
         volumes.lost_hosts = checks.lost_hosts(self._view(), clock.wall_clock())
@@ -202,7 +209,10 @@ class BackupPlace(NodePart):
         )
 
     async def _replace_lost_admin_key(self, new: ClusterBackups, old: ClusterBackups) -> bool:
-        """Let the admin's password open the volumes' repository again, if that of nodes does."""
+        """Add the admin's password to the volumes' repository again, using that of the nodes.
+
+        Returns whether that has worked.
+        """
         if new.password != old.password:
             return False  # a mistyped password must not get a key
         secret = old.reached_at(new.place, new.secret).volumes_secret
@@ -229,7 +239,10 @@ class BackupPlace(NodePart):
             return  # the check of that repository reports all other failures
 
     async def _require_no_other_cluster(self, repository: ClusterRepository, place: str) -> None:
-        """After a loss, the backups of a new, empty cluster would hide those with the real data."""
+        """Refuse a place whose latest backup is of another cluster.
+
+        After a loss, the backups of a new, empty cluster would hide those with the real data.
+        """
         states = await repository.states()
         cluster = self._view().cluster
         if states and cluster and succession.latest(states).cluster_id != cluster.id:
@@ -300,7 +313,10 @@ class BackupPlace(NodePart):
 
 @asynccontextmanager
 async def _probe_in(place: str) -> AsyncGenerator[str]:
-    """A new file in a folder; "" for a bucket. A copy of the folder opens too, but lacks this."""
+    """Create a temporary file in a backup folder, and yield its path; "" for a bucket.
+
+    A node that sees the file has the same folder, and not only a copy of it.
+    """
     if not place.startswith("/"):
         yield ""
         return
@@ -326,7 +342,10 @@ async def _sees(client: VolumeClient, node: Node, probe: str) -> bool:
 
 
 def _is_unseen(view: StoreView, password: str) -> bool:
-    """Whether a password would be known only to the cluster, if the answer with it got lost."""
+    """Whether a generated password has yet to be shown to a user.
+
+    If the answer that carries it got lost, only the cluster would know it.
+    """
     if not password or not view.supports(capabilities.PASSWORD_RECEIPTS):
         return False
     old = view.cluster_backups
@@ -334,7 +353,7 @@ def _is_unseen(view: StoreView, password: str) -> bool:
 
 
 def _requested_settings(view: StoreView, request: EnableBackups) -> ClusterBackups:
-    """The settings that an admin asks for, without what only the place knows."""
+    """The settings that an admin asks for, still without the repositories' IDs."""
     assert view.cluster is not None
     old = view.cluster_backups
     if old and repository_key(old.place) == repository_key(request.place):
@@ -366,7 +385,7 @@ def _with_keep(new: ClusterBackups, old: ClusterBackups | None, keep: str) -> Cl
 
 
 async def _require_no_mistake(new: ClusterBackups, doubt: str, cache: Path) -> None:
-    """Refuse to create repositories in a place, or with a password, that nobody has meant."""
+    """Refuse to create repositories if the place or the password looks mistyped."""
     if flaw := places.flaw_of(new.place):
         raise InvalidInput(f"invalid place for backups: {flaw}")
     if doubt:

@@ -335,7 +335,10 @@ class VolumeController(LeaderTask):
         return reply
 
     async def _ship_log(self, view: StoreView, group: VolumeGroup, op: VolumeOperation) -> None:
-        """Have the last commits saved. If that fails, the restore says how far the log goes."""
+        """Ask the source databases of a restore to save their latest log first.
+
+        If that fails, the restore says how far the log goes.
+        """
         for source in node_requests.source_groups(view, group, op):
             if source.database and is_ready(view, source.primary):
                 with trio.move_on_after(_SHIP_TIMEOUT), suppress(SwarmletError):
@@ -350,7 +353,10 @@ class VolumeController(LeaderTask):
         request: FencedRequest,
         addrs: Mapping[str, str],
     ) -> FencedRequest:
-        """Pull the image with which the target receives or replays a log, and name it."""
+        """Have the target node pull the database's image, and put that image into the request.
+
+        The node needs it to receive or replay the log.
+        """
         service = node_requests.replaying_service(view, group, op)
         if request.database is None or service is None:
             return request
@@ -366,7 +372,10 @@ class VolumeController(LeaderTask):
         return replace(request, database=database)
 
     async def _check_place(self, ident: str, backup: BackupSpec) -> None:
-        """Ask before a backup goes where a restore looks. A user may save the data elsewhere."""
+        """Check that this cluster may still write to a repository that restores read from.
+
+        A backup to any other place needs no such check.
+        """
         group = self._group(ident)
         is_usual = group and is_backed_up_to(self._replica.view, group, backup.repository)
         if is_usual or backup.secret_id == CLUSTER_KEY:

@@ -111,7 +111,10 @@ class DataSearch:
                 self._must_ask_nodes.set()
 
     async def _survey(self, groups: Sequence[VolumeGroup]) -> VolumeSurvey:
-        """List the volumes of all nodes. Measuring reads every folder, so only news is worth it."""
+        """List the volumes of all nodes, with sizes only if a volume was newly found.
+
+        Measuring them reads every folder.
+        """
         survey = await self._client.survey()
         if self._view().supports(capabilities.VOLUME_LOCATIONS):
             for group in groups:
@@ -149,7 +152,10 @@ class DataSearch:
             await self._find_earlier(group, spec)
 
     def _is_due(self, ident: str, inputs: object, period: float) -> bool:
-        """Whether a question is new, or its answer too old. If so, it counts as asked."""
+        """Whether to search again, because the inputs have changed or ``period`` has passed.
+
+        If so, the search is recorded as made.
+        """
         asked, asked_at = self._asked.get(ident, (None, 0.0))
         if asked == inputs and trio.current_time() < asked_at + period:
             return False
@@ -173,7 +179,10 @@ class DataSearch:
         await self._change(group.id, change)
 
     async def _find_earlier(self, group: VolumeGroup, spec: BackupSpec) -> None:
-        """Look for an earlier volume's backups now: the first backup may be a day away."""
+        """Search a new volume's repository for backups of an earlier volume with its name.
+
+        Its first backup would notice them too, but may be a day away.
+        """
         names = earlier_volume.unchecked(group.new_since, group.backup_record(spec.repository))
         if group.empty or not names or not settings.is_ready(self._view(), group.primary):
             return

@@ -113,7 +113,10 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
 
 
 def _desired_state(view: StoreView, task: Task) -> TaskState:
-    """The desired state to send: stop if the node cannot run the task any more (a downgrade)."""
+    """The desired state to send to a task's node.
+
+    It is SHUTDOWN if the node can no longer run the task correctly, as after a downgrade.
+    """
     node = view.node(task.node_id)
     is_unfit = node is not None and would_run_wrongly(task.spec, node)
     return max(task.desired, TaskState.SHUTDOWN) if is_unfit else task.desired
