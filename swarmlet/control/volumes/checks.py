@@ -215,29 +215,49 @@ def after_verdict(
     # A user's request makes a share due. A check that was already under way has not read that.
     if _reads_data(check, began_at) and not is_asked_again:
         check = replace(check, scheduled_at=began_at, shares_read=check.shares_read + 1)
-    listed = {backup.id for backup in found.backups} if found else set()
-    before = {backup.id: backup for backup in check.damage.backups} if check.damage else {}
-    given_up = [ident for ident in check.to_forget if ident not in listed]
-    backups = []
-    for backup in found.backups if found else ():
-        missed_at = backup.missed_at and (before.get(backup.id, backup).missed_at or began_at)
-        # Nothing brings such a backup back, and its owner may have removed it with restic.
-        if missed_at and began_at - missed_at >= PERIOD:
-            given_up.append(backup.id)
-        else:
-            backups.append(replace(backup, missed_at=Instant(missed_at)))
-    if found and found.backups and not (backups or found.altered):
-        found = None
+    # A backup that was removed at a user's wish must not be missed by the next check.
+    still_damaged = {backup.id for backup in found.backups} if found else set()
+    given_up = [ident for ident in check.to_forget if ident not in still_damaged]
+    damage = None
+    if found:
+        damage, long_missed = _without_long_missed(found, check.damage, began_at)
+        given_up += long_missed
+    all_given_up = tuple(dict.fromkeys((*check.given_up, *given_up)))
     return replace(
         check,
         checked_at=began_at,
         answered=began,
-        damage=found and replace(found, backups=tuple(backups)),
+        damage=damage,
+        # A wish that came during this check would be lost before any check had carried it out.
         to_forget=check.to_forget if is_asked_again else (),
-        given_up=tuple(dict.fromkeys((*check.given_up, *given_up)))[-_MAX_GIVEN_UP:],
+        given_up=all_given_up[-_MAX_GIVEN_UP:],
         error="",
         failures=0,
     )
+
+
+def _without_long_missed(
+    found: Damage, known: Damage | None, began_at: Instant
+) -> tuple[Damage | None, list[str]]:
+    """The damage that is still reported, and the IDs of the missing backups that no longer are."""
+    before = {backup.id: backup for backup in known.backups} if known else {}
+    reported = []
+    long_missed = []
+    for backup in found.backups:
+        if not backup.missed_at:
+            reported.append(backup)
+            continue
+        # The first miss counts, or each check would begin the period anew.
+        missed_at = before.get(backup.id, backup).missed_at or began_at
+        if began_at - missed_at >= PERIOD:
+            # Nothing brings such a backup back, and its owner may have removed it with restic.
+            long_missed.append(backup.id)
+        else:
+            reported.append(replace(backup, missed_at=missed_at))
+    # Damage that has never named a backup, as to the index, must not vanish by this rule.
+    if long_missed and not reported and not found.altered:
+        return None, long_missed
+    return replace(found, backups=tuple(reported)), long_missed
 
 
 def with_returned(check: RepositoryCheck, listed: Sequence[str]) -> RepositoryCheck:
