@@ -74,7 +74,10 @@ def users_of(view: StoreView, check: RepositoryCheck) -> list[tuple[VolumeGroup,
 
 
 def lost_hosts(view: StoreView, now: Instant) -> dict[str, Instant]:
-    """The names of lately lost machines, each with the time until which its locks are abandoned."""
+    """The host names of recently lost machines, whose locks in repositories may be removed.
+
+    Each has a time: locks that were taken before it count as abandoned.
+    """
     down = [node for node in view.nodes() if node.id in view.down_nodes()]
     lost_at = {**view.removed_hosts, **{node.hostname: node.status.since for node in down}}
     present = {node.hostname for node in view.nodes() if node.id not in view.down_nodes()}
@@ -108,7 +111,10 @@ def nodes_with_access(view: StoreView, check: RepositoryCheck, backup: BackupSpe
 
 
 def _reads_data(check: RepositoryCheck, now: Instant) -> bool:
-    """Whether a check reads a share of the data. Checks after backups do not, to limit the cost."""
+    """Whether this check also reads a part of the data, as only scheduled checks do.
+
+    Checks after backups read none, to limit the cost.
+    """
     return not remaining(check.scheduled_at, PERIOD, now)
 
 
@@ -150,7 +156,7 @@ def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) ->
 def unexpired(
     view: StoreView, group: VolumeGroup, check: RepositoryCheck, now: Instant
 ) -> tuple[str, ...]:
-    """The backups of a group whose absence is damage even after a backup whose reply was lost.
+    """The backups of a group that cannot have expired, even after a backup with a lost reply.
 
     These are the latest one while the default retention spares it, and those known to be lost.
     """
@@ -180,7 +186,7 @@ def without_given_up(check: RepositoryCheck, idents: Sequence[str]) -> tuple[str
 
 
 def requested(view: StoreView, check: RepositoryCheck) -> RepositoryCheck:
-    """Call for a check out of turn. One that has already begun does not count."""
+    """Request an extra check of a repository. A check that has already begun does not count."""
     return replace(check, requested=view.index + 1)
 
 
@@ -195,7 +201,7 @@ def requested_by_user(view: StoreView, check: RepositoryCheck, *, forgets: bool)
 
 
 def after_failure(check: RepositoryCheck, began: int, error: str, now: Instant) -> RepositoryCheck:
-    """The record after a check without a verdict. It ``began`` at this index of the log."""
+    """The record after a check that could not finish. ``began`` is its index in the Raft log."""
     return replace(
         check,
         answered=began,
@@ -210,7 +216,7 @@ def after_failure(check: RepositoryCheck, began: int, error: str, now: Instant) 
 def after_verdict(
     check: RepositoryCheck, began: int, began_at: Instant, found: Damage | None
 ) -> RepositoryCheck:
-    """The record after a check that has found some damage, or none."""
+    """The record after a check that has finished, with or without finding damage."""
     is_asked_again = check.requested > began
     # A user's request makes a share due. A check that was already under way has not read that.
     if _reads_data(check, began_at) and not is_asked_again:
@@ -261,7 +267,10 @@ def _without_long_missed(
 
 
 def with_returned(check: RepositoryCheck, listed: Sequence[str]) -> RepositoryCheck:
-    """Let given-up backups count again that the repository lists. Else no new loss would show."""
+    """Take backups off the given-up list if the repository lists them again.
+
+    Otherwise a second loss of them would not be reported.
+    """
     return replace(check, given_up=tuple(ident for ident in check.given_up if ident not in listed))
 
 
@@ -284,7 +293,7 @@ def without_unwanted_record(view: StoreView, group: VolumeGroup) -> VolumeGroup:
 
 
 def newly_damaged(before: RepositoryCheck, after: RepositoryCheck) -> set[str] | None:
-    """The volumes that one more backup may mend; None if a check has found nothing new."""
+    """The volumes to back up again because of new damage; None if a check has found none."""
     if after.damage is None:
         return None
     # Once an altered file is out of the way, its data can be saved again.
@@ -326,7 +335,7 @@ def after_backup(
 
 
 def has_displaced_latest(group: VolumeGroup, record: BackupRecord) -> bool:
-    """Whether a later backup than a record's was in a repository that another one has replaced."""
+    """Whether a repository that was replaced had a newer backup than this record's."""
     return any(other.data_at > record.data_at for other in group.replaced_backups)
 
 
@@ -366,7 +375,7 @@ def missing_latest(
 
 
 def skipped_latest(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> list[str]:
-    """The same warning, if an operation was to fetch the latest backup and got an earlier one."""
+    """Warn if an operation was to fetch a volume's latest backup, and got an earlier one."""
     if op.backup is None or reply.record is None:
         return []
     is_of_recovery = view.recovery is not None and view.recovery.request_id == op.request_id
