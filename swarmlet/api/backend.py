@@ -12,8 +12,8 @@ from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import Unavailable
-from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.event_log import EventLog
+from swarmlet.model.api.host_facts import HostFacts
 from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.listeners import Listener

@@ -14,8 +14,8 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, UsageError
+from swarmlet.model.api.work import Work, WorkState
 from swarmlet.model.quantities import NANOS
-from swarmlet.model.work import Work, WorkState
 from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.plain_text import one_line
 

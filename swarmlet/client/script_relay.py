@@ -12,7 +12,7 @@ import msgspec
 from swarmlet.client.api import Client
 from swarmlet.client.duplex import CHUNK, DuplexStream
 from swarmlet.errors import DataOutOfReach, SwarmletError
-from swarmlet.model.scripts import BEGIN_SCRIPT
+from swarmlet.model.api.scripts import BEGIN_SCRIPT
 
 _REFUSED: Final = b"HTTP/1.1 %d " % DataOutOfReach.http_status
 

@@ -23,8 +23,8 @@ from swarmlet.engine.core import dialect
 from swarmlet.engine.folders import data_folders
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
 from swarmlet.host.core.checks import PROGRAMS, VOLUME_PROGRAMS, WIREGUARD
-from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, PortFacts
 from swarmlet.host.listeners import listening_sockets, socket_owners
+from swarmlet.model.api.host_facts import DiskFacts, EngineFacts, HostFacts, PortFacts
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.disks import DiskSpace
 from swarmlet.model.forwarding import ForwardingTables

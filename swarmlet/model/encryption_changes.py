@@ -1,14 +1,11 @@
-"""An admin's request to turn the encryption of all traffic on or off, and its route."""
+"""An admin's request to turn the encryption of all traffic on or off."""
 
 from typing import Final
 
 import msgspec
 
-from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, TypedRoute
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.objects import Author
-from swarmlet.model.work import Work
 from swarmlet.runtime.clock import Instant
 
 #: The key of the one row in the table of changes.
@@ -36,12 +33,3 @@ class EncryptionChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit
     @property
     def is_open(self) -> bool:
         return not self.ended_at
-
-
-class EncryptionRequest(ApiBody, frozen=True, kw_only=True):
-    enabled: bool
-
-
-CHANGE: Final = TypedRoute(
-    "POST", "/swarmlet/encryption/change", Permission.ADMIN, EncryptionRequest, Work, "0.6"
-)

@@ -25,9 +25,9 @@ from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import NoQuorum, NotASwarmManager, OutcomeUnknown, Unavailable
 from swarmlet.features.https.certificates.lego_check import LegoChecker
 from swarmlet.host import probe
-from swarmlet.host.core.facts import HostFacts, LegoFacts, MembershipFacts
 from swarmlet.manager.event_log import EventLog
 from swarmlet.model import ids
+from swarmlet.model.api.host_facts import HostFacts, LegoFacts, MembershipFacts
 from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.https import acme_settings

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.networks.peer_health import separate_tunnels, tunnel_of
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.host.core.facts import ReachFacts
 from swarmlet.model import paths
+from swarmlet.model.api.host_facts import ReachFacts
 from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.forwarding import PeerRecord, Reachability
 from swarmlet.net.kernel.commands import CommandRunner

@@ -1,13 +1,6 @@
 """A fake daemon behind the API: the real state machine and store, without Raft or agents."""
 
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Iterator,
-    Mapping,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from functools import cache
 from pathlib import Path
@@ -48,10 +41,10 @@ from swarmlet.features.diagnostics.node import NetworkChecker
 from swarmlet.features.logs.messages import FIND_LOGS
 from swarmlet.features.logs.node import LogServer
 from swarmlet.features.problems.survey import DISK_SPACE
-from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.event_log import EventLog
 from swarmlet.manager.proposer import raise_refusal
 from swarmlet.manager.replica import Watch
+from swarmlet.model.api.host_facts import HostFacts
 from swarmlet.model.autoscaling import ScalingReport
 from swarmlet.model.dashboard import RaftStatus, UsageSample
 from swarmlet.model.diagnostics import NodeCheck

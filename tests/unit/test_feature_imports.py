@@ -49,7 +49,7 @@ MAY_IMPORT_ANY: Final = (
 NAMESAKES: Final = {
     "swarmlet.api.routes.images",
     "swarmlet.cli.swarm_import.images",
-    "swarmlet.model.work",  # the notion of long work, which all features share
+    "swarmlet.model.api.work",  # the notion of long work, which all features share
     "swarmlet.playground.images",
     "swarmlet.stack.problems",
 }

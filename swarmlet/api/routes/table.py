@@ -25,7 +25,7 @@ from swarmlet.api.routes import images as service_images
 from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes, typed_route
 from swarmlet.model.api import nodes as node_routes
 from swarmlet.model.api import services as service_routes
-from swarmlet.model.scripts import BEGIN_SCRIPT
+from swarmlet.model.api.scripts import BEGIN_SCRIPT
 
 _ROWS: Final = routes(
     ("GET", "/_ping", VIEW, system.ping),

@@ -11,15 +11,12 @@ from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.client.system import get_editable_swarm, get_swarm, write_swarm
 from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.host.core.network_checks import (
-    TUNNEL_TRIES,
-    CheckResult,
-    tunnel_failures,
-)
+from swarmlet.host.core.network_checks import TUNNEL_TRIES, CheckResult, tunnel_failures
+from swarmlet.model.api.encryption import CHANGE, EncryptionRequest
+from swarmlet.model.api.work import Work, WorkState
 from swarmlet.model.encryption import LABEL, Encryption, encryption_of
-from swarmlet.model.encryption_changes import CHANGE, SPREAD, EncryptionRequest
+from swarmlet.model.encryption_changes import SPREAD
 from swarmlet.model.paths import name_some
-from swarmlet.model.work import Work, WorkState
 
 _GOES_ON: Final = "the change goes on in the cluster; follow it: swarmlet work follow encryption"
 

@@ -28,10 +28,10 @@ from swarmlet.client.objects import get_object
 from swarmlet.client.system import get_editable_swarm, get_info, get_swarm, write_swarm
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks
-from swarmlet.host.core.facts import HostFacts
 from swarmlet.model import encryption
 from swarmlet.model.api.docker.nodes import NODES
 from swarmlet.model.api.docker.system import SwarmInfo
+from swarmlet.model.api.host_facts import HostFacts
 from swarmlet.model.paths import is_public
 from swarmlet.runtime.clock import Instant
 

@@ -24,7 +24,7 @@ from swarmlet.model.api.docker.base import Kind
 from swarmlet.model.api.docker.files import CONFIGS, SECRETS, ApiFile
 from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.api.docker.nodes import NODES
-from swarmlet.model.work import LIST_WORK, WorkQuery
+from swarmlet.model.api.work import LIST_WORK, WorkQuery
 
 #: Seconds for fetching the candidates. They include a first login by ssh, from far away.
 TIMEOUT: Final = 3.0

@@ -12,7 +12,7 @@ from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask
 from swarmlet.errors import NotSupported
-from swarmlet.model.work import LIST_WORK, Work, WorkQuery, WorkState
+from swarmlet.model.api.work import LIST_WORK, Work, WorkQuery, WorkState
 from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.plain_text import one_line
 

@@ -22,7 +22,7 @@ from swarmlet.cli.stacks.data_advice import Advice
 from swarmlet.cli.stand_in import REFUSALS
 from swarmlet.client import script_relay
 from swarmlet.client.api import if_route_is_unknown
-from swarmlet.model.scripts import BEGIN_SCRIPT
+from swarmlet.model.api.scripts import BEGIN_SCRIPT
 
 #: How many folders below a script its project is looked for. It may run in a huge home folder.
 _PROJECT_DEPTH: Final = 2

@@ -19,7 +19,7 @@ from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.stacks.turn import describe, read_turns
 from swarmlet.client.api import Client, RemoteError
 from swarmlet.errors import SwarmletError
-from swarmlet.model.plan_routes import PlanSummary
+from swarmlet.model.api.plan_routes import PlanSummary
 
 #: Seconds between two looks at the services.
 _PERIOD: Final = 1.5

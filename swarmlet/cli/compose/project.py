@@ -16,7 +16,7 @@ from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import ApiService, EditableService
-from swarmlet.model.plan_routes import StackTurns
+from swarmlet.model.api.plan_routes import StackTurns
 from swarmlet.stack.compose import discovery
 from swarmlet.stack.compose.discovery import STDIN, FoundProject, ProjectOptions, Surroundings
 from swarmlet.stack.compose.nodes import node_at

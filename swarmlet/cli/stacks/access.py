@@ -11,10 +11,9 @@ from swarmlet.cli.stacks import config, secrets
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.client.typed import decode
 from swarmlet.errors import NotAllowed
-from swarmlet.model.api.grants import CHECK_STACK
+from swarmlet.model.api.grants import CHECK_STACK, DeniedSetting
 from swarmlet.model.json_types import Json
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stack_reports import DeniedSetting
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 

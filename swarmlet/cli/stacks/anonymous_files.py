@@ -6,7 +6,7 @@ from swarmlet.cli.app import App
 from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
+from swarmlet.model.api.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
 
 
 def require_none(app: App, services: Collection[str]) -> None:

@@ -33,9 +33,9 @@ from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import EditableService
+from swarmlet.model.api.plan_routes import StackTurns
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.notices import SpecNotice
-from swarmlet.model.plan_routes import StackTurns
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.model.volumes.labels import is_tar_name

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks.treatments import Treatment
-from swarmlet.model.plan_routes import StackTurns
+from swarmlet.model.api.plan_routes import StackTurns
 from swarmlet.model.stack_plans import Goal, PlanKind
 
 

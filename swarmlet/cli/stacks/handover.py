@@ -12,7 +12,7 @@ from swarmlet.cli.stacks.steps import StackChange, describe_migrations, plan_req
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import Outcome, PlanWatcher
 from swarmlet.errors import SwarmletError
-from swarmlet.model.plan_routes import (
+from swarmlet.model.api.plan_routes import (
     MAX_PLAN_BYTES,
     FailureReport,
     PlanProgress,

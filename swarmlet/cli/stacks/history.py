@@ -21,9 +21,9 @@ from swarmlet.display.changes import (
     summarize_deployment,
     summarize_service_change,
 )
+from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.json_types import Json
 from swarmlet.model.origins import Origin
-from swarmlet.model.stack_reports import HistoryEntry
 from swarmlet.runtime.plain_text import one_line
 
 COLUMNS: Final = (

@@ -22,8 +22,8 @@ from swarmlet.cli.stacks.turn import Turn
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.grants import Changes
+from swarmlet.model.api.plan_routes import PlanRequest
 from swarmlet.model.dependencies import deployment_stages
-from swarmlet.model.plan_routes import PlanRequest
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import stack_of

@@ -44,13 +44,13 @@ from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.api.docker.services import ApiService, EditableService
+from swarmlet.model.api.stacks import DeploymentProgress, DeploymentReport
 from swarmlet.model.dependencies import Dependency, DependencyCondition, deployment_stages
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.notices import NoticeCause
 from swarmlet.model.objects import UpdateState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Goal
-from swarmlet.model.stack_reports import DeploymentProgress, DeploymentReport
 from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import utc_now
 from swarmlet.stack.references import SECRET

@@ -14,8 +14,8 @@ from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import PlanWatcher
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.plan_routes import PlanRequest, StepReport, StepRequest
 from swarmlet.model.dependencies import Dependency, dependencies_in, deployment_stages
-from swarmlet.model.plan_routes import PlanRequest, StepReport, StepRequest
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.stack_plans import PlanKind, StepAction

@@ -23,8 +23,8 @@ from swarmlet.cli.stacks.omissions import (
 )
 from swarmlet.cli.stacks.steps import StackChange
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.model.api.plan_routes import StackTurns
 from swarmlet.model.origins import Origin, dotenv_config
-from swarmlet.model.plan_routes import StackTurns
 from swarmlet.model.spec_diff import comparable
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.plain_text import one_line

@@ -12,10 +12,10 @@ from swarmlet.cli.stacks.ordered import Waiting, ending_steps
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import going_on_alone
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
-from swarmlet.model import plan_routes
+from swarmlet.model.api import plan_routes
 from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.plan_routes import FailureReport, PlanProgress, PlanRequest, ProgressQuery
 from swarmlet.model.origins import dotenv_config
-from swarmlet.model.plan_routes import FailureReport, PlanProgress, PlanRequest, ProgressQuery
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.stack_plans import (
     Cleanup,

@@ -16,14 +16,14 @@ from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import decode
 from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX
-from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.model.stack_reports import (
+from swarmlet.model.api.stacks import (
     DeploymentProgress,
     DeploymentReport,
     RollbackPlan,
     ServiceStep,
 )
+from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX
+from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.stacks import Action, DeploymentState
 
 LIMITS: Final = "data and finished jobs are never rolled back"

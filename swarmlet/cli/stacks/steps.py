@@ -8,11 +8,11 @@ from swarmlet.cli.stacks.changes import DesiredService, replaces_tasks
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.model.api.docker.services import EditableService
+from swarmlet.model.api.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.dependencies import Dependency, DependencyCondition, reachable
 from swarmlet.model.origins import Origin
-from swarmlet.model.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.releases import STEPS
 from swarmlet.model.sidecars import is_sidecar

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from swarmlet.model.plan_routes import StackTurns
+from swarmlet.model.api.plan_routes import StackTurns
 from swarmlet.stack.load import Locator
 from swarmlet.stack.variables import DOTENV
 

@@ -6,11 +6,11 @@ from enum import Enum, auto
 
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.display.changes import parse_fields
+from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.secret_files import UNPACK
-from swarmlet.model.stack_reports import HistoryEntry
 from swarmlet.stack.references import SECRET
 
 

@@ -15,9 +15,8 @@ from swarmlet.client.api import RemoteError
 from swarmlet.client.typed import ask
 from swarmlet.display.changes import author_cells
 from swarmlet.errors import OutOfSequence, SwarmletError
-from swarmlet.model import plan_routes
-from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
-from swarmlet.model.plan_routes import (
+from swarmlet.model.api import plan_routes
+from swarmlet.model.api.plan_routes import (
     PlanProgress,
     PlanRequest,
     PlanSummary,
@@ -25,6 +24,7 @@ from swarmlet.model.plan_routes import (
     StackTurns,
     TurnRequest,
 )
+from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
 from swarmlet.model.stack_plans import PlanKind, PlanState
 
 #: Seconds for the answer to a handover, in which the manager may ask a registry for each service.

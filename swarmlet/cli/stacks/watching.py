@@ -16,9 +16,9 @@ from swarmlet.cli.stacks.aftermath import print_failed_log
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.client.typed import decode
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
-from swarmlet.model import plan_routes
+from swarmlet.model.api import plan_routes
 from swarmlet.model.api.docker.services import ApiService
-from swarmlet.model.plan_routes import (
+from swarmlet.model.api.plan_routes import (
     FailureReport,
     PlanProgress,
     PlanRequest,

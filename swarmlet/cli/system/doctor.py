@@ -52,7 +52,6 @@ from swarmlet.host.core.checks import (
     CheckContext,
     HostCheckResult,
 )
-from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.core.network_checks import (
     NODE_CHECK_TIMEOUT,
     CheckResult,
@@ -61,6 +60,7 @@ from swarmlet.host.core.network_checks import (
 )
 from swarmlet.host.repair import FIXES
 from swarmlet.model.api import notifications
+from swarmlet.model.api.host_facts import HostFacts
 from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.api_routes import Nothing, Reply, TypedRoute
 from swarmlet.model.json_types import Json

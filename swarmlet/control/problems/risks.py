@@ -14,7 +14,7 @@ from swarmlet.control.volumes import databases, default_policy, notes, settings
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model import budgets
 from swarmlet.model.access.roles import Caller
-from swarmlet.model.anonymous_files import AnonymousFiles
+from swarmlet.model.api.anonymous_files import AnonymousFiles
 from swarmlet.model.notifications.receiver_urls import parse_receiver_url
 from swarmlet.model.notifications.records import NotificationReceiver
 from swarmlet.model.objects import Node, Service

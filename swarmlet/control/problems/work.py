@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from swarmlet.control.problems.subjects import open_problem
 from swarmlet.control.work.cluster import RECOVERY
 from swarmlet.control.work.remainders import find_remainder
+from swarmlet.model.api.work import Work, WorkState, WorkSubject
 from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
 from swarmlet.model.stack_plans import PlanKind
-from swarmlet.model.work import Work, WorkState, WorkSubject
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from swarmlet.control.cluster_backups.coverage import awaits_backup
 from swarmlet.control.forwarding import cluster_encryption
 from swarmlet.control.recovery import progress as recovery_progress
-from swarmlet.model import encryption_changes
+from swarmlet.model.api.encryption import CHANGE, EncryptionRequest
+from swarmlet.model.api.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.model.encryption import Encryption
-from swarmlet.model.encryption_changes import EncryptionChange, EncryptionRequest
+from swarmlet.model.encryption_changes import EncryptionChange
 from swarmlet.model.objects import Cluster
 from swarmlet.model.paths import name_first
 from swarmlet.model.recovery import Recovery
-from swarmlet.model.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.encryption import latest_change
@@ -87,7 +87,7 @@ def encryption_work(change: EncryptionChange, stage: Encryption) -> Work:
             work,
             details=f"turning it {goal}; at the stage {stage.text}",
             overdue_at=Instant(change.began_at + OVERDUE_AFTER),
-            cancellation=Cancellation(encryption_changes.CHANGE.path, effect, way_back),
+            cancellation=Cancellation(CHANGE.path, effect, way_back),
         )
     if stage is change.goal:
         return replace(work, state=WorkState.SUCCEEDED, details=f"it is {goal}")

@@ -8,7 +8,7 @@ from swarmlet.control.work.cluster import cluster_work
 from swarmlet.control.work.machines import machine_work
 from swarmlet.control.work.stacks import stack_work
 from swarmlet.control.work.volumes import volume_work
-from swarmlet.model.work import Work, WorkState
+from swarmlet.model.api.work import Work, WorkState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
 

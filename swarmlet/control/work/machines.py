@@ -10,12 +10,12 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control.work.cluster import cluster_outline
+from swarmlet.model.api.work import Work, WorkState, WorkSubject, work_id
 from swarmlet.model.command_records import IMPORT_PREFIX, LEFT_LABEL, STOPPED_LABEL, UPGRADE_CONFIG
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Config, Node
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.reboots import PROGRESS, Reboot
-from swarmlet.model.work import Work, WorkState, WorkSubject, work_id
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
 

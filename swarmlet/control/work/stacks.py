@@ -11,11 +11,11 @@ from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.rollback_order import RollbackOrder
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.control.work.remainders import Remainder, find_remainder, undoing_of
-from swarmlet.model import plan_routes
+from swarmlet.model.api import plan_routes
+from swarmlet.model.api.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.stack_plans import FailureCause, Goal, Plan, PlanKind, PlanState
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState
-from swarmlet.model.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.stacks.deployments import is_removed
 from swarmlet.state.store import StoreView

@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import notes
+from swarmlet.model.api.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.model.volumes.records import (
     OperationKind,
     OperationPhase,
@@ -13,7 +14,6 @@ from swarmlet.model.volumes.records import (
     VolumeGroup,
     VolumeOperation,
 )
-from swarmlet.model.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.state.store import StoreView
 
 #: The cluster does these all the time, so they would bury the rest.

@@ -9,8 +9,8 @@ from swarmlet.display.reads import ApiRead
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column
 from swarmlet.display.times import local_text
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.work import LIST_WORK, Work, WorkList, WorkState
 from swarmlet.model.dashboard import BoardRow
-from swarmlet.model.work import LIST_WORK, Work, WorkList, WorkState
 
 WORK: Final = ApiRead.of(LIST_WORK).after(1.0)
 

@@ -27,10 +27,12 @@ from swarmlet.model.api import grants as declared
 from swarmlet.model.api.grants import (
     ChangedGrants,
     Changes,
+    DeniedSetting,
     GrantChange,
     GrantReport,
     GrantsQuery,
     PlannedStack,
+    StackCheck,
 )
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.https.routes import declared_routes
@@ -39,7 +41,6 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Network, Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec, stack_of
-from swarmlet.model.stack_reports import DeniedSetting, StackCheck
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.access import own_grants

@@ -9,13 +9,10 @@ from swarmlet.control.encryption import begin_change
 from swarmlet.control.work.cluster import encryption_work
 from swarmlet.errors import NotSupported
 from swarmlet.features.base import Feature
+from swarmlet.model.api.encryption import CHANGE, EncryptionRequest
+from swarmlet.model.api.work import Work
 from swarmlet.model.encryption import Encryption
-from swarmlet.model.encryption_changes import (
-    CHANGE,
-    ROW,
-    EncryptionRequest,
-)
-from swarmlet.model.work import Work
+from swarmlet.model.encryption_changes import ROW
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
 

@@ -11,7 +11,7 @@ from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.engine.core.volumes import anonymous_volumes
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.model.anonymous_files import AnonymousFiles, AnonymousQuery, AnonymousReport
+from swarmlet.model.api.anonymous_files import AnonymousFiles, AnonymousQuery, AnonymousReport
 from swarmlet.model.objects import Task
 from swarmlet.rpc.channel import OlderPeer
 from swarmlet.rpc.core.messages import Peer

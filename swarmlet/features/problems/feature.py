@@ -15,7 +15,7 @@ from swarmlet.features.problems.anonymous_files import AnonymousFileFinder, list
 from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model import causes
-from swarmlet.model.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
+from swarmlet.model.api.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
 from swarmlet.model.api.problems import LIST_PROBLEMS, ApiProblem
 from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.api_routes import Nothing

@@ -32,12 +32,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFou
 from swarmlet.features.base import Feature
 from swarmlet.features.stacks import plans
 from swarmlet.features.stacks.host_paths import PathFinder, check_paths
-from swarmlet.model.json_types import Json
-from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
-from swarmlet.model.notices import texts_of
-from swarmlet.model.objects import Service
-from swarmlet.model.specs import ServiceSpec, decode_spec
-from swarmlet.model.stack_reports import (
+from swarmlet.model.api.stacks import (
     DeploymentProgress,
     DeploymentReport,
     DroppedGuard,
@@ -45,6 +40,11 @@ from swarmlet.model.stack_reports import (
     RollbackPlan,
     ServiceStep,
 )
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
+from swarmlet.model.notices import texts_of
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
@@ -52,11 +52,7 @@ from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
-from swarmlet.state.stacks.deployments import (
-    earlier_specs,
-    is_removed,
-    stack_services,
-)
+from swarmlet.state.stacks.deployments import earlier_specs, is_removed, stack_services
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import policy_of

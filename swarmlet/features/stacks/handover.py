@@ -17,10 +17,10 @@ from swarmlet.control.sidecars.admission import Planned
 from swarmlet.control.stacks.conditions import abandoned_migrations
 from swarmlet.control.stacks.turns import brings_version
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
+from swarmlet.model.api.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.dependencies import deployment_stages
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.objects import Service
-from swarmlet.model.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState

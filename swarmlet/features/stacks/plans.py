@@ -18,21 +18,12 @@ from swarmlet.control.stacks.cleanup import stopping_tasks
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.pulls import pulls_of
 from swarmlet.control.stacks.verdict import Readiness
-from swarmlet.errors import (
-    FailedPrecondition,
-    InvalidInput,
-    NotFound,
-    NotSupported,
-    OutOfSequence,
-)
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, NotSupported, OutOfSequence
 from swarmlet.features.stacks.handover import admit_plan
 from swarmlet.features.stacks.removals import admit_cleanup, require_replaceable
-from swarmlet.model import plan_routes
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import Nothing
-from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.origins import Origin, dotenv_config
-from swarmlet.model.plan_routes import (
+from swarmlet.model.api import plan_routes
+from swarmlet.model.api.plan_routes import (
     FailureReport,
     PlanProgress,
     PlanRequest,
@@ -42,6 +33,9 @@ from swarmlet.model.plan_routes import (
     StepReport,
     TurnRequest,
 )
+from swarmlet.model.api_routes import Nothing
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.origins import Origin, dotenv_config
 from swarmlet.model.stack_plans import (
     FailureCause,
     Goal,

@@ -10,8 +10,8 @@ from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.access.feature import require_changes_allowed
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.model.api.grants import Changes
+from swarmlet.model.api.plan_routes import PlanRequest
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.plan_routes import PlanRequest
 from swarmlet.model.stack_plans import Cleanup, Goal, Plan, PlanKind, StepAction
 
 #: Seconds for which the audit log's list of volumes waits for a node.

@@ -13,12 +13,12 @@ from swarmlet.display.resources.work import cancel_effect
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
 from swarmlet.model.api import grants, jobs, nodes
+from swarmlet.model.api.work import LIST_WORK, Work, WorkQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import PROMOTE
-from swarmlet.model.work import LIST_WORK, Work, WorkQuery
 
 #: Stands for the typed number in the command line of a dialog.
 PLACEHOLDER: Final = "REPLICAS"

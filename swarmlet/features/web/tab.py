@@ -21,9 +21,9 @@ from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.features.web.websocket import JsonSocket
 from swarmlet.model.api import jobs, notifications
 from swarmlet.model.api.usage import DISKS, NodeQuery
+from swarmlet.model.api.work import LIST_WORK
 from swarmlet.model.json_types import Json
 from swarmlet.model.service_health import HealthReport, SlotProblemCause
-from swarmlet.model.work import LIST_WORK
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.wakeup import Wakeup
 

@@ -7,7 +7,7 @@ from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routing import typed_route
 from swarmlet.control.work.listing import find_work, named_work, present_work
 from swarmlet.features.base import Feature
-from swarmlet.model.work import LIST_WORK, Work, WorkList, WorkQuery
+from swarmlet.model.api.work import LIST_WORK, Work, WorkList, WorkQuery
 from swarmlet.runtime.pacing import run_steps
 
 

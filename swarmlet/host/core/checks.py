@@ -8,19 +8,14 @@ from typing import Final, NamedTuple
 
 from swarmlet.engine.core.versions import OLDEST_API
 from swarmlet.errors import IF_MANAGERS_LOST, LET_THROUGH, UNLOCK
-from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.host.core.network_checks import REOPEN_NETWORKS
 from swarmlet.model import older_texts
 from swarmlet.model.allowed_clients import ALLOW
+from swarmlet.model.api.host_facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.model.diagnostics import TrafficKind
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.https.acme_settings import INSTALL_LEGO
-from swarmlet.model.networks import (
-    DEFAULT_POOLS,
-    DEFAULT_SUBNET_SIZE,
-    NODE_ADDRESSES,
-    NODE_POOL,
-)
+from swarmlet.model.networks import DEFAULT_POOLS, DEFAULT_SUBNET_SIZE, NODE_ADDRESSES, NODE_POOL
 from swarmlet.model.paths import (
     BOTH_BEHIND_NAT,
     GIVE_IPV4,

@@ -6,9 +6,9 @@ import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
+from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
-from swarmlet.model.stack_reports import StackCheck
 
 #: The most objects of one kind in a stack that a deployer deploys.
 _LIMITED: Final = msgspec.Meta(max_length=1000)
@@ -65,6 +65,26 @@ class GrantReport(ApiBody, frozen=True, kw_only=True):
 
 class ChangedGrants(ApiBody, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
+
+
+class DeniedSetting(ApiBody, frozen=True):
+    path: str
+    reason: str
+    remedy: str
+
+
+class StackCheck(ApiBody, frozen=True):
+    """Whether a deployer may deploy a stack. ``denials`` are the first of ``denial_count``.
+
+    ``services`` has each spec as it would be stored; an admin gets none. ``warnings`` and
+    ``limits`` say what the services lose.
+    """
+
+    denials: tuple[DeniedSetting, ...] = ()
+    denial_count: int = 0
+    services: tuple[Json, ...] = ()
+    warnings: tuple[str, ...] = ()
+    limits: str = ""
 
 
 _DEPLOY: Final = Permission.DEPLOY

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.api.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.dependencies import Dependency, DependencyCondition
-from swarmlet.model.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.problems import ProblemKind
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats

@@ -26,8 +26,8 @@ from swarmlet.features.diagnostics import node as network_probe
 from swarmlet.features.https.proxy.node import ProxyNode
 from swarmlet.features.https.status import node as route_checks
 from swarmlet.host import listeners, probe
-from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager import membership as manager_membership
+from swarmlet.model.api.host_facts import HostFacts
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.net.kernel.wireguard import WireGuard
 from swarmlet.node import (

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 from swarmlet.engine.client import Engine
 from swarmlet.host import probe
-from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.probe import parse_probe_output
+from swarmlet.model.api.host_facts import HostFacts
 
 from tests.fakes.engine import Visit, fake_engine
 from tests.needs import needs

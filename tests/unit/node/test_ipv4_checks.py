@@ -3,7 +3,7 @@
 import pytest
 from swarmlet.errors import FailedPrecondition
 from swarmlet.host.core import checks
-from swarmlet.host.core.facts import HostFacts, ReachFacts
+from swarmlet.model.api.host_facts import HostFacts, ReachFacts
 from swarmlet.model.paths import GIVE_IPV4, NEEDS_IPV4
 from swarmlet.node import addresses
 from swarmlet.node.join_checks import refuse_ipv6_address, refuse_ipv6_only_machine

@@ -25,8 +25,8 @@ from swarmlet.errors import (
 )
 from swarmlet.host import probe
 from swarmlet.host.core import checks
-from swarmlet.host.core.facts import EngineFacts, HostFacts
 from swarmlet.manager.proposer import NO_QUORUM_AFTER
+from swarmlet.model.api.host_facts import EngineFacts, HostFacts
 from swarmlet.model.specs import Role
 from swarmlet.node import bootstrap, join, lifecycle, transport
 from swarmlet.node.agent import Agent

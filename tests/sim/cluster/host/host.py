@@ -1,7 +1,7 @@
 """The state of a machine's operating system, which a test may change at any time."""
 
 from msgspec.structs import replace
-from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts
+from swarmlet.model.api.host_facts import DiskFacts, EngineFacts, HostFacts
 from swarmlet.model.disks import DiskSpace
 
 from tests.sim.cluster.host.storage import EngineStorage

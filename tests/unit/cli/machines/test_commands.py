@@ -31,7 +31,7 @@ from swarmlet.client.error_record import recording_errors
 from swarmlet.config import DaemonConfig
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import PROBLEM, CheckContext, HostCheckResult, run_checks
-from swarmlet.host.core.facts import EngineFacts, HostFacts
+from swarmlet.model.api.host_facts import EngineFacts, HostFacts
 from swarmlet.runtime.clock import Instant
 
 from tests.fakes import swarm

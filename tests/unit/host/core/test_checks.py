@@ -15,7 +15,8 @@ from swarmlet.host.core.checks import (
     blocking_problems,
     run_checks,
 )
-from swarmlet.host.core.facts import (
+from swarmlet.host.repair import FIXES
+from swarmlet.model.api.host_facts import (
     DiskFacts,
     EngineFacts,
     HostFacts,
@@ -24,7 +25,6 @@ from swarmlet.host.core.facts import (
     PortFacts,
     ReachFacts,
 )
-from swarmlet.host.repair import FIXES
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.paths import ObstacleKind

@@ -127,7 +127,7 @@ class ReachFacts(_Facts, frozen=True, kw_only=True):
     silent: tuple[str, ...] = ()
     silent_tunnels: tuple[str, ...] = ()
     obstacles: dict[str, str] = {}
-    #: For each of ``obstacles``, a :class:`.paths.ObstacleKind` or one that only a newer node
+    #: For each of ``obstacles``, a :class:`..paths.ObstacleKind` or one that only a newer node
     #: knows. Nodes up to 0.4 send none.
     obstacle_kinds: dict[str, str] = {}
     public: tuple[str, ...] = ()

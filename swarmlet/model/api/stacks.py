@@ -1,4 +1,4 @@
-"""What a manager answers about a stack: its deployments, the plan of a rollback, and its check.
+"""What a manager answers about a stack: its deployments, and the plan of a rollback.
 
 The daemon encodes these structs, and the commands decode them. A state or an action is a plain
 string, so that a command accepts the new ones of a later release.
@@ -16,7 +16,7 @@ class _Report(msgspec.Struct, frozen=True, rename=docker_name):
 
 
 class ServiceStep(_Report, frozen=True):
-    """What a deployment did to a service, or a rollback will do: a :class:`.stacks.Action`."""
+    """What a deployment did to a service, or a rollback will do: a :class:`..stacks.Action`."""
 
     service: str
     action: str
@@ -24,7 +24,7 @@ class ServiceStep(_Report, frozen=True):
 
 
 class DeploymentReport(_Report, frozen=True, kw_only=True):
-    """A :class:`.stacks.Deployment`. ``version`` is its number in the stack's history."""
+    """A :class:`..stacks.Deployment`. ``version`` is its number in the stack's history."""
 
     id: str = ""
     version: int = 0
@@ -83,23 +83,3 @@ class RollbackPlan(_Report, frozen=True, kw_only=True):
     def services(self, *actions: str) -> list[str]:
         """The names of the services with one of these actions."""
         return [step.service for step in self.steps if step.action in actions]
-
-
-class DeniedSetting(_Report, frozen=True):
-    path: str
-    reason: str
-    remedy: str
-
-
-class StackCheck(_Report, frozen=True):
-    """Whether a deployer may deploy a stack. ``denials`` are the first of ``denial_count``.
-
-    ``services`` has each spec as it would be stored; an admin gets none. ``warnings`` and
-    ``limits`` say what the services lose.
-    """
-
-    denials: tuple[DeniedSetting, ...] = ()
-    denial_count: int = 0
-    services: tuple[Json, ...] = ()
-    warnings: tuple[str, ...] = ()
-    limits: str = ""

@@ -1,4 +1,4 @@
-"""The routes by which a command hands a plan over, and follows it (:mod:`.stack_plans`)."""
+"""The routes by which a command hands a plan over, and follows it (:mod:`..stack_plans`)."""
 
 from typing import Annotated, Final
 
@@ -43,7 +43,7 @@ class TurnRequest(ApiBody, frozen=True, kw_only=True):
 
 
 class StepRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
-    """One step of a plan as the client sends it (see :class:`.stack_plans.PlanStep`).
+    """One step of a plan as the client sends it (see :class:`..stack_plans.PlanStep`).
 
     ``spec`` is as for ``POST /services/create``.
     """
@@ -95,7 +95,7 @@ class ProgressQuery(ApiQuery, frozen=True):
 
 
 class StepReport(ApiBody, frozen=True, kw_only=True):
-    """A step that a plan has taken, as the API reports it (:class:`.stack_plans.TakenStep`)."""
+    """A step that a plan has taken, as the API reports it (:class:`..stack_plans.TakenStep`)."""
 
     service: str
     effect: str
@@ -105,7 +105,7 @@ class StepReport(ApiBody, frozen=True, kw_only=True):
 
 
 class FailureReport(ApiBody, frozen=True, kw_only=True):
-    """Why a plan has failed, as the API reports it (:class:`.stack_plans.PlanFailure`)."""
+    """Why a plan has failed, as the API reports it (:class:`..stack_plans.PlanFailure`)."""
 
     cause: str
     message: str
