@@ -13,11 +13,11 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import Unavailable
 from swarmlet.manager.event_log import EventLog
+from swarmlet.model.api.cluster_state import RestoreRequest, RestoreResult
 from swarmlet.model.api.host_facts import HostFacts
 from swarmlet.model.dashboard import RaftStatus
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.listeners import Listener
-from swarmlet.model.naming import docker_name
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
@@ -68,39 +68,6 @@ class InitRequest(msgspec.Struct, frozen=True, kw_only=True):
     subnet_size: int = DEFAULT_SUBNET_SIZE
     data_port: int = DEFAULT_DATA_PORT
     spec: ClusterSpec = ClusterSpec()
-
-
-class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """The body of ``POST /swarmlet/restore``; ``force`` ignores a still running old cluster.
-
-    A ``rehearsal`` runs beside the old cluster, and reaches nothing outside.
-    """
-
-    state: bytes
-    listen_addr: str = ""
-    advertise_addr: str = ""
-    data_addr: str = msgspec.field(default="", name="DataPathAddr")
-    force: bool = False
-    rehearsal: bool = False
-
-
-class FormerNode(msgspec.Struct, frozen=True, rename="pascal"):
-    """A node that was in the cluster when a backup was made."""
-
-    hostname: str
-    role: Role
-    labels: dict[str, str]
-
-
-class RestoreResult(msgspec.Struct, frozen=True):
-    """The result of a restore: the new cluster's only node, and the nodes in the backup.
-
-    ``volumes`` are those that the machine had in the backup, if it has survived from that cluster.
-    """
-
-    node_id: str
-    former: tuple[FormerNode, ...]
-    volumes: tuple[str, ...] = ()
 
 
 class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):

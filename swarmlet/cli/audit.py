@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Final
 
 import click
+from msgspec import UNSET
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT, NO_TRUNC, FilterValues, filter_option
@@ -14,7 +15,9 @@ from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.times import period_query
 from swarmlet.cli.errors import CliError
 from swarmlet.client.api import encode_filters, if_route_is_unknown
+from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.audit import READ_AUDIT, AuditEnd, AuditLine, AuditSelection
 from swarmlet.model.json_types import Json
 
 COLUMNS: Final = (
@@ -63,12 +66,13 @@ class AuditIncomplete(CliError):
 @pass_app
 def audit(app: App, since: str, until: str, tail: int | None, wanted: FilterValues) -> None:
     """Show who changed what, and what was refused, on all nodes."""
-    params = encode_filters(**wanted) | ({"last": str(tail)} if tail else {})
-    params |= period_query(since, until)
+    selection = AuditSelection(
+        **encode_filters(**wanted), **period_query(since, until), last=str(tail or 0)
+    )
     problems: list[str] = []
-    entries = _entries(app, params, problems)
+    entries = _entries(app, selection, problems)
     if app.style == "table":
-        _print_rows(app, map(_row, entries))
+        _print_rows(app, (_row(decode(entry, AuditLine)) for entry in entries))
     elif app.style.startswith("table "):
         print_table(app, (), list(entries))
     else:
@@ -81,16 +85,16 @@ def audit(app: App, since: str, until: str, tail: int | None, wanted: FilterValu
         )
 
 
-def _entries(app: App, params: dict[str, str], problems: list[str]) -> Iterator[Json]:
-    """Yield the entries; then add to ``problems`` why some are missing."""
+def _entries(app: App, selection: AuditSelection, problems: list[str]) -> Iterator[Json]:
+    """Yield the entries as they have come; then add to ``problems`` why some are missing."""
     refusal = FailedPrecondition(
         "this swarmletd is an older release, which has no audit log",
         advice="upgrade all nodes, and restart swarmletd",
     )
     with if_route_is_unknown(refusal):
-        for line in app.client.stream_json("/swarmlet/audit", params):
-            if "Missing" in line:
-                problems += (f"{n['Node'] or n['NodeID']}: {n['Reason']}" for n in line["Missing"])
+        for line in app.client.stream_json(READ_AUDIT.target(selection)):
+            if (missing := decode(line, AuditEnd).missing) is not UNSET:
+                problems += (f"{each.node or each.node_id}: {each.reason}" for each in missing)
                 return
             yield line
     problems.append("the manager's answer broke off")
@@ -104,23 +108,21 @@ def _print_rows(app: App, rows: Iterable[dict[str, str]]) -> None:
         first_line = 1  # the titles are printed once
 
 
-def _row(entry: Json) -> dict[str, str]:
-    time = dt.datetime.fromisoformat(entry["Time"]).astimezone()
-    user = f"{entry['Login']} as {entry['User']}" if entry["Login"] else entry["User"]
-    address, details = entry["Address"], entry.get("Details", [])
+def _row(entry: AuditLine) -> dict[str, str]:
+    time = dt.datetime.fromisoformat(entry.time).astimezone()
+    user = f"{entry.login} as {entry.user}" if entry.login else entry.user
+    address, details = entry.address, entry.details
     # A field with a detail is shown once.
     shown = tuple(detail.partition("=")[0] for detail in details)
-    fields = [
-        f for f in entry["Fields"] if not any(f.endswith(s) or s.startswith(f) for s in shown)
-    ]
-    is_explained = entry["Error"] and entry["Result"] != "refused"
+    fields = [f for f in entry.fields if not any(f.endswith(s) or s.startswith(f) for s in shown)]
+    is_explained = entry.error and entry.result != "refused"
     return {
         "Time": time.strftime("%Y-%m-%d %H:%M:%S"),
-        "Node": entry["Node"],
-        "Who": entry["Client"] or user,
+        "Node": entry.node,
+        "Who": entry.client or user,
         "From": (f"ssh {address}" if address else "socket") if user else address,
-        "Action": entry["Action"],
-        "Object": entry["Object"],
-        "Result": f"{entry['Result']} ({entry['Error']})" if is_explained else entry["Result"],
+        "Action": entry.action,
+        "Object": entry.object,
+        "Result": f"{entry.result} ({entry.error})" if is_explained else entry.result,
         "Fields": ", ".join((*details, *fields)),
     }

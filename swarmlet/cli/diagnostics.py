@@ -17,6 +17,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.client.api import RemoteError
 from swarmlet.client.objects import list_objects
 from swarmlet.client.system import get_info
+from swarmlet.client.typed import ask, ask_for_json, decode
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.network_checks import (
@@ -26,7 +27,15 @@ from swarmlet.host.core.network_checks import (
     QueryFailure,
 )
 from swarmlet.model.api.docker.nodes import NODES, ApiNode
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.network_checks import (
+    CHECK_NETWORK,
+    NETWORK_PLAN,
+    REPAIR_NETWORK,
+    NetworkCheckQuery,
+    NetworkReport,
+    PeerReport,
+)
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.objects import NodeCause
 from swarmlet.runtime.plain_text import one_line
 
@@ -46,8 +55,6 @@ AT_ONCE: Final = 32
 #: Above this many checks, the table omits those that passed.
 SHOWN: Final = 100
 
-CHECK_PATH: Final = "/swarmlet/network/check"
-
 
 class ChecksFailed(CliError):
     """A check found a problem, which the printed report names."""
@@ -60,13 +67,14 @@ class ChecksFailed(CliError):
 @pass_app
 def plan(app: App) -> None:
     """Show the forwarding plan of this node: devices, routes, rules and backends."""
-    response = app.client.get("/swarmlet/network/plan")
-    if response["Failure"]:
-        app.warn(f"the kernel does not match this plan yet: {response['Failure']}")
+    answer = ask_for_json(app.client, NETWORK_PLAN, Nothing())
+    response = decode(answer, NETWORK_PLAN.reply)
+    if response.failure:
+        app.warn(f"the kernel does not match this plan yet: {response.failure}")
     if app.style != "table":
-        print_object(app, response)
+        print_object(app, answer)
         return
-    for line in str(response["Text"]).splitlines():
+    for line in response.text.splitlines():
         app.out(one_line(line))
 
 
@@ -96,7 +104,7 @@ def check_all_networks(app: App, *, fix: bool = False) -> Sequence[CheckResult]:
         return check_networks(app, list_check_targets(app), fix=fix)
     own_id, address = info.swarm.node_id, info.swarm.node_addr
     report = check_network(app, fix=fix)
-    nodes = [CheckTarget(own_id, info.name, address), *map(_peer, report["Peers"])]
+    nodes = [CheckTarget(own_id, info.name, address), *map(_peer, report.peers)]
     return network_checks.evaluate_network_checks(nodes, {own_id: report}, {}, fixed=fix)
 
 
@@ -127,25 +135,24 @@ def _node(node: ApiNode) -> CheckTarget:
     )
 
 
-def _peer(peer: Json) -> CheckTarget:
-    return CheckTarget(str(peer["NodeID"]), str(peer["Hostname"] or peer["NodeID"]), asked=False)
+def _peer(peer: PeerReport) -> CheckTarget:
+    return CheckTarget(peer.node_id, peer.hostname or peer.node_id, asked=False)
 
 
-def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
+def check_network(app: App, node: str = "", *, fix: bool = False) -> NetworkReport:
     """Run the network checks on one node, by default the daemon's own; return its report."""
     client = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT)
-    query = {"node": node} if node else None
-    return client.post(CHECK_PATH, query=query) if fix else client.get(CHECK_PATH, query)
+    return ask(client, REPAIR_NETWORK if fix else CHECK_NETWORK, NetworkCheckQuery(node))
 
 
 def query_nodes(
     app: App,
     nodes: Sequence[CheckTarget],
-    ask: Callable[[CheckTarget], T],
+    query: Callable[[CheckTarget], T],
     *,
     done: str = "checked",
 ) -> tuple[dict[str, T], dict[str, QueryFailure]]:
-    """Call ``ask`` for all nodes concurrently; return the replies and the failures by node ID.
+    """Call ``query`` for all nodes concurrently; return the replies and the failures by node ID.
 
     Prints the progress. It uses daemon threads, so that ^C does not wait for an unresponsive node.
     Raises RemoteError if every request is refused, as those of a viewer or a deployer are.
@@ -157,7 +164,7 @@ def query_nodes(
             while True:
                 node = todo.get_nowait()
                 try:
-                    replies.put((node, ask(node)))
+                    replies.put((node, query(node)))
                 except Exception as exc:  # noqa: BLE001 - raised again in the main thread
                     replies.put((node, exc))
 

@@ -4,7 +4,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from swarmlet.display.cells import short_image
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.service_history import AuthorReport, ServiceRevision
+from swarmlet.model.api.stacks import HistoryEntry, ServiceStep
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff
 
@@ -29,10 +30,6 @@ _SHOWN_WITH_VALUES: Final = {
 }
 #: A counter whose only effect is that a change replaces the tasks.
 FORCED: Final = "TaskTemplate.ForceUpdate"
-
-
-def parse_fields(differences: Iterable[Json]) -> list[FieldDiff]:
-    return [FieldDiff(field["Path"], field["Before"], field["After"]) for field in differences]
 
 
 def summarize_fields(changed: Iterable[FieldDiff]) -> str:
@@ -65,55 +62,51 @@ def _short_field_names(paths: Iterable[str]) -> Iterator[str]:
         )
 
 
-def author_cells(author: Json) -> dict[str, str]:
+def author_cells(author: AuthorReport | None) -> dict[str, str]:
     """Return a history table's cells for the author of a change: user, machine and program."""
     if author is None:
         return {"Who": "the cluster", "From": "", "With": ""}
-    name = author["Client"] or author["User"]
-    if person := author.get("Person"):  # only a claim, so the account stays in view
+    name = author.client or author.user
+    if person := author.person:  # only a claim, so the account stays in view
         name = f"{person} as {name or 'somebody'}"
-    login = author["Login"]
+    login = author.login
     return {
         "Who": f"{name} ({login})" if login else name,
-        "From": author["Address"] or author["Node"] or author["NodeID"][:12],
-        "With": author["Program"].partition(" ")[0],  # a User-Agent, without its platform
+        "From": author.address or author.node or author.node_id[:12],
+        "With": author.program.partition(" ")[0],  # a User-Agent, without its platform
     }
 
 
-def summarize_revision(change: Json) -> str:
-    if change["Action"] == "create":
+def summarize_revision(change: ServiceRevision) -> str:
+    if change.action == "create":
         return "created"
-    summary = (
-        NOT_STORED
-        if change["Differences"] is None
-        else summarize_fields(parse_fields(change["Differences"]))
-    )
-    return f"rolled back: {summary}" if change["Action"] == "rollback" else summary
+    summary = NOT_STORED if change.differences is None else summarize_fields(change.differences)
+    return f"rolled back: {summary}" if change.action == "rollback" else summary
 
 
-def deployment_result(entry: Json) -> str:
+def deployment_result(entry: HistoryEntry) -> str:
     """The state of a deployment; all open states are ``in progress``."""
-    return "in progress" if entry["State"] in OPEN_STATES else str(entry["State"])
+    return "in progress" if entry.state in OPEN_STATES else entry.state
 
 
-def summarize_deployment(entry: Json) -> str:
+def summarize_deployment(entry: HistoryEntry) -> str:
     """Summarize a deployment: ``rollback to 3; shop_web, shop_worker: image app:2 → app:1``."""
     by_summary: dict[str, list[str]] = {}
-    for change in entry["Changes"]:
-        by_summary.setdefault(summarize_service_change(change), []).append(change["Service"])
+    for change in entry.changes:
+        by_summary.setdefault(summarize_service_change(change), []).append(change.service)
     parts = [f"{', '.join(names)}: {summary}" for summary, names in by_summary.items()]
     return "; ".join(filter(None, (rollback_note(entry), *parts))) or "none"
 
 
-def rollback_note(entry: Json) -> str:
+def rollback_note(entry: HistoryEntry) -> str:
     """``rollback to 3`` for a deployment that is a rollback, else ""."""
-    target = entry["ReturnsTo"]
+    target = entry.returns_to
     if target is None:
         return ""
     return f"rollback to {target}" if target else "rollback"
 
 
-def summarize_service_change(change: Json) -> str:
-    if change["Action"] != "update":
-        return f"{change['Action']}d"
-    return summarize_fields(parse_fields(change["Differences"])) or "same spec"
+def summarize_service_change(change: ServiceStep) -> str:
+    if change.action != "update":
+        return f"{change.action}d"
+    return summarize_fields(change.differences) or "same spec"

@@ -70,6 +70,10 @@ class TypedRoute(NamedTuple, Generic[Request, Reply]):
     #: The parameters of the URL, for a route that takes them beside a request in JSON.
     query: type[ApiQuery] = Nothing
 
+    def on_node(self, node_id: str) -> "TypedRoute[Request, Reply]":
+        """This route as a manager passes it on to a node. ``OF_NODES`` lists those that it does."""
+        return self._replace(path=f"/swarmlet/nodes/{quote(node_id, safe='')}{self.path}")
+
     def target(self, request: object = None, /, **segments: str) -> str:
         """The path with its segments, and with the parameters of a request that is a query."""
         path = self.path.format_map({key: quote(text, safe="") for key, text in segments.items()})

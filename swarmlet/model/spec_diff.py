@@ -1,8 +1,9 @@
 """Compares two service specs in the Engine API's format, field by field."""
 
 from collections.abc import Hashable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
+from swarmlet.model.api_routes import ApiBody
 from swarmlet.model.json_types import Json
 
 #: The server's defaults: in general, and for update settings.
@@ -25,7 +26,7 @@ _ITEMS: Final = (
 )  # fmt: skip
 
 
-class FieldDiff(NamedTuple):
+class FieldDiff(ApiBody, frozen=True):
     """A changed field: its path, and its values before and after (None if absent)."""
 
     path: str

@@ -6,9 +6,10 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from swarmlet.api.backend import FormerNode, InitRequest
+from swarmlet.api.backend import InitRequest
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import defaults, ids
+from swarmlet.model.api.cluster_state import FormerNode
 from swarmlet.model.networks import DEFAULT_POOLS, INGRESS, NODE_POOL, NetworkSpec
 from swarmlet.model.objects import Cluster, Network, Node, NodeStatus
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role

@@ -11,13 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.host_subnets import own_subnets
-from swarmlet.api.backend import (
-    InitRequest,
-    JoinRequest,
-    ManagerHealth,
-    RestoreRequest,
-    RestoreResult,
-)
+from swarmlet.api.backend import InitRequest, JoinRequest, ManagerHealth
 from swarmlet.api.core import messages
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
@@ -36,18 +30,14 @@ from swarmlet.errors import (
 from swarmlet.host import probe
 from swarmlet.host.core import checks
 from swarmlet.model import older_texts
+from swarmlet.model.api.cluster_state import RestoreRequest, RestoreResult
 from swarmlet.model.encryption import encryption_of
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.wireguard import WireGuard
 from swarmlet.node import addresses, join, join_checks, transport
 from swarmlet.node.join_checks import Joiner, refuse_ipv6_address, refuse_ipv6_only_machine
-from swarmlet.node.manager_role import (
-    RoleManager,
-    load_manager,
-    manager_health,
-    manager_modules,
-)
+from swarmlet.node.manager_role import RoleManager, load_manager, manager_health, manager_modules
 from swarmlet.node.membership import Membership
 from swarmlet.node.membership_state import MembershipState
 from swarmlet.node.state_dir import NodeFile, StateDir

@@ -10,15 +10,7 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 from swarmlet.api.access.clients import LAST_USES
-from swarmlet.api.backend import (
-    FormerNode,
-    InitRequest,
-    JoinRequest,
-    LocalState,
-    ManagerHealth,
-    RestoreRequest,
-    RestoreResult,
-)
+from swarmlet.api.backend import InitRequest, JoinRequest, LocalState, ManagerHealth
 from swarmlet.api.core import messages
 from swarmlet.control import forwarding, roles, updater
 from swarmlet.engine.connection import unix_connector
@@ -44,6 +36,7 @@ from swarmlet.features.problems.survey import DISK_SPACE
 from swarmlet.manager.event_log import EventLog
 from swarmlet.manager.proposer import raise_refusal
 from swarmlet.manager.replica import Watch
+from swarmlet.model.api.cluster_state import FormerNode, RestoreRequest, RestoreResult
 from swarmlet.model.api.host_facts import HostFacts
 from swarmlet.model.autoscaling import ScalingReport
 from swarmlet.model.dashboard import RaftStatus, UsageSample

@@ -30,6 +30,7 @@ MAY_IMPORT_ANY: Final = (
     "swarmlet.cli.swarm_import.project_images",
     "swarmlet.cli.swarm_import.project_paths",
     "swarmlet.cli.swarm_import.project_takeover",
+    "swarmlet.cli.system.support_bundle",
     "swarmlet.control.access.labels",
     "swarmlet.control.admission",
     "swarmlet.control.service_notes",

@@ -12,12 +12,14 @@ from urllib.parse import urlencode
 import msgspec
 import trio
 
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routes import port_conflicts
 from swarmlet.engine.core.volumes import is_stopped, parse_volume
 from swarmlet.engine.remote_proxy import LIST_COMPOSE_CONTAINERS
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import compose_projects
+from swarmlet.model.api.service_checks import ComposeCheck
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.compose_projects import PROJECT_LABEL, project_of
 from swarmlet.model.json_types import Json
 from swarmlet.model.listeners import HostListeners
@@ -37,12 +39,6 @@ _LIST_VOLUMES: Final = "/volumes?" + urlencode(
 )
 
 
-class _CheckBody(msgspec.Struct, rename="pascal"):
-    services: list[ServiceSpec] = []
-    #: The project that an import will stop before these services start.
-    imported: str = ""
-
-
 class _Claim(NamedTuple):
     """What a service is about to write to and to publish, and has not so far."""
 
@@ -59,13 +55,12 @@ class _NodeProjects(NamedTuple):
     volumes: list[Json]
 
 
-async def check_services(call: ApiCall) -> ApiResponse:
+async def check_services(call: ApiCall, body: ComposeCheck) -> Nothing:
     """``POST /swarmlet/services/check-compose``: refuse a stack that harms a Compose project."""
-    body = await call.body(_CheckBody)
     view = await fresh_view(call)
     claims = [_claim(spec, view.service_by_name(spec.name)) for spec in body.services]
     await _require_harmless(call, claims, imported=body.imported)
-    return ApiResponse(status=204)
+    return Nothing()
 
 
 async def check_service(call: ApiCall, spec: ServiceSpec, old: Service | None) -> None:

@@ -8,7 +8,8 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.access import policy
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routing import read_query
 from swarmlet.control.images import logins, mirror, tags
 from swarmlet.control.images import store as images
 from swarmlet.control.platforms import candidate_platforms, check_platform
@@ -21,6 +22,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
+from swarmlet.model.api.service_checks import PlatformCheck, PlatformQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference, refuses_login
@@ -181,16 +183,13 @@ def _with_image(spec: ServiceSpec, image: str, old: Service | None = None) -> Se
     return replace(spec, task_template=replace(template, container_spec=container))
 
 
-async def preview_platform(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/check-platform``: check an image's platforms without a write.
-
-    ``NodePlatforms`` are those of the nodes that may run the service.
-    """
-    spec = await call.body(ServiceSpec)
+async def preview_platform(call: ApiCall, spec: ServiceSpec) -> PlatformCheck:
+    """``POST /swarmlet/services/check-platform``: check an image's platforms without a write."""
+    query = read_query(call, PlatformQuery)
     view = await fresh_view(call)
     old = view.service_by_name(spec.name) if spec.name else None
-    warnings = check_platform(view, spec, old, required=call.flag("requirePlatform"))
-    return ApiResponse({"Warnings": warnings, "NodePlatforms": candidate_platforms(view, spec)})
+    warnings = check_platform(view, spec, old, required=query.require_platform)
+    return PlatformCheck(warnings, candidate_platforms(view, spec))
 
 
 async def renew_login(call: ApiCall, _: Nothing) -> Nothing:

@@ -10,6 +10,8 @@ from swarmlet.api.backend import Backend
 from swarmlet.api.core import json_stream
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.service_checks import ListedPortConflict
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.https.routes import PROXY_PORTS, has_routes
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.listeners import HostListeners, PortConflict, find_conflicts, service_conflicts
@@ -94,7 +96,7 @@ def _refusal(conflict: PortConflict) -> FailedPrecondition:
     )
 
 
-async def list_port_conflicts(call: ApiCall) -> ApiResponse:
+async def list_port_conflicts(call: ApiCall, _: Nothing) -> ApiResponse:
     """``GET /swarmlet/port-conflicts``: the current port conflicts of all services."""
     view = await fresh_view(call)
     services = [s for s in view.services() if s.ports and OVERRIDE.name not in s.spec.labels]
@@ -106,11 +108,11 @@ async def list_port_conflicts(call: ApiCall) -> ApiResponse:
 
 def _list_entries(
     services: list[Service], hosts: list[HostListeners]
-) -> Iterator[dict[str, str] | None]:
+) -> Iterator[ListedPortConflict | None]:
     for service in sorted(services, key=lambda service: service.spec.name):
         yield None
         for conflict in conflicts_of(service.spec, set(ingress_ports(service.ports)), hosts):
-            yield {"ServiceID": service.id, "Service": service.spec.name, "Conflict": str(conflict)}
+            yield ListedPortConflict(service.id, service.spec.name, str(conflict))
 
 
 def conflicts_of(

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import unquote
 
+import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api import streaming
@@ -12,7 +13,8 @@ from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.local_user import identify_local_user
 from swarmlet.errors import NotFound
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.service_history import AuthorReport, RevisionNumber, ServiceRevision
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.objects import THE_CLUSTER, Author, Service
 from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
 from swarmlet.model.specs import ServiceSpec
@@ -21,7 +23,7 @@ from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView
 
 
-async def service_history(call: ApiCall) -> ApiResponse:
+async def service_history(call: ApiCall, _: Nothing) -> ApiResponse:
     """``GET /swarmlet/services/{id}/history``: the changes of a service, the latest first."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
@@ -33,42 +35,42 @@ def _history(spec_history: list[SpecChange], view: StoreView) -> Fragments:
     yield b"["
     for number, change in enumerate(spec_history):
         yield b"," if number else None
-        yield from json_object(_to_json(change, view))
+        yield from _encode_change(change, view)
     yield b"]"
 
 
-def _to_json(change: SpecChange, view: StoreView) -> Json:
-    """A history entry. ``Differences`` is null if the old or new spec is no longer stored."""
+def _encode_change(change: SpecChange, view: StoreView) -> Fragments:
     revision = change.revision
-    differences = _differences(change)
-    return {
-        "Version": {"Index": revision.version},
-        "At": shapes.rfc3339(revision.at),
-        "Action": "create" if change.created else "rollback" if revision.reason else "update",
-        "Reason": revision.reason,
-        "ByHand": revision.by_hand,
-        "Author": author_to_json(revision.author, view),
-        "Differences": None
-        if differences is None
-        else json_array(map(difference_to_json, differences)),
-    }
+    entry = ServiceRevision(
+        version=RevisionNumber(revision.version),
+        at=shapes.rfc3339(revision.at),
+        action="create" if change.created else "rollback" if revision.reason else "update",
+        reason=revision.reason,
+        by_hand=revision.by_hand,
+        author=report_author(revision.author, view),
+        differences=None,
+    )
+    fields = msgspec.to_builtins(entry)
+    if (differences := _differences(change)) is not None:
+        fields["Differences"] = json_array(differences)
+    return json_object(fields)
 
 
-def author_to_json(author: Author, view: StoreView) -> Json:
-    """The author of a change as JSON; None if the cluster made the change itself."""
+def report_author(author: Author, view: StoreView) -> AuthorReport | None:
+    """The author of a change as replies have it; None if the cluster made the change itself."""
     if author == THE_CLUSTER:
         return None
     node = view.node(author.node_id)
-    return {
-        "User": author.user,
-        "Login": author.login,
-        "Person": author.person,
-        "Client": author.client,
-        "Address": author.address,
-        "Program": author.program,
-        "NodeID": author.node_id,
-        "Node": node.hostname if node else "",
-    }
+    return AuthorReport(
+        user=author.user,
+        login=author.login,
+        person=author.person,
+        client=author.client,
+        address=author.address,
+        program=author.program,
+        node_id=author.node_id,
+        node=node.hostname if node else "",
+    )
 
 
 def _differences(change: SpecChange) -> Iterator[FieldDiff] | None:
@@ -81,10 +83,6 @@ def spec_differences(before: ServiceSpec | None, after: ServiceSpec) -> Iterator
     """The fields in which two specs differ, with the API's field names."""
     old = comparable(shapes.service_spec_to_json(before)) if before else None
     return diff_specs(old, comparable(shapes.service_spec_to_json(after)))
-
-
-def difference_to_json(difference: FieldDiff) -> Json:
-    return {"Path": difference.path, "Before": difference.before, "After": difference.after}
 
 
 def spec_at_version(view: StoreView, service: Service, version: int) -> ServiceSpec:

@@ -12,10 +12,7 @@ from swarmlet.api import streaming
 from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, service_status, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routes import (
-    admission,
-    service_history,
-)
+from swarmlet.api.routes import admission, service_history
 from swarmlet.control import fallback, service_notes
 from swarmlet.control.images import logins
 from swarmlet.control.running_jobs import runs_already
@@ -27,6 +24,7 @@ from swarmlet.control.updater import (
     with_previous_spec,
 )
 from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
+from swarmlet.model.api.service_checks import SpecWarnings
 from swarmlet.model.api.services import NoRefusal, StartQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import generate_name
@@ -123,12 +121,12 @@ async def _live_notes(call: ApiCall, service: Service) -> tuple[tuple[str, str],
     return (*timed, *await call.backend.service_notes(service))
 
 
-async def check_service(call: ApiCall) -> ApiResponse:
+async def check_service(call: ApiCall) -> SpecWarnings:
     """``POST /swarmlet/services/check``: validate a new service without creating it."""
     call.backend.view()  # fail first if this node is no manager
     admitted = await _admit_new(call, call.backend.new_id())
     warnings = await admission.warnings(call, admitted, None)
-    return ApiResponse({"Warnings": []} | notices_to_json(warnings))
+    return SpecWarnings.of(warnings)
 
 
 async def create_service(call: ApiCall) -> ApiResponse:

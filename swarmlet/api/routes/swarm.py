@@ -8,12 +8,14 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api import https
-from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest
+from swarmlet.api.backend import InitRequest, JoinRequest
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster, require_unedited
 from swarmlet.control import connectivity
 from swarmlet.errors import InvalidInput
 from swarmlet.model import daemon_ports, risks
+from swarmlet.model.api.cluster_state import RestoreRequest, RestoreResult
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.encryption import LABEL, encryption_of
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.naming import docker_name
@@ -221,7 +223,7 @@ _STATE_SECONDS: Final = 300.0
 _CHUNK_BYTES: Final = 3 << 16
 
 
-async def create_backup(call: ApiCall) -> ApiResponse:
+async def create_backup(call: ApiCall, _: Nothing) -> ApiResponse:
     """``GET /swarmlet/backup``: this manager's replicated state, even without a quorum."""
     await fresh_view(call)
     state = await trio.to_thread.run_sync(call.backend.state())
@@ -240,9 +242,7 @@ async def read_state_body(call: ApiCall) -> bytes:
     return await call.exchange.read_body(limit=STATE_BYTES, seconds=_STATE_SECONDS)
 
 
-async def restore_backup(call: ApiCall) -> ApiResponse:
+async def restore_backup(call: ApiCall) -> RestoreResult:
     """``POST /swarmlet/restore``: make this node the only manager of a cluster from a backup."""
     raw = await read_state_body(call)
-    result = await call.backend.lifecycle.restore(bodies.decode_body(raw, RestoreRequest))
-    body = {"NodeID": result.node_id, "Former": result.former, "Volumes": result.volumes}
-    return ApiResponse(body)
+    return await call.backend.lifecycle.restore(bodies.decode_body(raw, RestoreRequest))

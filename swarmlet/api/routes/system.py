@@ -26,6 +26,8 @@ from swarmlet.control.volumes import protection
 from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
 from swarmlet.errors import UNKNOWN_ROUTE, EngineError, EngineUnavailable, InvalidInput, NotFound
 from swarmlet.model import host_access, label_places
+from swarmlet.model.api.host_facts import HostFacts
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.labels import Place
 from swarmlet.model.specs import Role
@@ -189,7 +191,7 @@ async def _engine_json(call: ApiCall, target: str, version: ApiVersion | None = 
     return msgspec.json.decode(answer.body, type=JsonObject)
 
 
-async def get_metrics(call: ApiCall) -> ApiResponse:
+async def get_metrics(call: ApiCall, _: Nothing) -> ApiResponse:
     """``GET /swarmlet/metrics``: this node's metrics, in Prometheus's text format."""
     return ApiResponse(await call.metrics(), headers=[(b"Content-Type", CONTENT_TYPE.encode())])
 
@@ -325,6 +327,6 @@ def _server_metrics(stats: HttpStatistics) -> Iterator[MetricSample]:
     yield MetricSample(metrics.API_FAILURES, stats.failures)
 
 
-async def get_host_facts(call: ApiCall) -> ApiResponse:
+async def get_host_facts(call: ApiCall, _: Nothing) -> HostFacts:
     """``GET /swarmlet/host``: the facts that ``swarmlet doctor`` checks; also outside a cluster."""
-    return ApiResponse(msgspec.to_builtins(await call.backend.host_facts()))
+    return await call.backend.host_facts()

@@ -22,10 +22,16 @@ from swarmlet.api.routes import (
     tasks,
 )
 from swarmlet.api.routes import images as service_images
-from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes, typed_route
+from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, routes, typed_reply, typed_route
 from swarmlet.model.api import nodes as node_routes
+from swarmlet.model.api import service_checks
 from swarmlet.model.api import services as service_routes
+from swarmlet.model.api.cluster_state import RESTORE_STATE, SAVE_STATE
+from swarmlet.model.api.host_facts import HOST_FACTS
+from swarmlet.model.api.metrics import METRICS
+from swarmlet.model.api.one_offs import FORWARD_PORT, RUN_ONE_OFF, RUN_TOOLS
 from swarmlet.model.api.scripts import BEGIN_SCRIPT
+from swarmlet.model.api.service_history import SERVICE_HISTORY
 
 _ROWS: Final = routes(
     ("GET", "/_ping", VIEW, system.ping),
@@ -76,24 +82,24 @@ _ROWS: Final = routes(
     ("POST", "/networks/{id}/connect", ADMIN, containers.connect_container),
     ("POST", "/networks/{id}/disconnect", ADMIN, containers.disconnect_container),
     # Beyond the Engine API.
-    ("GET", "/swarmlet/backup", ADMIN, swarm.create_backup),
-    ("POST", "/swarmlet/restore", ADMIN, swarm.restore_backup),
-    ("GET", "/swarmlet/metrics", VIEW_ALL, system.get_metrics),
-    ("GET", "/swarmlet/host", ADMIN, system.get_host_facts),
-    ("GET", "/swarmlet/port-conflicts", VIEW, port_conflicts.list_port_conflicts),
+    typed_route(SAVE_STATE, swarm.create_backup),
+    typed_reply(RESTORE_STATE, swarm.restore_backup),
+    typed_route(METRICS, system.get_metrics),
+    typed_route(HOST_FACTS, system.get_host_facts),
+    typed_route(service_checks.PORT_CONFLICTS, port_conflicts.list_port_conflicts),
     typed_route(node_routes.LEAD, nodes.transfer_leadership),
     typed_route(service_routes.RESTART_TASK, tasks.restart_task),
-    ("POST", "/swarmlet/tasks/{id}/exec", OPERATE, one_offs.run_tools),
-    ("POST", "/swarmlet/services/{id}/run", OPERATE, one_offs.run_one_off),
-    ("POST", "/swarmlet/services/{id}/forward", OPERATE, task_ports.forward_port),
-    ("POST", "/swarmlet/services/check", ADMIN, services.check_service),
-    ("POST", "/swarmlet/services/check-compose", ADMIN, compose_projects.check_services),
-    ("POST", "/swarmlet/services/check-platform", DEPLOY, service_images.preview_platform),
+    typed_reply(RUN_TOOLS, one_offs.run_tools),
+    typed_reply(RUN_ONE_OFF, one_offs.run_one_off),
+    typed_reply(FORWARD_PORT, task_ports.forward_port),
+    typed_reply(service_checks.CHECK_SERVICE, services.check_service),
+    typed_route(service_checks.CHECK_COMPOSE, compose_projects.check_services),
+    typed_route(service_checks.CHECK_PLATFORM, service_images.preview_platform),
     typed_route(service_routes.RENEW_LOGIN, service_images.renew_login),
     typed_route(service_routes.STOP, services.stop_service),
     typed_route(service_routes.CHECK_START, services.check_start),
     typed_route(service_routes.START, services.start_service),
-    ("GET", "/swarmlet/services/{id}/history", VIEW, service_history.service_history),
+    typed_route(SERVICE_HISTORY, service_history.service_history),
 )
 
 ROUTES: Final = (*_ROWS, *clients.ROUTES, typed_route(BEGIN_SCRIPT, scripts.begin_script))

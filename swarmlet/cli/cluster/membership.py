@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final, TypedDict, Unpack
 
 import click
-import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
@@ -26,12 +25,13 @@ from swarmlet.cli.node.reports import volume_losses
 from swarmlet.client.api import RemoteError
 from swarmlet.client.objects import get_object
 from swarmlet.client.system import get_editable_swarm, get_info, get_swarm, write_swarm
+from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks
 from swarmlet.model import encryption
 from swarmlet.model.api.docker.nodes import NODES
 from swarmlet.model.api.docker.system import SwarmInfo
-from swarmlet.model.api.host_facts import HostFacts
+from swarmlet.model.api.host_facts import HOST_FACTS
 from swarmlet.model.paths import is_public
 from swarmlet.runtime.clock import Instant
 
@@ -266,8 +266,8 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: Unpack[_JoinO
 def _report_network(app: App, command: str) -> None:
     """Print which address a new node has chosen, and the network problems that doctor finds."""
     try:
-        facts = msgspec.convert(app.client.get("/swarmlet/host"), HostFacts)
-    except (SwarmletError, msgspec.ValidationError):
+        facts = ask(app.client, HOST_FACTS)
+    except SwarmletError:
         return  # the node has joined; the user can run doctor later
     reach = facts.reach
     if reach.behind_nat:

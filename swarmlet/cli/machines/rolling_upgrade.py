@@ -32,6 +32,7 @@ from swarmlet.cli.system.backup import read_passphrase, save_backup
 from swarmlet.client.api import quote_segment
 from swarmlet.client.dial import DaemonUnreachable, SshAddress
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.nodes import LEAD
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import utc_now
 
@@ -344,7 +345,7 @@ class RollingUpgrade:
         unlock_key = self._get("/swarm/unlockkey")["UnlockKey"] if node.manager_address else ""
         others = [n for n in nodes if n.manager_address and n.is_up and n.id != node.id]
         if node.is_leader and others:
-            machine.call_api("POST", f"/swarmlet/nodes/{quote_segment(others[0].id)}/lead")
+            machine.call_api(LEAD.method, LEAD.target(id=others[0].id))
         machine.report("restarting its daemon", done=False)
         try:
             machine.request("activate", unlock_key=unlock_key)

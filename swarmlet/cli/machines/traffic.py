@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 from swarmlet.cli.app import App
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import poll
-from swarmlet.cli.diagnostics import CHECK_PATH, ChecksFailed
+from swarmlet.cli.diagnostics import ChecksFailed
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.machines.core import traffic
 from swarmlet.cli.machines.core.plan import ClusterNode
@@ -26,6 +26,7 @@ from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.docker.tasks import ApiTask
+from swarmlet.model.api.network_checks import CHECK_NETWORK, NetworkReport
 from swarmlet.model.json_types import Json
 
 #: Seconds for the tasks to start. A slow start becomes a problem of the cluster only later.
@@ -163,10 +164,11 @@ class TrafficCheck:
             for node in self._nodes.values()
             if node.is_up
         ]
-        reports: dict[str, Json] = {}
+        reports: dict[str, NetworkReport] = {}
 
         def ask(machine: Machine) -> None:
-            reports[machine.node.node_id] = machine.call_api("GET", CHECK_PATH)
+            answer = machine.call_api("GET", CHECK_NETWORK.path)
+            reports[machine.node.node_id] = decode(answer, CHECK_NETWORK.reply)
 
         while True:
             errors = try_each(list(self._machines.values()), ask)

@@ -13,15 +13,16 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.client.api import encode_filters
 from swarmlet.client.objects import list_objects
+from swarmlet.client.typed import ask
 from swarmlet.display.cells import ENDED
 from swarmlet.display.ports import port_ranges
 from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.api.docker.nodes import NODES, ApiNode
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.docker.tasks import ApiTask
+from swarmlet.model.api.network_checks import COUNT_CONNECTIONS, ServiceConnections
 from swarmlet.model.basic_labels import WEIGHT
 from swarmlet.model.ids import SHORT_ID
-from swarmlet.model.json_types import Json
 
 COLUMNS: Final = (
     Column("NETWORK", "Network", 1),
@@ -48,7 +49,7 @@ def endpoints(app: App, service: str) -> None:
     names = {network.id: network.name for network in list_objects(app.client, NETWORKS)}
     nodes = {node.id: node for node in list_objects(app.client, NODES)}
     tasks = fetch_tasks(app, encode_filters(service=[details.id]))
-    answer = app.client.get(f"/swarmlet/services/{details.id}/connections")
+    answer = ask(app.client, COUNT_CONNECTIONS, id=details.id)
     rows = list(_service_rows(details, names))
     for task in sorted(tasks, key=lambda task: (task.slot, task.id)):
         if task.status.state not in ENDED:
@@ -71,10 +72,12 @@ def _service_rows(service: ApiService, networks: Mapping[str, str]) -> Iterator[
             yield _row("(nodes)", mapping, name, "", "host" if run.is_host_mode else "all")
 
 
-def _task_rows(task: ApiTask, service: str, node: ApiNode | None, traffic: Json) -> list[TableRow]:
+def _task_rows(
+    task: ApiTask, service: str, node: ApiNode | None, traffic: ServiceConnections
+) -> list[TableRow]:
     host = node.description.hostname if node else ""
     is_lost = node is not None and node.status.state == "down"
-    canary = " (canary)" if task.id in traffic.get("Canaries", ()) else ""
+    canary = " (canary)" if task.id in traffic.canaries else ""
     return [
         _row(
             attachment.network.spec.name or attachment.network.id[:SHORT_ID],
@@ -83,7 +86,7 @@ def _task_rows(task: ApiTask, service: str, node: ApiNode | None, traffic: Json)
             host,
             "node down" if is_lost else _serving_state(task.status.state, task.desired_state),
             task.spec.container.labels.get(WEIGHT.name, "1"),
-            str(traffic["Connections"].get(task.id, "?")),
+            str(traffic.connections.get(task.id, "?")),
         )
         for attachment in task.networks_attachments
         for address in attachment.addresses

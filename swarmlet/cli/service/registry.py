@@ -14,8 +14,10 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.service.image_lookups import LOGIN_HEADER, look_up, look_up_one
 from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.typed import ask_with
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.service_checks import CHECK_PLATFORM, PlatformCheck, PlatformQuery
 from swarmlet.model.api.services import RENEW_LOGIN
 from swarmlet.model.image_lookups import Answer, Lookup, Question
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference, refuses_login
@@ -276,27 +278,24 @@ def warn_of_platform(app: App, image: PinnedImage) -> None:
 def _check_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) -> list[str]:
     if not image.platforms:
         return []
-    return list(_post_platforms(app, spec, image, waits=waits)["Warnings"])
+    return _post_platforms(app, spec, image, waits=waits).warnings
 
 
-def _post_platforms(app: App, spec: Json, image: PinnedImage, *, waits: bool) -> Json:
+def _post_platforms(app: App, spec: Json, image: PinnedImage, *, waits: bool) -> PlatformCheck:
     placement = spec.get("TaskTemplate", {}).get("Placement") or {}
-    request = {key: spec[key] for key in ("Name", "Labels", "Mode") if key in spec}
+    request: Json = {key: spec[key] for key in ("Name", "Labels", "Mode") if key in spec}
     request["TaskTemplate"] = {
         "ContainerSpec": {"Image": image.image},
         "Placement": placement | {"Platforms": image.platforms},
     }
-    path = "/swarmlet/services/check-platform"
-    query = {"requirePlatform": str(int(waits))}
-    return app.client.post(path, request, query)
+    return ask_with(app.client, CHECK_PLATFORM, request, query=PlatformQuery(waits))
 
 
 def node_platforms(app: App, spec: Json) -> list[str]:
     """The platforms of the nodes that may run a service; none from an older daemon."""
     with suppress(RemoteError):
         image = PinnedImage(spec["TaskTemplate"]["ContainerSpec"]["Image"], [])
-        answer = _post_platforms(app, spec, image, waits=False)
-        return list(answer.get("NodePlatforms") or ())
+        return _post_platforms(app, spec, image, waits=False).node_platforms
     return []
 
 

@@ -7,7 +7,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, services, tasks
 from swarmlet.cli.common.diff import show_fields
-from swarmlet.cli.common.history import HistoryView, describe_origin, diff_option
+from swarmlet.cli.common.history import HistoryView, author_columns, describe_origin, diff_option
 from swarmlet.cli.common.options import (
     FORMAT,
     INSPECT_FORMAT,
@@ -19,13 +19,11 @@ from swarmlet.cli.common.options import (
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_service
 from swarmlet.cli.common.table import Column, TableRow
-from swarmlet.client.api import encode_filters, quote_segment
-from swarmlet.display.changes import (
-    NOT_STORED,
-    author_cells,
-    parse_fields,
-    summarize_revision,
-)
+from swarmlet.client.api import encode_filters
+from swarmlet.client.typed import ask_for_json, find
+from swarmlet.display.changes import NOT_STORED, summarize_revision
+from swarmlet.model.api.service_history import SERVICE_HISTORY, ServiceRevision
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
 
@@ -109,39 +107,39 @@ def history(app: App, service: str | None, diff: str | None) -> None:
     the changes of the whole cluster, so those of one service have gaps.
     """
     hint = "shows the known versions"
-    HistoryView("service", COLUMNS, _fetch, _row, _print_details, hint).show(app, service, diff)
+    HistoryView("service", COLUMNS, ServiceRevision, _fetch, _row, _print_details, hint).show(
+        app, service, diff
+    )
 
 
 def _fetch(app: App, service: str) -> list[Json]:
-    return app.client.get(_path(service)) or []
-
-
-def _path(service: str) -> str:
-    return f"/swarmlet/services/{quote_segment(service)}/history"
+    return ask_for_json(app.client, SERVICE_HISTORY, Nothing(), id=service) or []
 
 
 def recent_changes(app: App, service: str) -> list[str]:
     """Describe the latest changes of a service, one line each; none if the daemon is too old."""
-    revisions = (app.client.find(_path(service)) or [])[:_LATEST]
-    return [one_line("{When} by {Who}: {Change}".format_map(_row(entry))) for entry in revisions]
+    revisions = (find(app.client, SERVICE_HISTORY, id=service) or [])[:_LATEST]
+    return [
+        one_line("{When} by {Who}: {Change}".format_map(_row(app, entry))) for entry in revisions
+    ]
 
 
-def _row(change: Json) -> TableRow:
+def _row(app: App, change: ServiceRevision) -> TableRow:
     return {
-        "Version": str(change["Version"]["Index"]),
-        "When": ago.describe_age(change["At"]),
-        **author_cells(change["Author"]),
+        "Version": str(change.version.index),
+        "When": ago.describe_age(change.at),
+        **author_columns(app, change.author),
         "Change": summarize_revision(change),
     }
 
 
-def _print_details(app: App, change: Json) -> None:
-    when = ago.describe_age(change["At"])
-    origin = describe_origin(change["Author"])
-    app.out(one_line(f"version {change['Version']['Index']}, {when}, {origin}"))
-    if change["Reason"]:
-        app.out(one_line(f"  {change['Reason']}"))
-    if change["Differences"] is None:
+def _print_details(app: App, change: ServiceRevision) -> None:
+    when = ago.describe_age(change.at)
+    origin = describe_origin(change.author)
+    app.out(one_line(f"version {change.version.index}, {when}, {origin}"))
+    if change.reason:
+        app.out(one_line(f"  {change.reason}"))
+    if change.differences is None:
         app.out(f"  {NOT_STORED}")
     else:
-        show_fields(app, parse_fields(change["Differences"]))
+        show_fields(app, change.differences)

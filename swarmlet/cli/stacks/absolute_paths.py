@@ -9,16 +9,12 @@ from swarmlet.cli.stacks import packing
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.client.api import RemoteError
+from swarmlet.client.typed import ask
+from swarmlet.model.api.stacks import CHECK_PATHS, HostPaths
 from swarmlet.model.system_paths import is_system_path, is_within
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.host_folders import is_node_folder
-from swarmlet.stack.compose.paths import (
-    Found,
-    Keeping,
-    PathRecord,
-    absolute_mounts,
-    relative_name,
-)
+from swarmlet.stack.compose.paths import Found, Keeping, PathRecord, absolute_mounts, relative_name
 from swarmlet.stack.project import Project
 
 
@@ -62,10 +58,9 @@ def missing_on_nodes(app: App, paths: Collection[str]) -> list[str]:
     if not paths:
         return []
     try:
-        answer = app.client.post("/swarmlet/services/check-paths", {"Paths": sorted(paths)})
+        return ask(app.client, CHECK_PATHS, HostPaths(sorted(paths))).missing
     except RemoteError:
         return []  # an older manager cannot tell, and a deployer may not ask
-    return list(answer["Missing"])
 
 
 def _marked_names(marks: DataMarks, path: str, stack: str) -> Iterator[str]:

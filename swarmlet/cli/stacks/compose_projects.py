@@ -2,14 +2,13 @@
 
 from collections.abc import Mapping
 
-import msgspec
-
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.client.api import RemoteError, encode_filters
-from swarmlet.client.typed import find
+from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.clients import WHOAMI
+from swarmlet.model.api.service_checks import CHECK_COMPOSE, ComposeCheck
 from swarmlet.model.compose_projects import COPYING_LABEL, newly_written
 from swarmlet.model.specs import ServiceSpec
 
@@ -28,9 +27,8 @@ def require_harmless(
     claiming = [spec for name, spec in desired.items() if _may_claim(spec, current.get(name))]
     if not claiming or not _is_admin(app):
         return  # the cluster checks each service of a deployer when it is sent
-    body = {"Services": msgspec.to_builtins(claiming), "Imported": imported}
     try:
-        app.client.post("/swarmlet/services/check-compose", body)
+        ask(app.client, CHECK_COMPOSE, ComposeCheck(claiming, imported))
     except RemoteError as error:
         if error.status != 404:  # an older manager has no such check
             raise

@@ -9,9 +9,10 @@ from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
-from swarmlet.client.api import quote_segment
-from swarmlet.display.changes import FORCED, author_cells, parse_fields, summarize_fields
+from swarmlet.client.typed import find
+from swarmlet.display.changes import FORCED, author_cells, summarize_fields
 from swarmlet.model.api.docker.services import EditableService
+from swarmlet.model.api.service_history import SERVICE_HISTORY, ServiceRevision
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
@@ -43,14 +44,14 @@ def find_effects(app: App, service: EditableService, desired: Json) -> Effects:
     open_changes = {change.path: change for change in changes if change.path != FORCED}
     for revision in _changes_by_hand(app, service.details.id):
         undone = []
-        for by_hand in _by_variable(parse_fields(revision["Differences"] or ())):
+        for by_hand in _by_variable(revision.differences or ()):
             change = open_changes.get(by_hand.path)
             if change is not None and _undoes(change, by_hand):
                 undone.append(by_hand)
                 del open_changes[by_hand.path]
         if undone:
-            who = author_cells(revision["Author"])["Who"]
-            when = ago.describe_age(revision["At"])
+            who = author_cells(revision.author)["Who"]
+            when = ago.describe_age(revision.at)
             losses.append(
                 f"service {service.details.spec.name} loses a change by hand ({who}, {when}): "
                 f"{_summarize(undone)}"
@@ -58,16 +59,16 @@ def find_effects(app: App, service: EditableService, desired: Json) -> Effects:
     return Effects(_summarize(changes), losses)
 
 
-def _changes_by_hand(app: App, service_id: str) -> Iterator[Json]:
+def _changes_by_hand(app: App, service_id: str) -> Iterator[ServiceRevision]:
     """The entries of a service's history since its last deployment, the latest first."""
-    history = app.client.find(f"/swarmlet/services/{quote_segment(service_id)}/history")
+    history = find(app.client, SERVICE_HISTORY, id=service_id)
     for revision in history or ():
-        if revision["Author"] is None:
+        if revision.author is None:
             continue  # the cluster's own change, such as a scheduled restart
-        paths = {difference["Path"] for difference in revision["Differences"] or ()}
+        paths = {difference.path for difference in revision.differences or ()}
         # Docker's client announces no deployment, but only a deployment writes this label.
-        is_dockers_deployment = f"Labels.{IMAGE_LABEL}" in paths and not revision["Reason"]
-        if not revision.get("ByHand") or is_dockers_deployment:
+        is_dockers_deployment = f"Labels.{IMAGE_LABEL}" in paths and not revision.reason
+        if not revision.by_hand or is_dockers_deployment:
             return
         yield revision
 

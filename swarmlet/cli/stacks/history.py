@@ -7,21 +7,20 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.diff import show_fields
-from swarmlet.cli.common.history import HistoryView, describe_origin, diff_option
+from swarmlet.cli.common.history import HistoryView, author_columns, describe_origin, diff_option
 from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.cli.errors import UnsupportedCommand
-from swarmlet.client.api import if_route_is_unknown, quote_segment
-from swarmlet.client.typed import decode
+from swarmlet.client.api import if_route_is_unknown
+from swarmlet.client.typed import ask_for_json, find
 from swarmlet.display.changes import (
-    author_cells,
     deployment_result,
-    parse_fields,
     rollback_note,
     summarize_deployment,
     summarize_service_change,
 )
-from swarmlet.model.api.stacks import HistoryEntry
+from swarmlet.model.api.stacks import STACK_HISTORY, HistoryEntry
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
 from swarmlet.model.origins import Origin
 from swarmlet.runtime.plain_text import one_line
@@ -39,13 +38,9 @@ COLUMNS: Final = (
 _UNRECORDED: Final = "the stack before its history began"
 
 
-def stack_path(stack: str, rest: str) -> str:
-    return f"/swarmlet/stacks/{quote_segment(stack)}/{rest}"
-
-
 def read_history(app: App, stack: str) -> list[HistoryEntry]:
     """The versions of a stack, newest first. A manager that keeps no history has none."""
-    return decode(app.client.find(stack_path(stack, "deployments")) or [], list[HistoryEntry])
+    return find(app.client, STACK_HISTORY, name=stack) or []
 
 
 def no_history() -> UnsupportedCommand:
@@ -74,7 +69,9 @@ def history(app: App, stack: str | None, diff: str | None) -> None:
 
 
 def show_history(app: App, stack: str | None, diff: str | None) -> None:
-    view = HistoryView("stack", COLUMNS, _fetch, _row, _print_details, "lists the versions")
+    view = HistoryView(
+        "stack", COLUMNS, HistoryEntry, _fetch, _row, _print_details, "lists the versions"
+    )
     stack, count = view.show(app, stack, diff)
     if not count:
         app.note(f"the history of {stack} begins with its next deployment")
@@ -82,24 +79,20 @@ def show_history(app: App, stack: str | None, diff: str | None) -> None:
 
 def _fetch(app: App, stack: str) -> list[Json]:
     with if_route_is_unknown(no_history()):
-        return list(app.client.get(stack_path(stack, "deployments")))
+        return list(ask_for_json(app.client, STACK_HISTORY, Nothing(), name=stack))
 
 
-def _row(entry: Json) -> TableRow:
-    is_recorded = entry["State"] != "unrecorded"
+def _row(app: App, entry: HistoryEntry) -> TableRow:
+    is_recorded = entry.state != "unrecorded"
     return {
-        "Version": str(entry["Version"]),
-        "When": ago.describe_age(entry["StartedAt"]) if is_recorded else "",
-        "Who": author_cells(entry["Author"])["Who"] if is_recorded else "",
+        "Version": str(entry.version),
+        "When": ago.describe_age(entry.started_at or "") if is_recorded else "",
+        "Who": author_columns(app, entry.author)["Who"] if is_recorded else "",
         "Result": deployment_result(entry) if is_recorded else "",
         "Changes": summarize_deployment(entry) if is_recorded else _UNRECORDED,
-        "Reason": entry["Message"],
-        "From": _describe_files(_origin(entry)),
+        "Reason": entry.message,
+        "From": _describe_files(entry.origin or Origin()),
     }
-
-
-def _origin(entry: Json) -> Origin:
-    return decode(entry.get("Origin") or {}, Origin)
 
 
 def _describe_files(origin: Origin) -> str:
@@ -107,21 +100,21 @@ def _describe_files(origin: Origin) -> str:
     return f"{origin.commit}: {files}" if origin.commit else files
 
 
-def _print_details(app: App, entry: Json) -> None:
-    if entry["State"] == "unrecorded":
-        app.out(f"version {entry['Version']}: {_UNRECORDED}")
+def _print_details(app: App, entry: HistoryEntry) -> None:
+    if entry.state == "unrecorded":
+        app.out(f"version {entry.version}: {_UNRECORDED}")
         return
-    when = ago.describe_age(entry["StartedAt"])
-    origin = describe_origin(entry["Author"])
-    heading = (f"version {entry['Version']}", when, origin, rollback_note(entry))
+    when = ago.describe_age(entry.started_at or "")
+    origin = describe_origin(entry.author)
+    heading = (f"version {entry.version}", when, origin, rollback_note(entry))
     app.out(f"{', '.join(filter(None, heading))}: {deployment_result(entry)}")
-    if entry["Message"]:
-        app.out(f"  {entry['Message']}")
-    inputs = _origin(entry)
+    if entry.message:
+        app.out(f"  {entry.message}")
+    inputs = entry.origin or Origin()
     if inputs.files:
         app.out(f"  from {_describe_files(inputs)}")
     if inputs.variables:
         app.out(one_line(f"  with {', '.join(inputs.variables)}"))
-    for change in entry["Changes"]:
-        app.out(f"service {change['Service']}  {summarize_service_change(change)}")
-        show_fields(app, parse_fields(change["Differences"]))
+    for change in entry.changes:
+        app.out(f"service {change.service}  {summarize_service_change(change)}")
+        show_fields(app, change.differences)

@@ -13,12 +13,9 @@ from swarmlet.client.api import quote_segment
 from swarmlet.client.typed import decode
 from swarmlet.model.api.docker.base import ApiObject
 from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.stacks import DELETE_HISTORY
 from swarmlet.model.stack_plans import Cleanup
-from swarmlet.model.volumes.reports import (
-    VOLUME_REMOVAL_TIMEOUT,
-    VolumeRemoval,
-    describe_left,
-)
+from swarmlet.model.volumes.reports import VOLUME_REMOVAL_TIMEOUT, VolumeRemoval, describe_left
 
 
 def remove(
@@ -49,7 +46,7 @@ def remove_services(app: App, members: Iterable[ApiObject | ApiService]) -> None
 
 
 def remove_history(app: App, stack: str) -> None:
-    idempotent.remove_if_present(app.client, f"/swarmlet/stacks/{quote_segment(stack)}/deployments")
+    idempotent.remove_if_present(app.client, DELETE_HISTORY.target(name=stack))
 
 
 def wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:

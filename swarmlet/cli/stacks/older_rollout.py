@@ -34,17 +34,25 @@ from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.effects import find_effects
-from swarmlet.cli.stacks.history import stack_path
-from swarmlet.cli.stacks.idempotent import Created
 from swarmlet.cli.stacks.reruns import has_final_exit
 from swarmlet.cli.stacks.secrets import list_stack_files, remove_files
 from swarmlet.cli.stacks.steps import StackChange, writing_order
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.api.docker.services import ApiService, EditableService
-from swarmlet.model.api.stacks import DeploymentProgress, DeploymentReport
+from swarmlet.model.api.stacks import (
+    BEGIN_DEPLOYMENT,
+    NEEDED_FILES,
+    REPORT_PROGRESS,
+    DeploymentBody,
+    DeploymentProgress,
+    DeploymentReport,
+    ProgressBody,
+    ReportedState,
+)
 from swarmlet.model.dependencies import Dependency, DependencyCondition, deployment_stages
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.notices import NoticeCause
@@ -129,7 +137,7 @@ def _prune_files(app: App, stack: str, services: Sequence[ApiService]) -> None:
     if not files:
         return
     # Only the manager knows the files of backups, and of the versions in the stack's history.
-    used_ids = set(app.client.find(f"/swarmlet/stacks/{quote_segment(stack)}/files") or ())
+    used_ids = set(find(app.client, NEEDED_FILES, name=stack) or ())
     of_routes: set[str] = set()
     for service in services:
         # Without the files of the previous spec, ``service rollback`` would fail.
@@ -169,10 +177,6 @@ class RecordedDeployment:
         """The query parameters that make a write of a service part of this deployment."""
         return {"deployment": self.id} if self.id else {}
 
-    @property
-    def _path(self) -> str:
-        return stack_path(self.stack, f"deployments/{self.id}")
-
     def begin(
         self, services: Sequence[str], obsolete: Sequence[str], timeout: float | None
     ) -> None:
@@ -181,14 +185,14 @@ class RecordedDeployment:
         Raises FailedPrecondition if it is atomic and the managers are too old for that.
         """
         self._services = services
-        body = {
-            "Services": services,
-            "Obsolete": obsolete,
-            "Atomic": self.atomic,
-            "Timeout": int((timeout or 0) * 1e9),
-        }
+        body = DeploymentBody(
+            services=tuple(services),
+            obsolete=tuple(obsolete),
+            atomic=self.atomic,
+            timeout=int((timeout or 0) * 1e9),
+        )
         try:
-            self.id = Created(self._app.client.post(stack_path(self.stack, "deployments"), body)).id
+            self.id = ask(self._app.client, BEGIN_DEPLOYMENT, body, name=self.stack).id
         except RemoteError as error:
             if error.status not in {404, 501}:
                 raise
@@ -202,7 +206,7 @@ class RecordedDeployment:
     def check(self) -> None:
         """Send a heartbeat if due. Raises DidNotConverge if an atomic deployment has failed."""
         if self._is_applying and self._app.monotonic() - self._reported_at > HEARTBEAT:
-            self._report(DeploymentState.APPLYING)
+            self._report("applying")
         record = self._fetch() if self.atomic else None
         if record is None:
             return
@@ -223,11 +227,11 @@ class RecordedDeployment:
     def mark_sent(self) -> None:
         """Report that all services are written, so the deployment continues without this client."""
         self._is_applying = False
-        self._confirm(DeploymentState.CONVERGING)
+        self._confirm("converging")
 
     def mark_succeeded(self) -> None:
         """Report that all services run. Raises DidNotConverge if the cluster disagrees."""
-        if self._confirm(DeploymentState.SUCCEEDED):
+        if self._confirm("succeeded"):
             return
         record = self._fetch()
         if record is not None and record.state == DeploymentState.SUPERSEDED:
@@ -236,7 +240,7 @@ class RecordedDeployment:
                 f"services of both; see swarmlet stack history {self.stack}"
             )
 
-    def _confirm(self, state: DeploymentState) -> bool:
+    def _confirm(self, state: ReportedState) -> bool:
         """Report a state, and return whether the cluster has recorded it. Raises DidNotConverge."""
         # The cluster refuses the report of a deployment that is superseded or being taken back,
         # so only a refusal is worth another round trip.
@@ -245,21 +249,19 @@ class RecordedDeployment:
         self.check()
         return False
 
-    def _send(self, state: DeploymentState, message: str = "", failed_service: str = "") -> bool:
+    def _send(self, state: ReportedState, message: str = "", failed_service: str = "") -> bool:
         """Send the deployment's state to the cluster; return whether it was accepted."""
         self._reported_at = self._app.monotonic()
-        body = {"State": state, "Message": message}
-        if failed_service:
-            body["FailedService"] = failed_service
+        body = ProgressBody(state=state, message=message, failed_service=failed_service)
         try:
-            self._app.client.post(self._path, body)
+            ask(self._app.client, REPORT_PROGRESS, body, name=self.stack, id=self.id)
         except RemoteError as error:
             if error.status == 503:
                 raise
             return False
         return True
 
-    def _report(self, state: DeploymentState, message: str = "", failed_service: str = "") -> None:
+    def _report(self, state: ReportedState, message: str = "", failed_service: str = "") -> None:
         with suppress(SwarmletError):
             if self.id:
                 self._send(state, message, failed_service)
@@ -305,7 +307,7 @@ class RecordedDeployment:
 
     def _explain_interruption(self) -> None:
         if self._is_applying:
-            self._report(DeploymentState.FAILED, "it was interrupted before it sent all services")
+            self._report("failed", "it was interrupted before it sent all services")
         if self.atomic:
             condition = "" if self._is_applying else " if a service fails"
             self._app.note(f"the cluster takes the deployment back{condition}")
@@ -324,7 +326,7 @@ class RecordedDeployment:
     def _report_failure(self, error: SwarmletError) -> None:
         message = rewrite_docker_message(": ".join(filter(None, (error.message, error.why))))
         service = error.service if isinstance(error, ServiceDidNotConverge) else ""
-        self._report(DeploymentState.FAILED, message, service)
+        self._report("failed", message, service)
 
     def _explain(self, error: SwarmletError) -> None:
         if self.id:

@@ -20,7 +20,6 @@ from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks import changes, idempotent, secrets
 from swarmlet.cli.stacks.history import read_history
 from swarmlet.client.api import quote_segment
-from swarmlet.display.changes import parse_fields
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
@@ -152,7 +151,7 @@ def _undone_images(app: App, stack: str, since: datetime) -> Iterator[str]:
         # Who corrects a failed atomic deployment still expects the image that was pulled.
         is_automatic = before.atomic and before.state == DeploymentState.FAILED
         if entry.returns_to and not is_automatic:
-            fields = (field for each in entry.changes for field in parse_fields(each.differences))
+            fields = (field for each in entry.changes for field in each.differences)
             yield from (str(field.before) for field in fields if field.path.endswith(".Image"))
 
 

@@ -11,14 +11,19 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
 from swarmlet.cli.https.route import print_urls
-from swarmlet.cli.stacks.history import no_history, stack_path
+from swarmlet.cli.stacks.history import no_history
 from swarmlet.client.api import if_route_is_unknown
-from swarmlet.client.typed import decode
-from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
+from swarmlet.client.typed import ask, find
+from swarmlet.display.changes import OPEN_STATES, summarize_fields
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.stacks import (
+    ROLL_BACK,
+    SHOW_DEPLOYMENT,
+    STACK_HISTORY,
     DeploymentProgress,
     DeploymentReport,
+    HistoryEntry,
+    RollbackBody,
     RollbackPlan,
     ServiceStep,
 )
@@ -122,14 +127,14 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
 
 
 def _may_change_routes(step: ServiceStep) -> bool:
-    paths = (field.path for field in parse_fields(step.differences))
+    paths = (field.path for field in step.differences)
     return step.action == Action.CREATE or any(ROUTE_PREFIX in path for path in paths)
 
 
 def _warn_of_other_meaning(app: App, stack: str, plan: RollbackPlan) -> None:
     """The label that remembers ``--as-compose`` is rolled back with its services."""
     steps = (step for step in plan.steps if step.action == Action.UPDATE)
-    for difference in (field for step in steps for field in parse_fields(step.differences)):
+    for difference in (field for step in steps for field in step.differences):
         if difference.path == f"Labels.{AS_COMPOSE_LABEL}":
             how = "with" if difference.after else "without"
             app.warn(
@@ -140,18 +145,16 @@ def _warn_of_other_meaning(app: App, stack: str, plan: RollbackPlan) -> None:
 
 
 def request(app: App, stack: str, version: int | None, *, dry_run: bool) -> RollbackPlan:
-    answer = app.client.post(stack_path(stack, "rollback"), {"To": version, "DryRun": dry_run})
-    return decode(answer, RollbackPlan)
+    return ask(app.client, ROLL_BACK, RollbackBody(to=version, dry_run=dry_run), name=stack)
 
 
-def list_deployments(app: App, stack: str) -> list[DeploymentReport]:
+def list_deployments(app: App, stack: str) -> list[HistoryEntry]:
     """Fetch the history of a stack, the newest first."""
-    return decode(app.client.get(stack_path(stack, "deployments")), list[DeploymentReport])
+    return ask(app.client, STACK_HISTORY, name=stack)
 
 
 def find_deployment(app: App, stack: str, deployment_id: str) -> DeploymentProgress | None:
-    answer = app.client.find(stack_path(stack, f"deployments/{deployment_id}"))
-    return None if answer is None else decode(answer, DeploymentProgress)
+    return find(app.client, SHOW_DEPLOYMENT, name=stack, id=deployment_id)
 
 
 def describe_jobs(plan: RollbackPlan) -> str:
@@ -172,7 +175,7 @@ def _print_steps(app: App, plan: RollbackPlan, *, dry: bool, fields: bool) -> No
         effect = _effect_of(step)
         if not effect:
             continue
-        differences = parse_fields(step.differences)
+        differences = step.differences
         if summary := summarize_fields(differences):
             effect += f": {summary}"
         if dry:

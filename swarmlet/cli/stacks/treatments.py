@@ -5,7 +5,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum, auto
 
 from swarmlet.cli.stacks.changes import DesiredService
-from swarmlet.display.changes import parse_fields
 from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
@@ -77,7 +76,7 @@ def has_files_of_rollback(name: str, history: Sequence[HistoryEntry]) -> bool:
     """Whether the last change of a service's mounted files was made by a rollback."""
     for entry in history:
         changes = (each for each in entry.changes if each.service == name)
-        fields = (field for each in changes for field in parse_fields(each.differences))
+        fields = (field for each in changes for field in each.differences)
         if any(f"ContainerSpec.{SECRET.field}" in field.path for field in fields):
             return entry.returns_to is not None
     return False

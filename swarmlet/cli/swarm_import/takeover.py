@@ -22,10 +22,12 @@ from swarmlet.cli.swarm_import.core.plan import ImportPlan, image_tag, with_form
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, hostname, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides, MachineSides, read_cluster
 from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.typed import ask_with
 from swarmlet.model import older_texts
+from swarmlet.model.api.service_checks import CHECK_SERVICE, PlatformQuery, SpecWarnings
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.notices import NoticeCause, SpecNotice, notices_from_json
+from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.quantities import format_bytes
 
 AFTER_FAILURE: Final = "correct that, give a longer --timeout, or leave it out with --skip"
@@ -212,8 +214,7 @@ def verdict_on(app: App, spec: Json, *, must_run: bool) -> Iterator[ImportFindin
     subject = f"service {spec['Name']}"
     spec["TaskTemplate"].pop("Networks", None)  # they do not exist yet
     try:
-        query = {"requirePlatform": str(int(must_run))}
-        answer = app.client.post("/swarmlet/services/check", spec, query)
+        answer = ask_with(app.client, CHECK_SERVICE, spec, query=PlatformQuery(must_run))
     except RemoteError as error:
         if error.status >= 500 and error.status != 501:
             raise
@@ -223,11 +224,11 @@ def verdict_on(app: App, spec: Json, *, must_run: bool) -> Iterator[ImportFindin
         yield differs(subject, warning)
 
 
-def _lasting_warnings(answer: Json) -> list[str]:
+def _lasting_warnings(answer: SpecWarnings) -> list[str]:
     """The warnings about a service that will still be true after the import."""
-    notices = notices_from_json(answer)
+    notices = answer.notices
     if notices is None:
-        texts = answer["Warnings"]
+        texts = answer.warnings
         return [text for text in texts if not older_texts.is_settled_by_import(text)]
     return [notice.text for notice in notices if not _is_settled_by_import(notice)]
 

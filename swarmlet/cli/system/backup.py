@@ -4,7 +4,6 @@ The client encrypts the file: the passphrase never leaves this machine, and the 
 written to a disk unencrypted.
 """
 
-import base64
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -20,7 +19,9 @@ from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import BadValue, NotConfirmed
 from swarmlet.client.api import quote_segment
 from swarmlet.client.system import get_swarm
+from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.cluster_state import RESTORE_STATE, SAVE_STATE, RestoreRequest
 from swarmlet.runtime import console
 from swarmlet.runtime.clock import utc_now
 from swarmlet.runtime.plain_text import file_text, one_line
@@ -100,26 +101,26 @@ def restore(app: App, /, file: str, secret: str | None, **rest: Unpack[_RestoreO
             assume_yes=rest["yes"],
         )
     state = open_state(raw, secret)
-    body = {
-        "State": base64.b64encode(state).decode(),
-        "ListenAddr": rest["listen_addr"] or "0.0.0.0:2377",
-        "AdvertiseAddr": rest["advertise_addr"],
-        "DataPathAddr": rest["data_path_addr"],
-        "Force": rest["force"],
-    }
+    body = RestoreRequest(
+        state=state,
+        listen_addr=rest["listen_addr"] or "0.0.0.0:2377",
+        advertise_addr=rest["advertise_addr"],
+        data_addr=rest["data_path_addr"],
+        force=rest["force"],
+    )
     with app.note_if_slow("looking for managers of the old cluster, then creating the new one …"):
-        done = app.client_with_timeout(timeout=FORMING).post("/swarmlet/restore", body)
+        done = ask(app.client_with_timeout(timeout=FORMING), RESTORE_STATE, body)
     app.note(f"The cluster is as it was at {one_line(header.taken)}. Its nodes were:\n")
-    for node in done["Former"]:
-        labels = " ".join(f"{name}={value}" for name, value in (node["Labels"] or {}).items())
-        app.note(one_line(f"    {node['Hostname']}  {node['Role']}  {labels}".rstrip()))
+    for node in done.former:
+        labels = " ".join(f"{name}={value}" for name, value in node.labels.items())
+        app.note(one_line(f"    {node.hostname}  {node.role}  {labels}".rstrip()))
     app.note(
         "\nFor each other one that still runs: swarmlet -H ssh://USER@HOST leave --force, then "
         "swarmlet node add USER@HOST.\n"
     )
-    for volume in done.get("Volumes") or ():
-        _keep_volume(app, volume, str(done["NodeID"]))
-    print_new_cluster(app, str(done["NodeID"]))
+    for volume in done.volumes:
+        _keep_volume(app, volume, done.node_id)
+    print_new_cluster(app, done.node_id)
     if get_swarm(app.client).has_autolock:
         app.note(f"\n    {print_unlock_key(app)}")
 
@@ -142,9 +143,7 @@ def _keep_volume(app: App, volume: str, node_id: str) -> None:
 
 def save_backup(app: App, path: Path, get_passphrase: Callable[[], str]) -> None:
     """Fetch the cluster's state, and write it to a file, sealed with a passphrase."""
-    state = base64.b64decode(
-        app.client_with_timeout(timeout=FORMING).get("/swarmlet/backup")["State"]
-    )
+    state = ask(app.client_with_timeout(timeout=FORMING), SAVE_STATE).state
     taken_at = utc_now().isoformat(timespec="seconds")
     passphrase = get_passphrase()
     with app.note_if_slow("computing the key from the passphrase; this is slow on purpose …"):

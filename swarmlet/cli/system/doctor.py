@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Final
 
 import click
-import msgspec
 import trio
 from msgspec.structs import replace
 
@@ -30,13 +29,7 @@ from swarmlet.cli.diagnostics import (
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.https.route import PROXY_CHECK, ROUTES_CHECK, route_findings
 from swarmlet.cli.notifications import describe_silence, receiver_fault
-from swarmlet.client.api import (
-    DaemonUnreachable,
-    RemoteError,
-    SocketDenied,
-    TlsAddress,
-    quote_segment,
-)
+from swarmlet.client.api import DaemonUnreachable, RemoteError, SocketDenied, TlsAddress
 from swarmlet.client.system import get_info
 from swarmlet.client.typed import ask
 from swarmlet.config import DEFAULT_FILE, load
@@ -60,7 +53,8 @@ from swarmlet.host.core.network_checks import (
 )
 from swarmlet.host.repair import FIXES
 from swarmlet.model.api import notifications
-from swarmlet.model.api.host_facts import HostFacts
+from swarmlet.model.api.host_facts import HOST_FACTS, HostFacts
+from swarmlet.model.api.network_checks import NetworkReport
 from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.api_routes import Nothing, Reply, TypedRoute
 from swarmlet.model.json_types import Json
@@ -216,7 +210,7 @@ def _fetch_facts(app: App) -> HostFacts:
     """Fetch the facts about the host from the daemon, or collect them here if it cannot answer."""
     try:
         app.client_with_timeout(timeout=ALIVE_WITHIN).node_id()
-        response = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT).get("/swarmlet/host")
+        return ask(app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT), HOST_FACTS)
     except SocketDenied:
         return _collect_facts()
     except DaemonUnreachable:
@@ -227,7 +221,6 @@ def _fetch_facts(app: App) -> HostFacts:
         if error.status != 404:
             raise
         return replace(_collect_facts(), daemon="older")  # it lacks the route
-    return msgspec.convert(response, HostFacts)
 
 
 def _collect_facts() -> HostFacts:
@@ -256,11 +249,10 @@ def _check_cluster(app: App, selected: Sequence[str], listed: ProblemReport) -> 
     up = [node for node in nodes if node.up]
     replies, failures = query_nodes(app, up, lambda node: _query_node(app, node))
     facts: dict[str, HostFacts] = {}
-    networks: dict[str, Json] = {}
+    networks: dict[str, NetworkReport] = {}
     for node_id, (host, network) in replies.items():
-        # Not in the threads: msgspec can crash if two of them are the first to use a type.
         if host is not None:
-            facts[node_id] = msgspec.convert(host, HostFacts)
+            facts[node_id] = host
         if isinstance(network, QueryFailure):
             failures[node_id] = network
         else:
@@ -373,12 +365,14 @@ def _volume_findings(app: App) -> Iterator[CheckResult]:
             yield CheckResult(group["Node"], _VOLUMES, OK, detail)
 
 
-def _query_node(app: App, node: CheckTarget) -> tuple[Json | None, Json | QueryFailure]:
+def _query_node(
+    app: App, node: CheckTarget
+) -> tuple[HostFacts | None, NetworkReport | QueryFailure]:
     """Fetch a node's host facts (None from an older node) and its network report or failure."""
     client = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT)
     facts = None
     try:
-        facts = client.get(f"/swarmlet/nodes/{quote_segment(node.id)}/swarmlet/host")
+        facts = ask(client, HOST_FACTS.on_node(node.id))
     except RemoteError as error:
         if error.status not in {403, 404}:
             raise

@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Final
 
 import click
+import msgspec
+from msgspec.structs import replace
 
 from swarmlet import config
 from swarmlet.cli.app import App, example, pass_app
@@ -21,6 +23,11 @@ from swarmlet.cli.common.options import FILE
 from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.system import doctor
+from swarmlet.client.typed import ask, download, follow
+from swarmlet.model.api.dashboard import STREAM_BOARD, BoardQuery
+from swarmlet.model.api.metrics import METRICS
+from swarmlet.model.api.network_checks import NETWORK_PLAN
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import utc_now
 
@@ -88,10 +95,10 @@ class _Collector:
     def collect(self) -> tuple[dict[str, str], list[str]]:
         """Return the files by name, and a description of each part that failed."""
         private: list[str] = []
-        for name, ask in (("services", self._services), ("containers", self._containers)):
+        for name, collect in (("services", self._services), ("containers", self._containers)):
             document = self._try(
                 f"the removal of values of {name} from texts (check log.txt before you send it)",
-                ask,
+                collect,
             )
             private += private_values(document)
         self._redactor = Redactor(private)
@@ -137,17 +144,16 @@ class _Collector:
         return json.dumps(self._redactor.redact_tree(redacted), indent=1)
 
     def _board(self) -> str:
-        board = next(self._app.client.stream_json("/swarmlet/board"))
+        board = next(follow(self._app.client, STREAM_BOARD, BoardQuery()))
         events = [
-            {**event, "text": self._redactor.redact_text(event["text"])}
-            for event in board.get("events", ())
+            replace(event, text=self._redactor.redact_text(event.text)) for event in board.events
         ]
-        excerpt = {"doubt": board.get("doubt", ""), "raft": board.get("raft"), "events": events}
-        return json.dumps(excerpt, indent=1)
+        excerpt = {"doubt": board.doubt, "raft": board.raft, "events": events}
+        return json.dumps(msgspec.to_builtins(excerpt), indent=1)
 
     def _plan(self) -> str:
-        plan = self._app.client.get("/swarmlet/network/plan")
-        return self._redactor.redact_text(f"failure: {plan['Failure'] or 'none'}\n\n{plan['Text']}")
+        plan = ask(self._app.client, NETWORK_PLAN)
+        return self._redactor.redact_text(f"failure: {plan.failure or 'none'}\n\n{plan.text}")
 
     def _findings(self) -> str:
         return self._redactor.redact_text(
@@ -155,7 +161,7 @@ class _Collector:
         )
 
     def _metrics(self) -> str:
-        pieces = self._app.client.stream("/swarmlet/metrics")
+        pieces = download(self._app.client, METRICS, Nothing())
         return self._redactor.redact_text(b"".join(pieces).decode(errors="replace"))
 
     def _settings(self) -> str:

@@ -17,6 +17,7 @@ from swarmlet.cli.task import streams
 from swarmlet.cli.task.streams import CommandOptions, RemoteCommand
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import About, SwarmletError, Unavailable
+from swarmlet.model.api.one_offs import RUN_TOOLS
 from swarmlet.model.json_types import Json
 
 #: The default command: bash if the image has it, else sh.
@@ -142,8 +143,7 @@ def run_beside(
         image=image,
         privileged=privileged,
     )
-    path = f"/swarmlet/tasks/{quote_segment(running_task.id)}/exec"
-    return one_off.attend(app, path, request, passes_input=interactive)
+    return one_off.attend(app, RUN_TOOLS, request, running_task.id, passes_input=interactive)
 
 
 def _streams(app: App, command: RemoteCommand) -> tuple[bool, bool]:

@@ -14,8 +14,8 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import SERVICE
 from swarmlet.cli.errors import CliError, parse_option
 from swarmlet.cli.task import shared_connection
-from swarmlet.client.api import quote_segment
 from swarmlet.errors import PortTaken, SwarmletError
+from swarmlet.model.api.one_offs import FORWARD_PORT
 from swarmlet.model.one_offs import ForwardRequest
 from swarmlet.rpc.multiplex import MAX_STREAMS, Multiplexer, SharedStream
 from swarmlet.runtime.splice import splice
@@ -37,11 +37,12 @@ def forward(app: App, /, service: str, ports: str) -> None:
     """
     local, port = parse_option("PORT", parse_ports, ports)
     name, _, slot = service.partition(".")
-    path = f"/swarmlet/services/{quote_segment(name)}/forward"
     request = ForwardRequest(port=port, slot=slot)
     with ExitStack() as stack:
         listeners = [stack.enter_context(sock) for sock in _listen(local, port)]
-        link = _Link(app, partial(shared_connection.connect, app.client, path, request))
+        link = _Link(
+            app, partial(shared_connection.connect, app.client, FORWARD_PORT, request, name)
+        )
         stack.callback(link.close)
         link.connect()
         app.out(f"{_LOOPBACK}:{listeners[0].getsockname()[1]} leads to port {port} of {service}")

@@ -17,6 +17,7 @@ from swarmlet.cli.task.loans import Loan
 from swarmlet.client.api import RemoteError
 from swarmlet.client.duplex import CHUNK
 from swarmlet.errors import Unavailable
+from swarmlet.model.api_routes import TypedRoute, Upgraded
 from swarmlet.model.one_offs import (
     OneOffEnded,
     OneOffNote,
@@ -48,10 +49,16 @@ class OneOffLost(Unavailable):
 
 
 def attend(
-    app: App, path: str, request: OneOffRequest, *, passes_input: bool, loans: Sequence[Loan] = ()
+    app: App,
+    route: TypedRoute[OneOffRequest, Upgraded],
+    request: OneOffRequest,
+    target: str,
+    *,
+    passes_input: bool,
+    loans: Sequence[Loan] = (),
 ) -> int:
-    """Start a one-off by the route at ``path``, and return its exit status."""
-    with shared_connection.connect(app.client, path, request) as connection:
+    """Start a one-off for the service or task ``target``, and return its exit status."""
+    with shared_connection.connect(app.client, route, request, target) as connection:
         session = _Session(app, connection, tty=request.tty, passes_input=passes_input)
         ended = shared_connection.run_async(partial(session.run, loans))
     if ended.error:

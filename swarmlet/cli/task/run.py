@@ -14,7 +14,8 @@ from swarmlet.cli.errors import FULL_NAME, UsageError, parse_option
 from swarmlet.cli.task import one_off, streams
 from swarmlet.cli.task.loans import Loan
 from swarmlet.cli.task.streams import CommandOptions, RemoteCommand
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError
+from swarmlet.model.api.one_offs import RUN_ONE_OFF
 from swarmlet.model.one_offs import OneOffRequest
 
 ENTRYPOINT: Final = click.option(
@@ -111,9 +112,10 @@ def run_one_off(
         task_template=settings.task_template,
         lent_paths=tuple(loan.path for loan in loans),
     )
-    path = f"/swarmlet/services/{quote_segment(name)}/run"
     try:
-        return one_off.attend(app, path, request, passes_input=passes_input, loans=loans)
+        return one_off.attend(
+            app, RUN_ONE_OFF, request, name, passes_input=passes_input, loans=loans
+        )
     except RemoteError as error:
         if error.missing_name("service", [name]):  # docker run takes an image here
             error.advice = f"{FULL_NAME}; swarmlet service create runs an image"

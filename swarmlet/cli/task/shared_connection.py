@@ -4,13 +4,14 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack, contextmanager
 from typing import TypeVar
 
-import msgspec
 import trio
 
 from swarmlet.cli.errors import UnsupportedCommand
+from swarmlet.client import typed
 from swarmlet.client.api import Client, if_route_is_unknown
 from swarmlet.client.duplex import DuplexStream
 from swarmlet.errors import first_of
+from swarmlet.model.api_routes import Request, TypedRoute, Upgraded
 from swarmlet.rpc.multiplex import Multiplexer
 
 T = TypeVar("T")
@@ -43,15 +44,17 @@ class _AsyncDuplex(trio.abc.Stream):
 
 
 @contextmanager
-def connect(client: Client, path: str, request: msgspec.Struct) -> Generator[Multiplexer]:
-    """Send a request, and yield its connection. Raises the daemon's refusal."""
+def connect(
+    client: Client, route: TypedRoute[Request, Upgraded], request: Request, target: str
+) -> Generator[Multiplexer]:
+    """Send a request about a service or task, and yield its connection. Raises SwarmletError."""
     too_old = UnsupportedCommand(
         "this manager runs an older release of swarmlet, which lacks this command",
         advice="upgrade the cluster: swarmlet upgrade",
     )
     with ExitStack() as stack:
         with if_route_is_unknown(too_old):
-            duplex = stack.enter_context(client.upgrade(path, msgspec.to_builtins(request)))
+            duplex = stack.enter_context(typed.connect(client, route, request, id=target))
         yield Multiplexer(_AsyncDuplex(duplex), "the cluster")
 
 

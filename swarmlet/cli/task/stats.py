@@ -11,11 +11,12 @@ from swarmlet.cli.common.options import FORMAT, NO_TRUNC, ObjectNameType
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.task.peaks import print_peaks
-from swarmlet.client.typed import decode
+from swarmlet.client.typed import follow
 from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.display.resources.tasks import task_name, task_node, task_usage
 from swarmlet.errors import About
-from swarmlet.model.dashboard import Board, TaskRow
+from swarmlet.model.api.dashboard import STREAM_BOARD, BoardQuery
+from swarmlet.model.dashboard import TaskRow
 from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime import console
 
@@ -74,8 +75,7 @@ def stats(app: App, names: tuple[str, ...], since: str, until: str, *, no_stream
     if not no_stream and not app.is_terminal():
         app.note("this goes on until Ctrl-C; for one table, add --no-stream")
     cluster = ClusterModel()
-    for line in app.client.stream_json("/swarmlet/board"):
-        board = decode(line, Board)
+    for board in follow(app.client, STREAM_BOARD, BoardQuery()):
         if board.doubt not in {"", cluster.stale_reason}:
             app.warn(f"this may be old: {board.doubt}")
         cluster = apply_board(cluster, board)

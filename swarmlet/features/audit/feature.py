@@ -15,10 +15,11 @@ import trio
 from swarmlet.api.core import filters
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.events import parse_time
-from swarmlet.api.routing import ADMIN, routes
+from swarmlet.api.routing import routes, typed_route
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.features.audit.node import READ_AUDIT_LOG, AuditPage, AuditReader
 from swarmlet.features.base import Feature
+from swarmlet.model.api.audit import READ_AUDIT, AuditEnd, AuditLine, AuditSelection, UnreadNode
 from swarmlet.model.objects import Node
 from swarmlet.model.quantities import quote_input
 from swarmlet.obs.audit_entry import AuditEntry, AuditQuery, AuditResult
@@ -70,10 +71,10 @@ class _NodeEntries:
         self.error = page.error
 
 
-async def read_audit_log(call: ApiCall) -> ApiResponse:
+async def read_audit_log(call: ApiCall, selection: AuditSelection) -> ApiResponse:
     """Stream the entries that ``filters``, ``since``, ``until`` and ``last`` select."""
-    criteria = filters.parse_filters(call.query.get("filters", ""), _FILTERS)
-    query = _parse_query(call, criteria)
+    criteria = filters.parse_filters(selection.filters, _FILTERS)
+    query = _parse_query(selection, criteria)
     view = await fresh_view(call)
     nodes = {
         node.id: node for node in (lookup.find_node(view, ref) for ref in criteria.get("node", ()))
@@ -85,22 +86,22 @@ async def read_audit_log(call: ApiCall) -> ApiResponse:
     )
 
 
-def _parse_query(call: ApiCall, criteria: filters.Filters) -> AuditQuery:
-    last = call.query.get("last", "0")
+def _parse_query(selection: AuditSelection, criteria: filters.Filters) -> AuditQuery:
+    last = selection.last
     if not (last.isascii() and last.isdigit() and len(last) < 9 and int(last) <= MAX_LAST):
         raise InvalidInput(f"last is {quote_input(last)}: a number up to {MAX_LAST} is needed")
     for result in criteria.get("result", ()):
         if result not in AuditResult.__members__.values():
             known = ", ".join(AuditResult)
             raise InvalidInput(f"unknown result {quote_input(result)}; known are {known}")
-    until = call.query.get("until", "")
+    until = selection.until
     return AuditQuery(
         clients=criteria.get("client", ()),
         stacks=criteria.get("stack", ()),
         objects=criteria.get("object", ()),
         actions=criteria.get("action", ()),
         results=tuple(map(AuditResult, criteria.get("result", ()))),
-        since=parse_time(call.query.get("since", "")) / SECOND,
+        since=parse_time(selection.since) / SECOND,
         until=parse_time(until) / SECOND if until else float("inf"),
         last=int(last),
     )
@@ -122,20 +123,21 @@ async def _send(call: ApiCall, query: AuditQuery, sources: Sequence[_NodeEntries
                 await source.receive_page()
             if source.page:
                 heapq.heappush(heads, (source.page[0].time, number))
-    missing = [
-        {"Node": source.node.hostname, "NodeID": source.node.id, "Reason": source.error}
+    missing = tuple(
+        UnreadNode(source.node.hostname, source.node.id, source.error)
         for source in sources
         if source.error
-    ]
-    await call.exchange.send(b"".join([*lines, msgspec.json.encode({"Missing": missing}), b"\n"]))
+    )
+    end = msgspec.json.encode(AuditEnd(missing=missing))
+    await call.exchange.send(b"".join([*lines, end, b"\n"]))
 
 
 def _to_line(entry: AuditEntry, node: Node) -> bytes:
     """An entry with its node, and with all fields, also empty ones."""
-    fields = zip(entry.__struct_encode_fields__, msgspec.structs.astuple(entry), strict=True)
-    return msgspec.json.encode(dict(fields, Node=node.hostname, NodeID=node.id)) + b"\n"
+    fields = msgspec.to_builtins(msgspec.structs.asdict(entry))
+    return msgspec.json.encode(AuditLine(**fields, node=node.hostname, node_id=node.id)) + b"\n"
 
 
-ROUTES: Final = routes(("GET", "/swarmlet/audit", ADMIN, read_audit_log))
+ROUTES: Final = routes(typed_route(READ_AUDIT, read_audit_log))
 
 AUDIT: Final = Feature(routes=ROUTES, parts=(AuditReader,))

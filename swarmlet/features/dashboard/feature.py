@@ -26,7 +26,7 @@ from swarmlet.api.handler import (
     require_cluster,
     stale_reason,
 )
-from swarmlet.api.routing import VIEW, routes, typed_route
+from swarmlet.api.routing import routes, typed_reply, typed_route
 from swarmlet.control.problems.risks import find_risks
 from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.features.base import Feature
@@ -39,6 +39,7 @@ from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.manager.event_log import EventPage
 from swarmlet.model.api import usage
+from swarmlet.model.api.dashboard import STREAM_BOARD
 from swarmlet.model.cluster_name import name_on_board
 from swarmlet.model.dashboard import (
     LIVE_STEP,
@@ -304,7 +305,7 @@ class ProblemWatch:
 
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/board", VIEW, stream_board),
+    typed_reply(STREAM_BOARD, stream_board),
     typed_route(usage.PEAKS, usage_routes.get_peaks),
     typed_route(usage.DISKS, usage_routes.get_disks),
     typed_route(usage.DISK_OWNERS, usage_routes.get_disk_owners),

@@ -6,14 +6,27 @@ from typing import Final
 
 import structlog
 import trio
+from msgspec import UNSET
 
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routing import ADMIN, VIEW, routes
+from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routing import routes, typed_route
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import Feature
 from swarmlet.features.diagnostics.node import NetworkChecker
+from swarmlet.model.api.network_checks import (
+    CHECK_NETWORK,
+    COUNT_CONNECTIONS,
+    NETWORK_PLAN,
+    REPAIR_NETWORK,
+    NetworkCheckQuery,
+    NetworkReport,
+    PeerReport,
+    PlannedNetwork,
+    RefusedTraffic,
+    ServiceConnections,
+)
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.diagnostics import NodeCheck
-from swarmlet.model.json_types import Json
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.rpc.calls import ConnectionsRequest
 from swarmlet.rpc.legacy import CONNECTIONS
@@ -28,70 +41,70 @@ log = structlog.get_logger(__name__)
 COUNT_TIMEOUT: Final = Seconds(3.0)
 
 
-async def get_network_plan(call: ApiCall) -> ApiResponse:
+async def get_network_plan(call: ApiCall, _: Nothing) -> PlannedNetwork:
     """``GET /swarmlet/network/plan``: the links, routes and rules that this node should have."""
     text, plan, failure = await call.backend.part(NetworkChecker).plan()
     node_id = call.backend.local_state().node_id
-    return ApiResponse({"NodeID": node_id, "Failure": failure, "Text": text, "Plan": plan})
+    return PlannedNetwork(node_id=node_id, failure=failure, text=text, plan=plan)
 
 
-async def check_network(call: ApiCall) -> ApiResponse:
+async def check_network(call: ApiCall, query: NetworkCheckQuery) -> NetworkReport:
     """``GET /swarmlet/network/check``: compare a node's network with its plan (``?node=``)."""
-    return await _run_check(call, fix=False)
+    return await _run_check(call, query.node, fix=False)
 
 
-async def repair_network(call: ApiCall) -> ApiResponse:
+async def repair_network(call: ApiCall, query: NetworkCheckQuery) -> NetworkReport:
     """``POST /swarmlet/network/check``: repair differences from the plan, then check again."""
-    return await _run_check(call, fix=True)
+    return await _run_check(call, query.node, fix=True)
 
 
-async def _run_check(call: ApiCall, *, fix: bool) -> ApiResponse:
-    reference, own_id = call.query.get("node", ""), call.backend.local_state().node_id
+async def _run_check(call: ApiCall, reference: str, *, fix: bool) -> NetworkReport:
+    own_id = call.backend.local_state().node_id
     node_id = (
         own_id if reference in {"", own_id} else lookup.find_node(call.backend.view(), reference).id
     )
     check = await call.backend.part(NetworkChecker).check(node_id, fix=fix)
-    return ApiResponse(check_to_json(node_id, check))
+    return report_check(node_id, check)
 
 
-def check_to_json(node_id: str, check: NodeCheck) -> Json:
-    return {
-        "NodeID": node_id,
-        "ClockOffset": check.offset / SECOND,
-        "Differences": check.differences,
-        "MoreDifferences": check.more,
-        "Repaired": check.repaired,
-        "Failure": check.failure,
-        "Unmade": check.unmade,
-        "Problems": check.problems,
-        "Resolver": check.resolver,
-        "Refusals": [{"Chain": r.chain, "Traffic": r.traffic.value} for r in check.refusals],
-        "Suspects": check.suspects,
-        "Engine": check.engine,
-        **({"Unsaved": check.unsaved} if check.unsaved else {}),
-        "MTU": check.mtu,
-        "DataPathPort": check.data_port,
-        "ControlPort": check.control_port,
-        "EncryptedPorts": lane_ports(check.data_port),
-        "Peers": [
-            {
-                "NodeID": peer.id,
-                "Hostname": peer.hostname,
-                "Addr": peer.addr,
-                "Control": peer.control.value,
-                "Overlay": peer.overlay.value,
-                "Encrypted": peer.encrypted.value,
-                "Heard": peer.heard.value,
-                "Tunnelled": peer.tunnelled,
-                "Obstacle": peer.obstacle,
-                "ObstacleKind": peer.obstacle_kind,
-            }
+def report_check(node_id: str, check: NodeCheck) -> NetworkReport:
+    return NetworkReport(
+        node_id=node_id,
+        clock_offset=check.offset / SECOND,
+        differences=check.differences,
+        more_differences=check.more,
+        repaired=check.repaired,
+        failure=check.failure,
+        unmade=check.unmade,
+        problems=check.problems,
+        resolver=check.resolver,
+        refusals=tuple(RefusedTraffic(r.chain, r.traffic.value) for r in check.refusals),
+        suspects=check.suspects,
+        engine=check.engine,
+        unsaved=check.unsaved or UNSET,
+        mtu=check.mtu,
+        data_path_port=check.data_port,
+        control_port=check.control_port,
+        encrypted_ports=lane_ports(check.data_port),
+        peers=tuple(
+            PeerReport(
+                node_id=peer.id,
+                hostname=peer.hostname,
+                addr=peer.addr,
+                control=peer.control.value,
+                overlay=peer.overlay.value,
+                encrypted=peer.encrypted.value,
+                heard=peer.heard.value,
+                tunnelled=peer.tunnelled,
+                obstacle=peer.obstacle,
+                obstacle_kind=peer.obstacle_kind,
+            )
             for peer in check.peers
-        ],
-    }
+        ),
+    )
 
 
-async def service_connections(call: ApiCall) -> ApiResponse:
+async def service_connections(call: ApiCall, _: Nothing) -> ServiceConnections:
     """``GET /swarmlet/services/{id}/connections``: counts by task, and unreachable nodes."""
     view = await fresh_view(call)
     service = lookup.find_service(view, call.params["id"])
@@ -120,15 +133,14 @@ async def service_connections(call: ApiCall) -> ApiResponse:
 
     await run_steps(group())
     await for_each_node(tasks, count)
-    release = {"Canaries": canaries} if canaries else {}
-    return ApiResponse({"Connections": counts, "Silent": sorted(unreachable), **release})
+    return ServiceConnections(counts, tuple(sorted(unreachable)), tuple(canaries))
 
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/network/plan", ADMIN, get_network_plan),
-    ("GET", "/swarmlet/network/check", ADMIN, check_network),
-    ("POST", "/swarmlet/network/check", ADMIN, repair_network),
-    ("GET", "/swarmlet/services/{id}/connections", VIEW, service_connections),
+    typed_route(NETWORK_PLAN, get_network_plan),
+    typed_route(CHECK_NETWORK, check_network),
+    typed_route(REPAIR_NETWORK, repair_network),
+    typed_route(COUNT_CONNECTIONS, service_connections),
 )
 
 DIAGNOSTICS: Final = Feature(routes=ROUTES, parts=(NetworkChecker,))

@@ -9,14 +9,14 @@ from swarmlet.control import encryption
 from swarmlet.control.forwarding import cluster_encryption
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
-from swarmlet.features.diagnostics.feature import check_to_json
+from swarmlet.features.diagnostics.feature import report_check
 from swarmlet.features.diagnostics.node import NetworkChecker
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model.api.network_checks import NetworkReport
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.encryption_changes import SPREAD, EncryptionChange
-from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Node, NodeCause, NodeState
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.runtime.pacing import compute
@@ -95,14 +95,14 @@ class EncryptionLeader(LeaderTask):
 
     async def _check(self, nodes: list[CheckTarget]) -> list[CheckResult]:
         checker = self._node.part(NetworkChecker)
-        reports: dict[str, Json] = {}
+        reports: dict[str, NetworkReport] = {}
         silent: dict[str, QueryFailure] = {}
 
         async def check(node_id: str) -> None:
             try:
                 with trio.fail_after(network_checks.NODE_CHECK_TIMEOUT):
                     found = await checker.check(node_id, fix=False)
-                reports[node_id] = check_to_json(node_id, found)
+                reports[node_id] = report_check(node_id, found)
             except SwarmletError as error:
                 silent[node_id] = QueryFailure(error.message, error.advice)
             except trio.TooSlowError:

@@ -16,12 +16,13 @@ from swarmlet.api.handler import ApiCall
 from swarmlet.control import lost_nodes
 from swarmlet.errors import SwarmletError, Unavailable, first_of
 from swarmlet.features.logs.core.delivered import DeliveredLines
-from swarmlet.features.logs.core.notices import GapSummary, LogNotice
+from swarmlet.features.logs.core.notices import GapSummary
 from swarmlet.features.logs.merge import BY_TIME, PAGE_SIZE, Batches, LastLines, merge_logs
 from swarmlet.features.logs.messages import KEEPALIVE, READ_LOGS, LogPage, LogRequest
 from swarmlet.features.logs.reader import LAST_BYTES, NodeLogReader, filter_for_task
 from swarmlet.features.logs.selection import LogSelection, may_read
 from swarmlet.features.logs.task_log import RETRY, LiveContainer, TaskLog
+from swarmlet.model.api.merged_logs import LogNotice
 from swarmlet.model.logs.lines import (
     BEGINNING,
     END,

@@ -11,12 +11,12 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import tasks
 from swarmlet.errors import InvalidInput, NotFound, Unavailable
 from swarmlet.features.logs.cluster_log import ClusterLog, LogBatch, LoggedTask
-from swarmlet.features.logs.core.notices import LogNotice
 from swarmlet.features.logs.node import LogServer
 from swarmlet.features.logs.routes import stream_to_client
 from swarmlet.features.logs.selection import LogSelection, select_logs
 from swarmlet.features.logs.task_stubs import LIFETIME
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.api.merged_logs import LogNotice
 from swarmlet.model.logs.lines import (
     BEGINNING,
     END,

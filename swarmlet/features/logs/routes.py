@@ -11,8 +11,9 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.events import parse_time
 from swarmlet.errors import InvalidInput
 from swarmlet.features.logs.cluster_log import ClusterLog, LogBatch, LoggedTask
-from swarmlet.features.logs.core.notices import LogNotice, slot_name
+from swarmlet.features.logs.core.notices import slot_name
 from swarmlet.features.logs.selection import LogSelection, routed_services, select_logs
+from swarmlet.model.api.merged_logs import LineQuery, LogQuery, LogUpdate, MergedLine, TaskOfLog
 from swarmlet.model.logs.lines import BEGINNING, END, REQUESTS, LogEntry, LogFilter, log_time
 from swarmlet.model.quantities import quote_input
 from swarmlet.runtime.pacing import run_step
@@ -27,34 +28,6 @@ MAX_TEXT: Final = 1000
 _COUNT: Final = re.compile(r"[0-9]{1,9}")
 
 
-class TaskJson(msgspec.Struct, rename="pascal"):
-    """A task with lines in a log. ``ended``: it was stopped, replaced or removed."""
-
-    id: str = msgspec.field(name="ID")
-    name: str
-    service: str
-    node: str
-    ended: bool
-
-
-class LineJson(msgspec.Struct, rename="pascal", omit_defaults=True, gc=False):
-    """A line. If it is not UTF-8, ``text`` has replacements, and ``data`` the exact bytes."""
-
-    time: str
-    task: str
-    stream: int
-    text: str
-    data: bytes = b""
-
-
-class LogUpdate(msgspec.Struct, rename="pascal", omit_defaults=True):
-    """One JSON line of the response. A task is listed with its first line."""
-
-    tasks: list[TaskJson] = []
-    lines: list[LineJson] = []
-    missing: list[LogNotice] = []
-
-
 async def _send_json(log: ClusterLog) -> None:
     async def send(batch: LogBatch) -> None:
         lines = await run_step(lambda: list(map(_line_json, batch.entries)))
@@ -65,41 +38,40 @@ async def _send_json(log: ClusterLog) -> None:
     await log.run(send)
 
 
-def _task_json(view: StoreView, logged: LoggedTask) -> TaskJson:
+def _task_json(view: StoreView, logged: LoggedTask) -> TaskOfLog:
     origin = logged.origin
     task, node = view.task(origin.task_id), node_name(view, logged.node_id)
     has_ended = task is None or not task.is_active or task.status.state.ended
-    return TaskJson(origin.task_id, slot_name(origin, node), origin.service_name, node, has_ended)
+    return TaskOfLog(origin.task_id, slot_name(origin, node), origin.service_name, node, has_ended)
 
 
-def _line_json(entry: LogEntry) -> LineJson:
+def _line_json(entry: LogEntry) -> MergedLine:
     try:
         text, data = entry.text.decode(), b""
     except UnicodeDecodeError:
         text, data = entry.text.decode(errors="replace"), entry.text
-    return LineJson(entry.time.decode(errors="replace"), entry.task_id, entry.stream, text, data)
+    return MergedLine(entry.time.decode(errors="replace"), entry.task_id, entry.stream, text, data)
 
 
-async def read_logs(call: ApiCall) -> ApiResponse:
+async def read_logs(call: ApiCall, query: LogQuery) -> ApiResponse:
     """Stream the selected lines in the order of time, and notices about missing ones."""
-    query = call.query
     services, stacks, tasks = (
-        list(filter(None, query.get(name, "").split(","))) for name in ("service", "stack", "task")
+        list(filter(None, names.split(","))) for names in (query.service, query.stack, query.task)
     )
     if not 0 < len(services) + len(stacks) + len(tasks) <= MAX_NAMES:
         raise InvalidInput(f"name 1 to {MAX_NAMES} services, stacks or tasks")
-    lines = _parse_filter(query)
+    lines = _parse_filter(call, query)
     view = await fresh_view(call)
     selection = await select_logs(call, view, services=services, stacks=stacks, tasks=tasks)
     return _respond(call, selection, lines)
 
 
-async def read_requests(call: ApiCall) -> ApiResponse:
+async def read_requests(call: ApiCall, query: LineQuery) -> ApiResponse:
     """``GET /swarmlet/routes/logs``: the requests of routes, like the lines of other logs."""
-    names = list(filter(None, call.query.get("service", "").split(",")))
+    names = list(filter(None, query.service.split(",")))
     if len(names) > MAX_NAMES:
         raise InvalidInput(f"name at most {MAX_NAMES} services or host names")
-    lines, view = _parse_filter(call.query), await fresh_view(call)
+    lines, view = _parse_filter(call, query), await fresh_view(call)
     services = [s for name in names or [""] for s in routed_services(view, name) or [name] if s]
     return _respond(call, await select_logs(call, view, services=services, kind=REQUESTS), lines)
 
@@ -113,31 +85,33 @@ def _respond(call: ApiCall, selection: LogSelection, lines: LogFilter) -> ApiRes
 
 
 def _is_on(query: Mapping[str, str], name: str) -> bool:
+    """Read a switch. Unlike other routes, these take every unknown word for "off"."""
     return query.get(name, "").lower() in ("1", "true")
 
 
-def _parse_filter(query: Mapping[str, str]) -> LogFilter:
-    since, until = (parse_time(query.get(name, "")) for name in ("since", "until"))
-    if query.get("until") and until < since:
+def _parse_filter(call: ApiCall, query: LineQuery) -> LogFilter:
+    since = parse_time(query.since)
+    until = parse_time(query.until)
+    if query.until and until < since:
         raise InvalidInput("until is before since")
-    text = query.get("grep", "").encode()
+    text = query.grep.encode()
     if len(text) > MAX_TEXT:
         raise InvalidInput(f"the text to search for is longer than {MAX_TEXT} bytes")
-    last = _parse_count(query, "last")
+    last = _parse_count(query.last, "last")
     if last is not None and last > MAX_LAST:
         raise InvalidInput(f"last is {last}: at most {MAX_LAST} lines are allowed")
     return LogFilter(
         since=log_time(since) if since else BEGINNING,
-        until=log_time(until) if query.get("until") else END,
+        until=log_time(until) if query.until else END,
         text=text,
-        ignore_case=_is_on(query, "ignore-case"),
-        tail=_parse_count(query, "tail"),
+        ignore_case=_is_on(call.query, "ignore-case"),
+        tail=_parse_count(query.tail, "tail"),
         last=last,
     )
 
 
-def _parse_count(query: Mapping[str, str], name: str) -> int | None:
-    text = query.get(name) or "all"
+def _parse_count(text: str, name: str) -> int | None:
+    text = text or "all"
     if text != "all" and not _COUNT.fullmatch(text):
         raise InvalidInput(f"{name} is {quote_input(text)}: a number of lines, or all, is needed")
     return None if text == "all" else int(text)

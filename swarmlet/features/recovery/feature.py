@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from swarmlet.api.backend import RestoreRequest
 from swarmlet.api.core import bodies
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, fresh_view, require_cluster
@@ -17,6 +16,7 @@ from swarmlet.control.recovery import beginning, progress
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.features.base import Feature
 from swarmlet.model.api import recovery as declared
+from swarmlet.model.api.cluster_state import RestoreRequest
 from swarmlet.model.api.recovery import RestoredNode
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.recovery import FoundBackup, RecoveryRequest, RecoveryStatus

@@ -1,9 +1,8 @@
 """``/swarmlet/stacks/{name}``: the history of a stack, its open deployment, and rollbacks."""
 
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Final, Literal
+from typing import Final
 
-import msgspec
 from msgspec.structs import asdict, replace
 
 from swarmlet.api import streaming
@@ -12,7 +11,7 @@ from swarmlet.api.core import shapes
 from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import admission, service_history
-from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, routes
+from swarmlet.api.routing import routes, typed_reply, typed_route
 from swarmlet.control.https.route_notes import earlier_passwords, write_warnings
 from swarmlet.control.loosening import loosened_in
 from swarmlet.control.stacks import rollback
@@ -32,18 +31,24 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFou
 from swarmlet.features.base import Feature
 from swarmlet.features.stacks import plans
 from swarmlet.features.stacks.host_paths import PathFinder, check_paths
+from swarmlet.model.api import stacks as declared
 from swarmlet.model.api.stacks import (
+    BegunDeployment,
+    DeploymentBody,
     DeploymentProgress,
     DeploymentReport,
     DroppedGuard,
     HistoryEntry,
+    ProgressBody,
+    RollbackBody,
     RollbackPlan,
     ServiceStep,
 )
-from swarmlet.model.json_types import Json
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.notices import texts_of
 from swarmlet.model.objects import Service
+from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
 from swarmlet.model.volumes.labels import has_local_data
@@ -63,33 +68,10 @@ _MESSAGE_CHARS: Final = 500
 _UNCHANGED: Final = frozenset({Action.KEEP, Action.SKIP_JOB})
 
 
-class DeploymentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A new deployment: the names of the services that must run, and a timeout in nanoseconds."""
-
-    services: tuple[str, ...] = ()
-    obsolete: tuple[str, ...] = ()
-    atomic: bool = False
-    timeout: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
-
-
-class ProgressBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    state: Literal["applying", "converging", "succeeded", "failed"]
-    message: str = ""
-    #: With the state failed: the name of the service that caused it.
-    failed_service: str = ""
-
-
-class RollbackBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A rollback request. ``to`` defaults to the last good version that was different."""
-
-    to: int | None = None
-    dry_run: bool = False
-
-
 # --- history ------------------------------------------------------------------------------------
 
 
-async def list_deployments(call: ApiCall) -> ApiResponse:
+async def list_deployments(call: ApiCall, _: Nothing) -> ApiResponse:
     """``GET /swarmlet/stacks/{name}/deployments``: a stack's history, the newest first."""
     view = await fresh_view(call)
     entries = _entries(view, call.params["name"], _history(view, call))
@@ -139,7 +121,7 @@ def _describe(view: StoreView, deployment: Deployment) -> DeploymentReport:
         state=deployment.state,
         message=deployment.message,
         failed_service=failed_service(deployment),
-        author=service_history.author_to_json(deployment.author, view),
+        author=service_history.report_author(deployment.author, view),
         started_at=shapes.rfc3339(deployment.started_at) if deployment.started_at else None,
         ended_at=shapes.rfc3339(deployment.ended_at) if deployment.ended_at else None,
         atomic=deployment.atomic,
@@ -157,30 +139,29 @@ def _describe_change(name: str, change: ServiceChange) -> ServiceStep:
     return ServiceStep(name, Action.UPDATE, _differences(before, after))
 
 
-def _differences(before: ServiceSpec, after: ServiceSpec) -> tuple[Json, ...]:
-    fields = service_history.spec_differences(before, after)
-    return tuple(map(service_history.difference_to_json, fields))
+def _differences(before: ServiceSpec, after: ServiceSpec) -> tuple[FieldDiff, ...]:
+    return tuple(service_history.spec_differences(before, after))
 
 
-async def list_needed_files(call: ApiCall) -> ApiResponse:
+async def list_needed_files(call: ApiCall, _: Nothing) -> list[str]:
     """``GET /swarmlet/stacks/{name}/files``: the secrets and configs of rollbacks and backups."""
     view = await fresh_view(call)
     specs = await run_steps(earlier_specs(view, call.params["name"]))
-    return ApiResponse(sorted(needed_files(view, specs)))
+    return sorted(needed_files(view, specs))
 
 
-async def delete_deployments(call: ApiCall) -> ApiResponse:
+async def delete_deployments(call: ApiCall, _: Nothing) -> Nothing:
     """``DELETE /swarmlet/stacks/{name}/deployments``: delete the history of a stack."""
     stack = call.params["name"]
     if stack in (await fresh_view(call)).deployments:
         await call.backend.propose(DeleteDeployments(stack=stack))
-    return ApiResponse()
+    return Nothing()
 
 
 # --- one deployment -----------------------------------------------------------------------------
 
 
-async def begin_deployment(call: ApiCall) -> ApiResponse:
+async def begin_deployment(call: ApiCall) -> BegunDeployment:
     """``POST /swarmlet/stacks/{name}/deployments``: start a deployment, and return its ID."""
     _require_supported(await fresh_view(call))
     body = await call.body(DeploymentBody)
@@ -196,10 +177,10 @@ async def begin_deployment(call: ApiCall) -> ApiResponse:
     for name in body.obsolete:
         policy.require_changeable(call, call.backend.view().service_by_name(name))
     await call.backend.propose(BeginDeployment(stack=call.params["name"], deployment=deployment))
-    return ApiResponse({"ID": deployment.id}, 201)
+    return BegunDeployment(deployment.id)
 
 
-async def inspect_deployment(call: ApiCall) -> ApiResponse:
+async def inspect_deployment(call: ApiCall, _: Nothing) -> DeploymentProgress:
     """``GET /swarmlet/stacks/{name}/deployments/{id}``: the progress of a deployment."""
     view, stack = await fresh_view(call), call.params["name"]
     deployment = _find(view, stack, call.params["id"])
@@ -214,7 +195,7 @@ async def inspect_deployment(call: ApiCall) -> ApiResponse:
     if deployment.state is DeploymentState.APPLYING and deployment.returns_to is not None:
         order = RollbackOrder(view, stack, deployment)
         progress = replace(progress, next_waits_for=order.describe_wait())
-    return ApiResponse(progress)
+    return progress
 
 
 def _find(view: StoreView, stack: str, ident: str) -> Deployment:
@@ -224,7 +205,7 @@ def _find(view: StoreView, stack: str, ident: str) -> Deployment:
     raise NotFound(f"stack {stack} has no deployment {ident}")
 
 
-async def report_progress(call: ApiCall) -> ApiResponse:
+async def report_progress(call: ApiCall) -> Nothing:
     """``POST /swarmlet/stacks/{name}/deployments/{id}``: update the newest deployment's state."""
     view, body = await fresh_view(call), await call.body(ProgressBody)
     stack, ident = call.params["name"], call.params["id"]
@@ -251,22 +232,22 @@ async def report_progress(call: ApiCall) -> ApiResponse:
         failed_service=culprit,
     )
     await call.backend.propose(command)
-    return ApiResponse()
+    return Nothing()
 
 
 # --- rollback -----------------------------------------------------------------------------------
 
 
-async def roll_back(call: ApiCall) -> ApiResponse:
+async def roll_back(call: ApiCall, body: RollbackBody) -> RollbackPlan:
     """``POST /swarmlet/stacks/{name}/rollback``: start a rollback, and return its plan.
 
     ``ID`` names the new deployment. It is "" in a dry run, or if there is nothing to do.
     """
-    return await retry_on_conflict(lambda: _roll_back(call))
+    return await retry_on_conflict(lambda: _roll_back(call, body))
 
 
-async def _roll_back(call: ApiCall) -> ApiResponse:
-    body, stack = await call.body(RollbackBody), call.params["name"]
+async def _roll_back(call: ApiCall, body: RollbackBody) -> RollbackPlan:
+    stack = call.params["name"]
     view = await fresh_view(call)
     history = _history(view, call)
     target = default_target(view, stack) if body.to is None else body.to
@@ -294,7 +275,7 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
     if body.dry_run and denials:
         call.record_step("stack.check", stack, refused=True, details=(d.path for d in denials))
     if body.dry_run or not _has_work(view, stack, target, steps):
-        return ApiResponse(response)
+        return response
     policy.refuse(call, f"return stack {stack} to version {target}", denials)
     _require_possible(view, stack, target, steps, obstacles)
     ident, author = call.backend.new_id(), await service_history.identify_author(call)
@@ -302,7 +283,7 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
         stack, history, target, steps, ident=ident, author=author, by_deployer=by_deployer
     )
     await call.backend.propose(command)
-    return ApiResponse(replace(response, id=ident))
+    return replace(response, id=ident)
 
 
 def _has_work(view: StoreView, stack: str, target: int, steps: Sequence[Step]) -> bool:
@@ -404,14 +385,14 @@ def _image_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
 
 
 ROUTES: Final = routes(
-    ("GET", "/swarmlet/stacks/{name}/deployments", VIEW, list_deployments),
-    ("POST", "/swarmlet/stacks/{name}/deployments", DEPLOY, begin_deployment),
-    ("DELETE", "/swarmlet/stacks/{name}/deployments", DEPLOY, delete_deployments),
-    ("GET", "/swarmlet/stacks/{name}/deployments/{id}", VIEW, inspect_deployment),
-    ("POST", "/swarmlet/stacks/{name}/deployments/{id}", DEPLOY, report_progress),
-    ("GET", "/swarmlet/stacks/{name}/files", DEPLOY, list_needed_files),
-    ("POST", "/swarmlet/stacks/{name}/rollback", DEPLOY, roll_back),
-    ("POST", "/swarmlet/services/check-paths", ADMIN, check_paths),
+    typed_route(declared.STACK_HISTORY, list_deployments),
+    typed_reply(declared.BEGIN_DEPLOYMENT, begin_deployment),
+    typed_route(declared.DELETE_HISTORY, delete_deployments),
+    typed_route(declared.SHOW_DEPLOYMENT, inspect_deployment),
+    typed_reply(declared.REPORT_PROGRESS, report_progress),
+    typed_route(declared.NEEDED_FILES, list_needed_files),
+    typed_route(declared.ROLL_BACK, roll_back),
+    typed_route(declared.CHECK_PATHS, check_paths),
 )
 
 STACKS: Final = Feature(routes=(*ROUTES, *plans.ROUTES), parts=(PathFinder,))

@@ -2,24 +2,20 @@
 
 import os
 from contextlib import suppress
-from typing import Annotated, Final
+from typing import Final
 
-import msgspec
 import trio
 
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.model.api.stacks import HostPaths, MissingPaths
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
 
 MISSING_PATHS: Final = NodeMethod[list[str], list[str]]("missing-paths", list[str], list[str])
 
 #: Seconds for a node's answer. A path may lie on a network file system that hangs.
 _PATIENCE: Final = 3.0
-
-
-class _PathQuery(msgspec.Struct, frozen=True, rename="pascal"):
-    paths: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
 
 
 class PathFinder(NodePart):
@@ -35,9 +31,9 @@ class PathFinder(NodePart):
         return await trio.to_thread.run_sync(missing, abandon_on_cancel=True)
 
 
-async def check_paths(call: ApiCall) -> ApiResponse:
+async def check_paths(call: ApiCall, request: HostPaths) -> MissingPaths:
     """``POST /swarmlet/services/check-paths``: those of some paths that every node lacks."""
-    paths = (await call.body(_PathQuery)).paths
+    paths = request.paths
     view = await fresh_view(call)
     nowhere = set(paths)
 
@@ -48,4 +44,4 @@ async def check_paths(call: ApiCall) -> ApiResponse:
         nowhere.intersection_update(missing)
 
     await for_each_node([node.id for node in view.nodes()], ask)
-    return ApiResponse({"Missing": sorted(nowhere)})
+    return MissingPaths(sorted(nowhere))

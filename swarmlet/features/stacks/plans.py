@@ -261,7 +261,7 @@ def _ahead(view: StoreView, stack: str, plan_id: str) -> tuple[PlanSummary, ...]
 
 def _summary(view: StoreView, work: Plan | Deployment) -> PlanSummary:
     began_at = shapes.rfc3339(work.began_at)
-    author = service_history.author_to_json(work.author, view)
+    author = service_history.report_author(work.author, view)
     return PlanSummary(id=work.id, kind=str(work.kind), author=author, began_at=began_at)
 
 

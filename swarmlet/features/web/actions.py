@@ -13,6 +13,7 @@ from swarmlet.display.resources.work import cancel_effect
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
 from swarmlet.model.api import grants, jobs, nodes
+from swarmlet.model.api.stacks import ROLL_BACK, RollbackBody, ServiceStep
 from swarmlet.model.api.work import LIST_WORK, Work, WorkQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.dashboard import BoardRow
@@ -96,16 +97,15 @@ async def _drain_risks(api: LocalApi, request: ActionRequest, row: BoardRow) -> 
 
 async def _plan_stack_rollback(api: LocalApi, request: ActionRequest) -> ActionPlan:
     stack, version = request.target, request.version
-    path = api_path("/swarmlet/stacks/{}/rollback", stack)
-    plan = await api.call("POST", path, {"To": version, "DryRun": True})
-    if plan["Obstacles"]:
-        raise FailedPrecondition("; ".join(plan["Obstacles"]))
-    steps = [step for step in plan["Steps"] if step["Action"] in {"create", "update", "remove"}]
+    plan = await api.ask(ROLL_BACK, RollbackBody(to=version, dry_run=True), name=stack)
+    if plan.obstacles:
+        raise FailedPrecondition("; ".join(plan.obstacles))
+    steps = [step for step in plan.steps if step.action in {"create", "update", "remove"}]
     if not steps:
         raise FailedPrecondition(f"the services of {stack} are as in version {version} already")
     effects = [
         *map(_step_effect, steps),
-        *(f"! {warning}" for warning in plan["Warnings"]),
+        *(f"! {warning}" for warning in plan.warnings),
         "The data in volumes and the work of jobs are not undone.",
     ]
     command = ("swarmlet", "stack", "rollback", "--detach", "--to", str(version), stack)
@@ -114,10 +114,10 @@ async def _plan_stack_rollback(api: LocalApi, request: ActionRequest) -> ActionP
     return ActionPlan(request, "Roll back", f"{stack} to version {version}", effects, command)
 
 
-def _step_effect(step: Json) -> str:
-    if step["Action"] == "remove":
-        return f"! {step['Service']} will be removed"
-    return f"{step['Service']}: {changes.summarize_service_change(step)}"
+def _step_effect(step: ServiceStep) -> str:
+    if step.action == "remove":
+        return f"! {step.service} will be removed"
+    return f"{step.service}: {changes.summarize_service_change(step)}"
 
 
 async def perform_action(api: LocalApi, request: ActionRequest) -> list[str]:
@@ -191,11 +191,10 @@ async def _roll_back_stack(api: LocalApi, request: ActionRequest) -> list[str]:
     # A later deployment may have added a service, whose removal the dialog has not shown.
     if (await _plan_stack_rollback(api, request)).request != request:
         raise _outdated_plan()
-    path = api_path("/swarmlet/stacks/{}/rollback", request.target)
-    plan = await api.call("POST", path, {"To": request.version})
-    if not plan["ID"]:
+    plan = await api.ask(ROLL_BACK, RollbackBody(to=request.version), name=request.target)
+    if not plan.id:
         return [f"Nothing was changed: the services are as in version {request.version} already."]
-    return ["The rollback has begun. The newest version will show its result.", *plan["Warnings"]]
+    return ["The rollback has begun. The newest version will show its result.", *plan.warnings]
 
 
 async def _find_work(api: LocalApi, ident: str) -> Work:

@@ -1,19 +1,14 @@
 """The checks of ``network doctor``: they turn reports of nodes into problems and fixes. Pure."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import Final, NamedTuple
 
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import LET_THROUGH
 from swarmlet.model import older_texts
-from swarmlet.model.json_types import Json
-from swarmlet.model.paths import (
-    GIVE_IPV4,
-    GIVE_PUBLIC,
-    ObstacleKind,
-    is_public,
-)
+from swarmlet.model.api.network_checks import NetworkReport, PeerReport
+from swarmlet.model.paths import GIVE_IPV4, GIVE_PUBLIC, ObstacleKind, is_public
 from swarmlet.net.plan.constants import ENGINE_TABLE
 
 OK: Final = "ok"
@@ -91,13 +86,17 @@ class NodePair(NamedTuple):
 
     prober: CheckTarget
     probed: CheckTarget
-    report: Json
-    peer: Json
+    report: NetworkReport
+    peer: PeerReport
+
+
+#: Selects the result of one kind of probe.
+_Probe = Callable[[PeerReport], str]
 
 
 def evaluate_network_checks(
     nodes: Sequence[CheckTarget],
-    reports: Mapping[str, Json],
+    reports: Mapping[str, NetworkReport],
     silent: Mapping[str, QueryFailure],
     *,
     fixed: bool = False,
@@ -122,7 +121,7 @@ def evaluate_network_checks(
             findings += _node_findings(node, report, fixed=fixed)
 
     if len(reports) > 1:
-        offsets = {n: float(reports[n.id]["ClockOffset"]) for n in ordered if n.id in reports}
+        offsets = {n: reports[n.id].clock_offset for n in ordered if n.id in reports}
         findings += _clock_findings(offsets)
 
     # A down or silent node has its finding. Its pairs would repeat that for every other node.
@@ -169,13 +168,13 @@ def _unlock_advice(node: CheckTarget) -> str:
 
 
 def _describe_reachability(
-    node: CheckTarget, nodes: Sequence[CheckTarget], reports: Mapping[str, Json]
+    node: CheckTarget, nodes: Sequence[CheckTarget], reports: Mapping[str, NetworkReport]
 ) -> Iterator[str]:
     by_reachability: dict[bool, list[str]] = {}
     for other in nodes:
         peer = _entry_for(reports.get(other.id), node)
-        if peer is not None and peer["Control"] != "untried":
-            by_reachability.setdefault(peer["Control"] == "well", []).append(other.name)
+        if peer is not None and peer.control != "untried":
+            by_reachability.setdefault(peer.control == "well", []).append(other.name)
     for reachable, names in by_reachability.items():
         yield f"{', '.join(names)} {'can' if reachable else 'cannot'} reach it"
 
@@ -185,40 +184,42 @@ def format_problem_count(findings: Sequence[CheckResult]) -> str:
     return f"{number} problem{'' if number == 1 else 's'}"
 
 
-def _node_findings(node: CheckTarget, report: Json, *, fixed: bool) -> Iterator[CheckResult]:
+def _node_findings(
+    node: CheckTarget, report: NetworkReport, *, fixed: bool
+) -> Iterator[CheckResult]:
     log = _LOG.format(node.name)
-    for text in report["Repaired"]:
-        yield CheckResult(node.name, FORWARDING, REPAIRED, str(text))
+    for text in report.repaired:
+        yield CheckResult(node.name, FORWARDING, REPAIRED, text)
     fix = log if fixed else _FIX
-    for text in report["Differences"]:
-        yield CheckResult(node.name, FORWARDING, PROBLEM, str(text), fix)
-    for text in report["Unmade"]:
+    for text in report.differences:
+        yield CheckResult(node.name, FORWARDING, PROBLEM, text, fix)
+    for text in report.unmade:
         hint = (
             f"run docker network ls on {node.name}, and remove the network that has these "
             "addresses; or choose other addresses for the cluster's network"
         )
-        yield CheckResult(node.name, FORWARDING, PROBLEM, str(text), hint)
-    if omitted := int(report["MoreDifferences"]):
+        yield CheckResult(node.name, FORWARDING, PROBLEM, text, hint)
+    if omitted := report.more_differences:
         yield CheckResult(node.name, FORWARDING, PROBLEM, f"{omitted} more differences", fix)
-    for text in filter(None, [report["Failure"], *report["Problems"]]):
-        yield CheckResult(node.name, FORWARDING, PROBLEM, str(text), log)
-    if not (report["Failure"] or report["Differences"] or report["Repaired"]):
+    for text in filter(None, [report.failure, *report.problems]):
+        yield CheckResult(node.name, FORWARDING, PROBLEM, text, log)
+    if not (report.failure or report.differences or report.repaired):
         yield CheckResult(node.name, FORWARDING, detail="the kernel is as planned")
-    for refusal in report["Refusals"]:
-        traffic, advice = _firewall_advice(refusal["Traffic"], str(refusal["Chain"]), report)
-        detail = f"{refusal['Chain']} refuses {traffic}"
+    for refusal in report.refusals:
+        traffic, advice = _firewall_advice(refusal.traffic, refusal.chain, report)
+        detail = f"{refusal.chain} refuses {traffic}"
         yield CheckResult(node.name, FIREWALL, PROBLEM, detail, advice)
-    if engine_problem := str(report["Engine"]):
+    if engine_problem := report.engine:
         # The engine recreates its rules only when it starts.
         hint = (
             f"run systemctl restart docker on {node.name}; with live-restore, containers continue"
         )
         yield CheckResult(node.name, ENGINE, PROBLEM, engine_problem, hint)
-    if unsaved := report.get("Unsaved"):
+    if unsaved := report.unsaved:
         detail = f"after a boot without managers it would use older rules and names: {unsaved}"
         hint = f"make room on that disk of {node.name}, or mount it writable again"
         yield CheckResult(node.name, DISK, WARNING, detail, hint)
-    resolver = str(report["Resolver"])
+    resolver = report.resolver
     yield CheckResult(node.name, NAMES, PROBLEM if resolver else OK, resolver, resolver and fix)
 
 
@@ -230,7 +231,7 @@ _DEVICES: Final = {
 }
 
 
-def _firewall_advice(traffic: str, chain: str, report: Json) -> tuple[str, str]:
+def _firewall_advice(traffic: str, chain: str, report: NetworkReport) -> tuple[str, str]:
     """Describe the traffic that a firewall chain refuses, and how to allow it."""
     if traffic in _DEVICES:
         description, *devices = _DEVICES[traffic]
@@ -239,9 +240,9 @@ def _firewall_advice(traffic: str, chain: str, report: Json) -> tuple[str, str]:
         firewalld = f"--zone=trusted {' '.join(interfaces)}"
     else:
         ports = {
-            "vxlan": [f"{report['DataPathPort']}/udp"],
-            "control": [f"{report['ControlPort']}/tcp"],
-            "wireguard": [f"{port}/udp" for port in report["EncryptedPorts"]],
+            "vxlan": [f"{report.data_path_port}/udp"],
+            "control": [f"{report.control_port}/tcp"],
+            "wireguard": [f"{port}/udp" for port in report.encrypted_ports],
         }[traffic]
         port_list = " and ".join(ports)
         description = packets = f"packets to {port_list} from other nodes"
@@ -259,11 +260,11 @@ def _firewall_advice(traffic: str, chain: str, report: Json) -> tuple[str, str]:
     )
 
 
-def _firewall_suspects_advice(node: CheckTarget, report: Json, port: str) -> str:
+def _firewall_suspects_advice(node: CheckTarget, report: NetworkReport, port: str) -> str:
     """Advice that names the firewalls of a node that may block ``port``; "" if it has none."""
-    if not report or not report["Suspects"]:
+    if not report.suspects:
         return ""
-    names = ", ".join(report["Suspects"])
+    names = ", ".join(report.suspects)
     hints = {
         "ufw": f" (sudo ufw allow {port})",
         "firewalld": f" (sudo firewall-cmd --add-port={port})",
@@ -309,43 +310,43 @@ def _clock_findings(offsets: Mapping[CheckTarget, float]) -> Iterator[CheckResul
 
 
 def _pair_findings(
-    first: CheckTarget, other: CheckTarget, reports: Mapping[str, Json]
+    first: CheckTarget, other: CheckTarget, reports: Mapping[str, NetworkReport]
 ) -> Iterator[CheckResult]:
     """The results for the paths between two nodes; none if neither sent a report."""
     views: list[NodePair] = []
     for prober, probed in ((first, other), (other, first)):
         report = reports.get(prober.id)
         peer = _entry_for(report, probed)
-        if peer is not None:
+        if report is not None and peer is not None:
             views.append(NodePair(prober, probed, report, peer))
     subject = f"{first.name} <-> {other.name}"
 
     # Without a path the probes fail too, and their advice would send the user to a firewall.
     for view in views:
-        if view.peer.get("Obstacle"):
+        if view.peer.obstacle:
             yield _obstacle_finding(subject, view.peer)
             return
 
-    if control := _tried_directions(views, "Control"):
+    if control := _tried_directions(views, lambda peer: peer.control):
         yield _control_finding(subject, control)
-    if overlay := _tried_directions(views, "Overlay"):
+    if overlay := _tried_directions(views, lambda peer: peer.overlay):
         # Packets in a tunnel use the tunnel's ports, so opening that of VXLAN would not help.
-        if any(view.peer.get("Tunnelled") for view in overlay):
-            yield _encryption_finding(subject, overlay, TUNNEL, "Overlay")
+        if any(view.peer.tunnelled for view in overlay):
+            yield _encryption_finding(subject, overlay, TUNNEL, lambda peer: peer.overlay)
         else:
             yield _vxlan_finding(subject, overlay)
-    if encrypted := _tried_directions(views, "Encrypted"):
-        yield _encryption_finding(subject, encrypted, ENCRYPTED, "Encrypted")
+    if encrypted := _tried_directions(views, lambda peer: peer.encrypted):
+        yield _encryption_finding(subject, encrypted, ENCRYPTED, lambda peer: peer.encrypted)
 
 
-def _tried_directions(views: Sequence[NodePair], probe: str) -> list[NodePair]:
+def _tried_directions(views: Sequence[NodePair], probe: _Probe) -> list[NodePair]:
     """The directions in which this kind of probe was sent."""
-    return [view for view in views if view.peer[probe] != "untried"]
+    return [view for view in views if probe(view.peer) != "untried"]
 
 
-def _obstacle_finding(subject: str, peer: Json) -> CheckResult:
-    reason = peer["Obstacle"]
-    kind = peer.get("ObstacleKind") or older_texts.peer_obstacle_kind(reason)
+def _obstacle_finding(subject: str, peer: PeerReport) -> CheckResult:
+    reason = peer.obstacle
+    kind = peer.obstacle_kind or older_texts.peer_obstacle_kind(reason)
     detail = f"they do not reach each other: {reason}"
     if kind == ObstacleKind.NO_IPV4:
         return CheckResult(subject, VXLAN, PROBLEM, detail, GIVE_IPV4)
@@ -356,55 +357,53 @@ def _obstacle_finding(subject: str, peer: Json) -> CheckResult:
     return CheckResult(subject, TUNNEL, PROBLEM, detail, fix)
 
 
-def _entry_for(report: Json, node: CheckTarget) -> Json:
-    return next((p for p in report["Peers"] if p["NodeID"] == node.id), None) if report else None
+def _entry_for(report: NetworkReport | None, node: CheckTarget) -> PeerReport | None:
+    return next((p for p in report.peers if p.node_id == node.id), None) if report else None
 
 
 def _control_finding(subject: str, views: Sequence[NodePair]) -> CheckResult:
-    lost = [(a, b, p) for a, b, _, p in views if p["Control"] != "well"]
+    lost = [(a, b, p) for a, b, _, p in views if p.control != "well"]
     if not lost:
         return CheckResult(subject, CONTROL)
-    detail = "; ".join(f"{a.name} cannot reach {b.name} at {p['Addr']}" for a, b, p in lost)
-    ports = sorted({str(p["Addr"]).rpartition(":")[2] for _, _, p in lost})
+    detail = "; ".join(f"{a.name} cannot reach {b.name} at {p.addr}" for a, b, p in lost)
+    ports = sorted({p.addr.rpartition(":")[2] for _, _, p in lost})
     fix = f"allow tcp {', '.join(ports)} {_describe_pair(lost[0][0], lost[0][1])}"
     return CheckResult(subject, CONTROL, PROBLEM, detail, _address_hint(*lost[0][:2]) + fix)
 
 
 def _encryption_finding(
-    subject: str, views: Sequence[NodePair], check: str, key: str
+    subject: str, views: Sequence[NodePair], check: str, probe: _Probe
 ) -> CheckResult:
     """Judge the pings through the encrypted tunnel between two nodes."""
-    failing = [view for view in views if view.peer[key] != "well"]
+    failing = [view for view in views if probe(view.peer) != "well"]
     if not failing:
         return CheckResult(subject, check, detail="large packets pass")
     a, b, report, peer = failing[0]
-    if peer[key] == "small":
+    if probe(peer) == "small":
         detail = "large packets do not pass, small ones do"
         fix = _mtu_advice(a, b)
     else:
         detail = f"{a.name} receives no answer"
-        ports = " and ".join(map(str, report["EncryptedPorts"]))
+        ports = " and ".join(map(str, report.encrypted_ports))
         fix = f"{_address_hint(a, b)}allow udp {ports} in both directions {_describe_pair(a, b)}"
-        if any(view.report["Suspects"] for view in views):
-            fix += f", and udp {report['DataPathPort']} on their devices swlw0 and swlw1"
+        if any(view.report.suspects for view in views):
+            fix += f", and udp {report.data_path_port} on their devices swlw0 and swlw1"
     return CheckResult(subject, check, PROBLEM, detail, fix)
 
 
 def _vxlan_finding(subject: str, views: Sequence[NodePair]) -> CheckResult:
     """The result of the VXLAN pings between two nodes. A reply proves both directions."""
-    failing = [view for view in views if view.peer["Overlay"] != "well"]
+    failing = [view for view in views if view.peer.overlay != "well"]
     if not failing:
-        return CheckResult(
-            subject, VXLAN, detail=f"{min(int(v.report['MTU']) for v in views)} bytes pass"
-        )
-    unknown_pairs = [(a, b) for a, b, _, peer in failing if peer["Overlay"] == "unknown"]
+        return CheckResult(subject, VXLAN, detail=f"{min(v.report.mtu for v in views)} bytes pass")
+    unknown_pairs = [(a, b) for a, b, _, peer in failing if peer.overlay == "unknown"]
     if unknown_pairs:
         a, b = unknown_pairs[0]
         return CheckResult(
             *(subject, VXLAN, PROBLEM, f"{a.name} does not know {b.name} yet"),
             f"if this does not change, {_LOG.format(a.name)}",
         )
-    lost = [view for view in failing if view.peer["Overlay"] == "none"]
+    lost = [view for view in failing if view.peer.overlay == "none"]
     return (
         _packet_loss_finding(subject, views, lost)
         if lost
@@ -416,7 +415,7 @@ def _packet_loss_finding(
     subject: str, views: Sequence[NodePair], lost: Sequence[NodePair]
 ) -> CheckResult:
     first, other, report, _ = lost[0]
-    port = report["DataPathPort"]
+    port = report.data_path_port
     if direction := _blocked_direction(views, passing={"well", "small"}):
         sender, receiver = direction
         detail = (
@@ -425,7 +424,7 @@ def _packet_loss_finding(
         path = f"from {sender.addr or sender.name} to {receiver.addr or receiver.name}"
         views = [view for view in views if view.prober == receiver]
     else:
-        silent = len(views) > 1 and all(peer["Heard"] == "none" for *_, peer in views)
+        silent = len(views) > 1 and all(peer.heard == "none" for *_, peer in views)
         detail = "no packet passes in either direction" if silent else "no packet comes back"
         path = f"in both directions {_describe_pair(first, other)}"
     fix = f"allow udp {port} {path}: in both hosts' firewalls, and on the network between them"
@@ -446,7 +445,7 @@ def _mtu_finding(
     subject: str, views: Sequence[NodePair], failing: Sequence[NodePair]
 ) -> CheckResult:
     first, other, _, _ = failing[0]
-    size = max(int(view.report["MTU"]) for view in failing)
+    size = max(view.report.mtu for view in failing)
     direction = _blocked_direction(views, passing={"well"})
     direction_text = f" from {direction[0].name} to {direction[1].name}" if direction else ""
     return CheckResult(
@@ -473,10 +472,8 @@ def _blocked_direction(
     views: Sequence[NodePair], *, passing: Collection[str]
 ) -> tuple[CheckTarget, CheckTarget] | None:
     """The sender and receiver between which probes are lost, if the other direction works."""
-    open_pairs = [(b, a) for a, b, _, peer in views if peer["Heard"] in passing]
-    blocked_pairs = [
-        (b, a) for a, b, _, peer in views if peer["Heard"] not in {*passing, "untried"}
-    ]
+    open_pairs = [(b, a) for a, b, _, peer in views if peer.heard in passing]
+    blocked_pairs = [(b, a) for a, b, _, peer in views if peer.heard not in {*passing, "untried"}]
     return blocked_pairs[0] if len(open_pairs) == len(blocked_pairs) == 1 else None
 
 

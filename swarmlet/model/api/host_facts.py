@@ -3,8 +3,12 @@
 They travel as JSON between nodes, so each may be missing. None or empty means "not probed".
 """
 
+from typing import Final
+
 import msgspec
 
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import Nothing, TypedRoute
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
@@ -180,3 +184,6 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     packager: str = "apt-get"
     member: MembershipFacts = MembershipFacts()
     reach: ReachFacts = ReachFacts()
+
+
+HOST_FACTS: Final = TypedRoute("GET", "/swarmlet/host", Permission.ADMIN, Nothing, HostFacts, "0.1")

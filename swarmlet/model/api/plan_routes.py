@@ -5,6 +5,7 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api.service_history import AuthorReport
 from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.json_types import Json
@@ -21,7 +22,7 @@ class PlanSummary(ApiBody, frozen=True, kw_only=True):
 
     id: str
     kind: str
-    author: Json
+    author: AuthorReport | None
     began_at: str
 
 

@@ -1,29 +1,25 @@
-"""What a manager answers about a stack: its deployments, and the plan of a rollback.
+"""The routes of a stack's deployments, of its history and of its rollbacks."""
 
-The daemon encodes these structs, and the commands decode them. A state or an action is a plain
-string, so that a command accepts the new ones of a later release.
-"""
+from typing import Annotated, Final, Literal
 
 import msgspec
 
-from swarmlet.model.json_types import Json
-from swarmlet.model.naming import docker_name
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api.service_history import AuthorReport
+from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
 from swarmlet.model.origins import Origin
+from swarmlet.model.spec_diff import FieldDiff
 
 
-class _Report(msgspec.Struct, frozen=True, rename=docker_name):
-    pass
-
-
-class ServiceStep(_Report, frozen=True):
+class ServiceStep(ApiBody, frozen=True):
     """What a deployment did to a service, or a rollback will do: a :class:`..stacks.Action`."""
 
     service: str
     action: str
-    differences: tuple[Json, ...] = ()
+    differences: tuple[FieldDiff, ...] = ()
 
 
-class DeploymentReport(_Report, frozen=True, kw_only=True):
+class DeploymentReport(ApiBody, frozen=True, kw_only=True):
     """A :class:`..stacks.Deployment`. ``version`` is its number in the stack's history."""
 
     id: str = ""
@@ -32,7 +28,7 @@ class DeploymentReport(_Report, frozen=True, kw_only=True):
     message: str = ""
     #: The service that made it fail; "" if no single one did, None from swarmlet 0.4 and older.
     failed_service: str | None = None
-    author: Json = None
+    author: AuthorReport | None = None
     started_at: str | None = None
     ended_at: str | None = None
     atomic: bool = False
@@ -60,7 +56,7 @@ class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
     next_waits_for: str = ""
 
 
-class DroppedGuard(_Report, frozen=True):
+class DroppedGuard(ApiBody, frozen=True):
     """A guard that a rollback loosens, and the plan's warning that says so."""
 
     #: What it guards: a route, a port or a service.
@@ -69,7 +65,7 @@ class DroppedGuard(_Report, frozen=True):
     warning: str
 
 
-class RollbackPlan(_Report, frozen=True, kw_only=True):
+class RollbackPlan(ApiBody, frozen=True, kw_only=True):
     """The steps of a rollback. ``id`` names its deployment; "" if none has begun."""
 
     id: str = ""
@@ -83,3 +79,64 @@ class RollbackPlan(_Report, frozen=True, kw_only=True):
     def services(self, *actions: str) -> list[str]:
         """The names of the services with one of these actions."""
         return [step.service for step in self.steps if step.action in actions]
+
+
+#: The states that a client may report of a deployment which it drives itself.
+ReportedState = Literal["applying", "converging", "succeeded", "failed"]
+
+
+class DeploymentBody(ApiBody, frozen=True, kw_only=True):
+    """A new deployment: the names of the services that must run, and a timeout in nanoseconds."""
+
+    services: tuple[str, ...] = ()
+    obsolete: tuple[str, ...] = ()
+    atomic: bool = False
+    timeout: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
+
+
+class ProgressBody(ApiBody, frozen=True, kw_only=True):
+    state: ReportedState
+    message: str = ""
+    #: With the state failed: the name of the service that caused it.
+    failed_service: str = ""
+
+
+class RollbackBody(ApiBody, frozen=True, kw_only=True):
+    """A rollback request. ``to`` defaults to the last good version that was different."""
+
+    to: int | None = None
+    dry_run: bool = False
+
+
+class BegunDeployment(ApiBody, frozen=True):
+    id: str
+
+
+class HostPaths(ApiBody, frozen=True):
+    paths: Annotated[list[str], msgspec.Meta(max_length=1000)] = msgspec.field(default_factory=list)
+
+
+class MissingPaths(ApiBody, frozen=True):
+    missing: list[str]
+
+
+_VIEW: Final = Permission.VIEW
+_DEPLOY: Final = Permission.DEPLOY
+_STACK: Final = "/swarmlet/stacks/{name}"
+_HISTORY: Final = f"{_STACK}/deployments"
+_DEPLOYMENT: Final = _HISTORY + "/{id}"
+
+STACK_HISTORY: Final = TypedRoute("GET", _HISTORY, _VIEW, Nothing, list[HistoryEntry], "0.3")
+DELETE_HISTORY: Final = TypedRoute("DELETE", _HISTORY, _DEPLOY, Nothing, Nothing, "0.3")
+BEGIN_DEPLOYMENT: Final = TypedRoute(
+    "POST", _HISTORY, _DEPLOY, DeploymentBody, BegunDeployment, "0.3", 201
+)
+SHOW_DEPLOYMENT: Final = TypedRoute("GET", _DEPLOYMENT, _VIEW, Nothing, DeploymentProgress, "0.3")
+REPORT_PROGRESS: Final = TypedRoute("POST", _DEPLOYMENT, _DEPLOY, ProgressBody, Nothing, "0.3")
+NEEDED_FILES: Final = TypedRoute("GET", f"{_STACK}/files", _DEPLOY, Nothing, list[str], "0.3")
+ROLL_BACK: Final = TypedRoute(
+    "POST", f"{_STACK}/rollback", _DEPLOY, RollbackBody, RollbackPlan, "0.3"
+)
+CHECK_PATHS: Final = TypedRoute(
+    "POST", "/swarmlet/services/check-paths", Permission.ADMIN, HostPaths, MissingPaths, "0.5"
+)

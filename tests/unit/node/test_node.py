@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest
+from swarmlet.api.backend import InitRequest, JoinRequest
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.control.liveness import RESTART_GRACE
@@ -26,6 +26,7 @@ from swarmlet.errors import (
 from swarmlet.host import probe
 from swarmlet.host.core import checks
 from swarmlet.manager.proposer import NO_QUORUM_AFTER
+from swarmlet.model.api.cluster_state import RestoreRequest
 from swarmlet.model.api.host_facts import EngineFacts, HostFacts
 from swarmlet.model.specs import Role
 from swarmlet.node import bootstrap, join, lifecycle, transport

@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model.api.merged_logs import LogNotice
 from swarmlet.model.dashboard import task_label
 from swarmlet.model.logs.lines import END, GapReason, LogGap, LogOrigin, LogTime
 from swarmlet.model.logs.settings import LogSettings
@@ -23,14 +24,6 @@ _REASONS: Final = {
     GapReason.CONTAINER_REMOVED: "a container was removed, but not by swarmlet",
     GapReason.UNREADABLE: "the log cannot be read",
 }
-
-
-class LogNotice(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """Says which lines are missing. ``failed``: they exist, but could not be read."""
-
-    message: str
-    failed: bool = False
-    node_id: str = msgspec.field(default="", name="NodeID")
 
 
 def slot_name(origin: LogOrigin, node_name: str) -> str:

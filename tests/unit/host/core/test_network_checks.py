@@ -1,5 +1,6 @@
 """The network checks turn the reports of nodes into problems, each with a fix."""
 
+import msgspec
 import pytest
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import (
@@ -8,6 +9,7 @@ from swarmlet.host.core.network_checks import (
     QueryFailure,
     evaluate_network_checks,
 )
+from swarmlet.model.api.network_checks import NetworkReport
 from swarmlet.model.json_types import Json
 
 A, B, C = (CheckTarget(f"id-{n}", n, f"10.0.0.{i}") for i, n in enumerate("abc", start=1))
@@ -27,8 +29,8 @@ def peer(
     }
 
 
-def report(*peers: Json, **more: Json) -> Json:
-    return {
+def report(*peers: Json, **more: Json) -> NetworkReport:
+    fields = {
         "ClockOffset": 0.0,
         "Differences": [],
         "MoreDifferences": 0,
@@ -45,7 +47,8 @@ def report(*peers: Json, **more: Json) -> Json:
         "ControlPort": 2377,
         "EncryptedPorts": [4793, 4794],
         "Peers": list(peers),
-    } | more
+    }
+    return msgspec.convert(fields | more, NetworkReport)
 
 
 def problems(results: list[CheckResult]) -> list[CheckResult]:

@@ -1,0 +1,72 @@
+"""The routes that merge the logs of tasks from all nodes, and the requests of HTTP routes."""
+
+from typing import Final
+
+import msgspec
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Lines, TypedRoute
+
+
+class LineQuery(ApiQuery, frozen=True, kw_only=True):
+    """Which lines to send. Times are written as for Docker's logs."""
+
+    #: Names or IDs, separated by commas.
+    service: str = ""
+    follow: bool = False
+    since: str = ""
+    until: str = ""
+    grep: str = ""
+    ignore_case: bool = False
+    #: The number of the last lines of each task, and of all tasks together.
+    tail: str = "all"
+    last: str = "all"
+
+
+class LogQuery(LineQuery, frozen=True, kw_only=True):
+    stack: str = ""
+    task: str = ""
+
+
+class TaskOfLog(ApiBody, frozen=True):
+    """A task with lines in a log. ``ended``: it was stopped, replaced or removed."""
+
+    id: str
+    name: str
+    service: str = ""
+    node: str = ""
+    ended: bool = False
+
+
+class MergedLine(ApiBody, frozen=True, omit_defaults=True, gc=False):
+    """A line. If it is not UTF-8, ``text`` has replacements, and ``data`` the exact bytes."""
+
+    time: str
+    task: str
+    stream: int
+    text: str
+    data: bytes = b""
+
+
+class LogNotice(ApiBody, frozen=True, kw_only=True):
+    """Says which lines are missing. ``failed``: they exist, but could not be read."""
+
+    message: str
+    failed: bool = False
+    node_id: str = ""
+
+
+class LogUpdate(msgspec.Struct, rename="pascal", frozen=True, omit_defaults=True):
+    """One JSON line of the response. A task is listed with its first line."""
+
+    tasks: list[TaskOfLog] = []
+    lines: list[MergedLine] = []
+    missing: list[LogNotice] = []
+
+
+READ_LOGS: Final = TypedRoute(
+    "GET", "/swarmlet/logs", Permission.VIEW, LogQuery, Lines[LogUpdate], "0.3"
+)
+READ_REQUESTS: Final = TypedRoute(
+    "GET", "/swarmlet/routes/logs", Permission.VIEW, LineQuery, Lines[LogUpdate], "0.4"
+)

@@ -1,0 +1,19 @@
+"""The routes that connect a client with a one-off, or with a port of a task."""
+
+from typing import Final
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import TypedRoute, Upgraded
+from swarmlet.model.one_offs import ForwardRequest, OneOffRequest
+
+_OPERATE: Final = Permission.OPERATE
+
+RUN_ONE_OFF: Final = TypedRoute(
+    "POST", "/swarmlet/services/{id}/run", _OPERATE, OneOffRequest, Upgraded, "0.5", 101
+)
+RUN_TOOLS: Final = TypedRoute(
+    "POST", "/swarmlet/tasks/{id}/exec", _OPERATE, OneOffRequest, Upgraded, "0.5", 101
+)
+FORWARD_PORT: Final = TypedRoute(
+    "POST", "/swarmlet/services/{id}/forward", _OPERATE, ForwardRequest, Upgraded, "0.5", 101
+)

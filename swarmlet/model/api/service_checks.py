@@ -1,0 +1,80 @@
+"""The routes that check services, and change nothing."""
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
+from swarmlet.model.notices import SpecNotice, texts_of
+from swarmlet.model.specs import ServiceSpec
+
+
+class PlatformQuery(ApiQuery, frozen=True):
+    #: Refuse an image that no node can run, in place of warning of it.
+    require_platform: bool = msgspec.field(default=False, name="requirePlatform")
+
+
+class WarningCause(ApiBody, frozen=True):
+    cause: str
+    about: tuple[str, ...]
+
+
+class SpecWarnings(ApiBody, frozen=True, omit_defaults=True):
+    warnings: list[str]
+    #: One for each warning. Releases up to 0.4 send none.
+    warning_causes: tuple[WarningCause, ...] = ()
+
+    @classmethod
+    def of(cls, notices: Sequence[SpecNotice]) -> "SpecWarnings":
+        causes = tuple(WarningCause(notice.cause, notice.about) for notice in notices)
+        return cls(texts_of(notices), causes)
+
+    @property
+    def notices(self) -> list[SpecNotice] | None:
+        """The warnings with their causes; None if the answer has no causes."""
+        if not self.warning_causes:
+            return None
+        pairs = zip(self.warnings, self.warning_causes, strict=True)
+        return [SpecNotice(text, each.cause, each.about) for text, each in pairs]
+
+
+class PlatformCheck(ApiBody, frozen=True):
+    warnings: list[str]
+    #: Those of the nodes that may run the service.
+    node_platforms: list[str] = msgspec.field(default_factory=list)
+
+
+class ComposeCheck(ApiBody, frozen=True):
+    services: list[ServiceSpec] = msgspec.field(default_factory=list)
+    #: The project that an import will stop before these services start.
+    imported: str = ""
+
+
+class ListedPortConflict(ApiBody, frozen=True):
+    service_id: str
+    service: str
+    conflict: str
+
+
+_CHECK: Final = "/swarmlet/services/check"
+
+CHECK_SERVICE: Final = TypedRoute(
+    "POST", _CHECK, Permission.ADMIN, ServiceSpec, SpecWarnings, "0.3", query=PlatformQuery
+)
+CHECK_PLATFORM: Final = TypedRoute(
+    "POST",
+    f"{_CHECK}-platform",
+    Permission.DEPLOY,
+    ServiceSpec,
+    PlatformCheck,
+    "0.3",
+    query=PlatformQuery,
+)
+CHECK_COMPOSE: Final = TypedRoute(
+    "POST", f"{_CHECK}-compose", Permission.ADMIN, ComposeCheck, Nothing, "0.5", 204
+)
+PORT_CONFLICTS: Final = TypedRoute(
+    "GET", "/swarmlet/port-conflicts", Permission.VIEW, Nothing, list[ListedPortConflict], "0.2"
+)

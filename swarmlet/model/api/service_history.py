@@ -1,0 +1,45 @@
+"""The route of the history of a service, and the author that all histories name."""
+
+from typing import Final
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.spec_diff import FieldDiff
+
+
+class AuthorReport(ApiBody, frozen=True, kw_only=True):
+    """Who made a change: a user of a node's socket, or a remote client."""
+
+    user: str = ""
+    login: str = ""
+    #: The name that the request has claimed. Nobody has checked it.
+    person: str = ""
+    client: str = ""
+    address: str = ""
+    #: The User-Agent of the request.
+    program: str = ""
+    node_id: str = ""
+    node: str = ""
+
+
+class RevisionNumber(ApiBody, frozen=True):
+    index: int
+
+
+class ServiceRevision(ApiBody, frozen=True, kw_only=True):
+    """One change of a service. ``action`` is ``create``, ``update`` or ``rollback``."""
+
+    version: RevisionNumber
+    at: str
+    action: str
+    reason: str
+    by_hand: bool = False
+    #: None if the cluster made the change itself.
+    author: AuthorReport | None
+    #: None if the old or the new spec is no longer stored.
+    differences: tuple[FieldDiff, ...] | None
+
+
+SERVICE_HISTORY: Final = TypedRoute(
+    "GET", "/swarmlet/services/{id}/history", Permission.VIEW, Nothing, list[ServiceRevision], "0.1"
+)
