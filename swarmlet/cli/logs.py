@@ -17,7 +17,6 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services, task_lookup
 from swarmlet.cli.common.log_lines import (
     EVERYTHING,
-    LOGS_PATH,
     LogPart,
     LogSource,
     TaskLogLine,
@@ -37,8 +36,9 @@ from swarmlet.client.objects import find_object
 from swarmlet.errors import NotSupported
 from swarmlet.model import older_texts
 from swarmlet.model.api.docker.tasks import TASKS
+from swarmlet.model.api.merged_logs import READ_LOGS, READ_REQUESTS, LogNotice, LogQuery, TaskOfLog
+from swarmlet.model.api_routes import parameters_of
 from swarmlet.model.dashboard import task_label
-from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import REQUESTS, STDERR
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line, shown_text
@@ -63,7 +63,7 @@ class LogOptions(NamedTuple):
     #: Gets the socket of the log's stream, by which another thread can end it.
     on_open: Callable[[socket.socket], object] | None = None
     #: Gives the name before a task's lines, in place of ``web.1@wrk-1``.
-    name_of: Callable[[Json], str] | None = None
+    name_of: Callable[[TaskOfLog], str] | None = None
     #: Gets each line once, in order, and says whether to show it.
     is_new: Callable[[TaskLogLine], bool] | None = None
 
@@ -207,9 +207,9 @@ def route(app: App, /, service: tuple[str, ...], **how: Unpack[_LogFlags]) -> No
     """
     last = how["tail"] if how["last"] == "all" else how["last"]
     options = LogOptions(**how)._replace(last=last, tail="all")
-    query = {"service": ",".join(service), **_log_query(options)}
+    query = _log_query(options).about({"service": ",".join(service)})
     printer = LogPrinter(app, timestamps=how["timestamps"], show_names=not how["raw"])
-    printer.show_all(read_log_parts(app.client.stream("/swarmlet/routes/logs", query)))
+    printer.show_all(read_log_parts(app.client.stream(READ_REQUESTS.target(query))))
 
 
 def _task_reference(app: App, name: str) -> str:
@@ -238,21 +238,20 @@ def _show(
         is_new=options.is_new,
     )
     try:
-        chunks = app.client.stream(LOGS_PATH, {**targets, **query}, on_open=options.on_open)
+        chunks = app.client.stream(READ_LOGS.target(query.about(targets)), on_open=options.on_open)
         printer.show_all(read_log_parts(chunks))
     except RemoteError as error:
         if not is_unknown_route(error):
             raise _with_advice(error, targets) from None
-        if newer := [name for name in ("until", "grep", "last") if name in query]:
+        if newer := [name for name in ("until", "grep", "last") if name in parameters_of(query)]:
             raise NotSupported(
                 f"--{newer[0]} needs swarmlet 0.3.0 on the manager",
                 advice="upgrade the manager, or leave the option out",
             ) from None
-        query.pop("ignore-case", None)
         printer.show_all(read_older_logs(app, older_sources(), query))
 
 
-def _log_query(options: LogOptions) -> dict[str, str]:
+def _log_query(options: LogOptions) -> LogQuery:
     for name, count in (("tail", options.tail), ("last", options.last)):
         if not _COUNT.fullmatch(count):
             raise BadValue(
@@ -263,18 +262,15 @@ def _log_query(options: LogOptions) -> dict[str, str]:
     until = to_unix_time("--until", options.until)
     if since and until and float(until) < float(since):
         raise BadValue("--until is before --since", advice="for yesterday: --since 2d --until 1d")
-    optional = {
-        "until": "0" if until.startswith("-") else until,
-        "grep": options.grep.encode(errors="replace").decode(),
-        "last": options.last.removeprefix("all"),
-        "ignore-case": "1" if options.ignore_case else "",
-    }
-    return {
-        "follow": str(int(options.follow)),
-        "tail": options.tail,
-        "since": "" if since.startswith("-") else since,
-        **{name: value for name, value in optional.items() if value},
-    }
+    return LogQuery(
+        follow=options.follow,
+        since="" if since.startswith("-") else since,
+        until="0" if until.startswith("-") else until,
+        grep=options.grep.encode(errors="replace").decode(),
+        ignore_case=options.ignore_case,
+        tail=options.tail,
+        last=options.last,
+    )
 
 
 def _with_advice(error: RemoteError, targets: Mapping[str, str]) -> Exception:
@@ -306,7 +302,7 @@ class LogPrinter:
         timestamps: bool,
         show_names: bool,
         merges_streams: bool = False,
-        name_of: Callable[[Json], str] | None = None,
+        name_of: Callable[[TaskOfLog], str] | None = None,
         is_new: Callable[[TaskLogLine], bool] | None = None,
     ) -> None:
         self._name_of = name_of
@@ -331,27 +327,27 @@ class LogPrinter:
                 err = stream == STDERR and not self._merges_streams
                 self._app.out_lines([self._format_line(line, err=err) for line in lines], err=err)
             for notice in part.missing:
-                if notice.get("Failed"):
-                    failures.append(notice["Message"])
+                if notice.failed:
+                    failures.append(notice.message)
                 else:
-                    self._app.warn(notice["Message"])
+                    self._app.warn(notice.message)
         if failures:
             raise PartialFailure(
                 "some logs could not be read", why="; ".join(failures), advice="swarmlet node ls"
             )
 
-    def _add_task(self, task: Json) -> None:
+    def _add_task(self, task: TaskOfLog) -> None:
         """Name a task ``web.1@wrk-1``; add its ID if it has ended or the name is already used."""
-        if task["ID"] in self._tasks:
+        if task.id in self._tasks:
             return
-        is_plain = not task["Ended"] and task["Name"] not in self._names
+        is_plain = not task.ended and task.name not in self._names
         if is_plain:
-            self._names.add(task["Name"])
-        name = task["Name"] if is_plain else task_label(task["Name"], task["ID"])
-        if task.get("Service", "").endswith(REQUESTS):
-            name = task["Service"].removesuffix(REQUESTS)
-        name = one_line(self._name_of(task) if self._name_of else f"{name}@{task['Node']}")
-        self._tasks[task["ID"]] = name, COLOURS[len(self._tasks) % len(COLOURS)]
+            self._names.add(task.name)
+        name = task.name if is_plain else task_label(task.name, task.id)
+        if task.service.endswith(REQUESTS):
+            name = task.service.removesuffix(REQUESTS)
+        name = one_line(self._name_of(task) if self._name_of else f"{name}@{task.node}")
+        self._tasks[task.id] = name, COLOURS[len(self._tasks) % len(COLOURS)]
         if len(name) > self._width:
             self._width = len(name)
             self._heads.clear()
@@ -390,10 +386,8 @@ class LogPrinter:
 WAITING: Final = 16
 
 
-def read_older_logs(
-    app: App, sources: Sequence[LogSource], query: Mapping[str, str]
-) -> Iterator[LogPart]:
-    """Yield the logs in the form of a merged log. ``query`` has follow, tail and since."""
+def read_older_logs(app: App, sources: Sequence[LogSource], query: LogQuery) -> Iterator[LogPart]:
+    """Yield the logs in the form of a merged log. Only follow, tail and since take effect."""
     names = NameCache(app)
     seen_ids = {""}
     for lines in _read_older_batches(app, sources, query):
@@ -405,29 +399,30 @@ def read_older_logs(
         yield LogPart(
             [_describe_task(app, names, line) for line in new.values()],
             [line for line in lines if line.stream != SYSTEM_ERROR],
-            [{"Message": older_texts.missing_log_reasons(e), "Failed": True} for e in errors],
+            [LogNotice(message=older_texts.missing_log_reasons(e), failed=True) for e in errors],
         )
 
 
 def _read_older_batches(
-    app: App, sources: Sequence[LogSource], query: Mapping[str, str]
+    app: App, sources: Sequence[LogSource], query: LogQuery
 ) -> Iterator[list[TaskLogLine]]:
-    readers = [partial(stream_lines, app, source, {**EVERYTHING, **query}) for source in sources]
-    if query["follow"] == "1":
+    asked = {"follow": str(int(query.follow)), "tail": query.tail, "since": query.since}
+    readers = [partial(stream_lines, app, source, EVERYTHING | asked) for source in sources]
+    if query.follow:
         # A followed log never ends, so reading one after the other would show only the first.
         return _read_concurrently(readers)
     batches = (lines for reader in readers for lines in reader())
-    if query["tail"] == "all":
+    if query.tail == "all":
         return batches  # whole logs may be too large to be sorted in memory
     all_lines = [line for lines in batches for line in lines]
     return iter([sorted(all_lines, key=attrgetter("time"))])
 
 
-def _describe_task(app: App, names: NameCache, line: TaskLogLine) -> Json:
+def _describe_task(app: App, names: NameCache, line: TaskLogLine) -> TaskOfLog:
     task = find_object(app.client, TASKS, line.task)
     name = names.task(task) if task else line.task
     node = names.node(line.node)
-    return {"ID": line.task, "Name": name, "Node": node, "Ended": False}
+    return TaskOfLog(line.task, name, node=node)
 
 
 def _read_concurrently(

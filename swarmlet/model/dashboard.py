@@ -21,9 +21,6 @@ from swarmlet.runtime.clock import SECOND, Instant, Nanos
 # --- board --------------------------------------------------------------------------------------
 
 
-#: The query for all problems that this release knows; the number is the newest format of the log.
-ALL_PROBLEMS: Final = "problems=2&format=10"
-
 #: Length of the prefix of a digest or a task ID that is displayed.
 MARK_LENGTH: Final = 7
 

@@ -25,9 +25,11 @@ from swarmlet.client.api import (
 from swarmlet.client.objects import get_object
 from swarmlet.display.reads import ApiRead, ReadResult
 from swarmlet.errors import NotSupported, SwarmletError, Unavailable
+from swarmlet.model.api.dashboard import ALL_PROBLEMS, STREAM_BOARD
 from swarmlet.model.api.docker.services import SERVICES
 from swarmlet.model.api.docker.tasks import TASKS
-from swarmlet.model.dashboard import ALL_PROBLEMS, Board, task_label
+from swarmlet.model.api.merged_logs import READ_LOGS, LogQuery
+from swarmlet.model.dashboard import Board, task_label
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.plain_text import one_line
@@ -44,7 +46,7 @@ from swarmlet.tui.core.state import (
 
 # --- board --------------------------------------------------------------------------------------
 
-BOARD_PATH: Final = f"/swarmlet/board?{ALL_PROBLEMS}"
+BOARD_PATH: Final = STREAM_BOARD.target(ALL_PROBLEMS)
 #: Seconds without an update after which another manager is tried. Updates come every two.
 READ_TIMEOUT: Final = 8.0
 #: Seconds before each retry; the last value repeats.
@@ -229,11 +231,9 @@ async def follow_log(
     def use_merged(chunks: Iterator[bytes]) -> None:
         for part in log_lines.read_log_parts(chunks):
             if effect.kind != "task":
-                names.update((t["ID"], task_label(t["Name"], t["ID"])) for t in part.tasks)
+                names.update((t.id, task_label(t.name, t.id)) for t in part.tasks)
             lines = [_pager_line(line, lambda task, _: names.get(task, "")) for line in part.lines]
-            lines += (
-                PagerLine(one_line(f"warning: {n['Message']}"), err=True) for n in part.missing
-            )
+            lines += (PagerLine(one_line(f"warning: {n.message}"), err=True) for n in part.missing)
             trio.from_thread.run(send.send, LinesReceived(effect.number, tuple(lines)))
 
     def use(source: log_lines.LogSource, chunks: Iterator[bytes]) -> None:
@@ -243,12 +243,16 @@ async def follow_log(
 
     async def follow() -> None:
         last = LOG_SEARCHED if effect.is_filtered or effect.since else LOG_LAST
-        period = {"since": str(effect.since // SECOND)} if effect.since else {}
-        query = {effect.kind: effect.id, "follow": "1", "last": str(last), **period}
-        if effect.text:
-            query |= {"grep": effect.text, "ignore-case": "1"}
+        since = str(effect.since // SECOND) if effect.since else ""
+        selected = LogQuery(
+            follow=True,
+            since=since,
+            grep=effect.text,
+            ignore_case=bool(effect.text),
+            last=str(last),
+        ).about({effect.kind: effect.id})
         try:
-            await consume_stream(client, log_lines.LOGS_PATH, query, use_merged)
+            await consume_stream(client, READ_LOGS.target(selected), {}, use_merged)
         except SwarmletError as error:
             if not is_unknown_route(error):
                 raise
@@ -260,6 +264,7 @@ async def follow_log(
                 _log_source, client, effect, abandon_on_cancel=True
             )
             tail = "all" if effect.is_filtered or effect.since else str(LOG_TAIL)
+            period = {"since": since} if since else {}
             query = {**log_lines.EVERYTHING, "follow": "1", "tail": tail, **period}
             await consume_stream(client, source.path, query, partial(use, source))
 

@@ -1,6 +1,5 @@
 """Reads the logs of services and tasks from the API, as lines with their task and node."""
 
-import base64
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
@@ -12,10 +11,11 @@ from swarmlet.api.core.log_lines import LogDecoder
 from swarmlet.cli.app import App
 from swarmlet.client.api import quote_segment, split_lines
 from swarmlet.client.objects import get_object
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.docker.tasks import TASKS, ApiTask
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.merged_logs import LogNotice, LogUpdate, MergedLine, TaskOfLog
 from swarmlet.runtime.plain_text import shown_text
 
 
@@ -40,28 +40,24 @@ def parse_log_line(line: log_lines.LogLine) -> TaskLogLine:
     return TaskLogLine(line.stream, time, task, node, text)
 
 
-#: The route of merged logs.
-LOGS_PATH: Final = "/swarmlet/logs"
-
-
 class LogPart(NamedTuple):
     """A part of a merged log: tasks with their first lines, lines, and notices of missing ones."""
 
-    tasks: list[Json]
+    tasks: list[TaskOfLog]
     lines: list[TaskLogLine]
-    missing: list[Json]
+    missing: list[LogNotice]
 
 
 def read_log_parts(chunks: Iterable[bytes]) -> Iterator[LogPart]:
-    """Decode a response of :data:`LOGS_PATH`."""
-    for update in map(json.loads, split_lines(chunks)):
-        lines = list(map(_from_json, update.get("Lines", ())))
-        yield LogPart(update.get("Tasks", []), lines, update.get("Missing", []))
+    """Decode the response of a route of merged logs."""
+    for document in map(json.loads, split_lines(chunks)):
+        update = decode(document, LogUpdate)
+        yield LogPart(update.tasks, list(map(_in_bytes, update.lines)), update.missing)
 
 
-def _from_json(line: Json) -> TaskLogLine:
-    text = base64.b64decode(line["Data"]) if "Data" in line else line["Text"].encode()
-    return TaskLogLine(line["Stream"], line["Time"].encode(), line["Task"], "", text)
+def _in_bytes(line: MergedLine) -> TaskLogLine:
+    text = line.data or line.text.encode()
+    return TaskLogLine(line.stream, line.time.encode(), line.task, "", text)
 
 
 #: The query for both streams, with the timestamp, task and node of each line.

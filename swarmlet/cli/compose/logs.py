@@ -16,7 +16,7 @@ from swarmlet.cli.logs import (
     show_task_logs,
 )
 from swarmlet.cli.stand_in import is_standing_in
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.merged_logs import TaskOfLog
 
 
 @click.command(epilog=example("swarmlet compose logs -f --tail 100 web"))
@@ -57,8 +57,8 @@ def logs(
 def as_in_compose(project: ComposeProject, options: LogOptions) -> LogOptions:
     """Put all lines on stdout; under ``as-docker``, behind names such as ``web-1``."""
 
-    def name_of(task: Json) -> str:
-        service, _, slot = project.short_name(task["Name"]).partition(".")
+    def name_of(task: TaskOfLog) -> str:
+        service, _, slot = project.short_name(task.name).partition(".")
         is_replica = slot.isdecimal() and slot != "0"
         return f"{service}-{slot if is_replica else 1} "
 

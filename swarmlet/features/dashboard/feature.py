@@ -26,7 +26,7 @@ from swarmlet.api.handler import (
     require_cluster,
     stale_reason,
 )
-from swarmlet.api.routing import routes, typed_reply, typed_route
+from swarmlet.api.routing import routes, typed_route
 from swarmlet.control.problems.risks import find_risks
 from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.features.base import Feature
@@ -39,7 +39,7 @@ from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.manager.event_log import EventPage
 from swarmlet.model.api import usage
-from swarmlet.model.api.dashboard import STREAM_BOARD
+from swarmlet.model.api.dashboard import STREAM_BOARD, BoardQuery
 from swarmlet.model.cluster_name import name_on_board
 from swarmlet.model.dashboard import (
     LIVE_STEP,
@@ -112,27 +112,23 @@ class RouteFactCollector:
 # --- routes ---------------------------------------------------------------------------------------
 
 
-async def stream_board(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/board``: stream the rows of the dashboard. Managers only.
-
-    ``problems=1`` adds the problems that swarmlet 0.3 knows, ``problems=2`` those of 0.4, and with
-    ``format=N`` those of the release that reads this format. With ``eager=1``, a line with all rows
-    comes first, without waiting for usage and routes' figures.
-    """
+async def stream_board(call: ApiCall, query: BoardQuery) -> ApiResponse:
+    """``GET /swarmlet/board``: stream the rows of the dashboard. Managers only."""
     await fresh_view(call)
     headers = [(b"Content-Type", b"application/json")]
-    return ApiResponse(headers=headers, stream=_BoardStream(call).run)
+    return ApiResponse(headers=headers, stream=_BoardStream(call, query).run)
 
 
-def _format_of_client(call: ApiCall) -> int:
-    if (named := call.query.get("format", "")).isdecimal():
-        return int(named)
-    return formats.V0_4 if call.query["problems"] == "2" else formats.V0_3
+def _format_of_client(query: BoardQuery) -> int:
+    if query.format.isdecimal():
+        return int(query.format)
+    return formats.V0_4 if query.problems == "2" else formats.V0_3
 
 
 class _BoardStream:
-    def __init__(self, call: ApiCall) -> None:
+    def __init__(self, call: ApiCall, query: BoardQuery) -> None:
         self._call = call
+        self._query = query
         self._backend = call.backend
         self._stale_reason = next(iter(call.stale_reasons), None)
         self._tables = BoardTables()
@@ -148,7 +144,7 @@ class _BoardStream:
             nursery.start_soon(self._call.exchange.watch_client)
             if self._problems:
                 nursery.start_soon(self._problems.refresh_forever)
-            if self._call.flag("eager"):
+            if self._query.eager:
                 await self._send_line(ChangeSet(), None, full=True)
             with (
                 self._backend.changes() as next_change,
@@ -183,7 +179,7 @@ class _BoardStream:
     ) -> None:
         problems = await self._problems.current() if self._problems else None
         if problems:
-            level = _format_of_client(self._call)
+            level = _format_of_client(self._query)
             known = (problem for problem in problems.found if is_known_in(level, problem.kind))
             problems = replace(problems, found=tuple(known))
         is_new = full or problems != self._sent_problems
@@ -305,7 +301,7 @@ class ProblemWatch:
 
 
 ROUTES: Final = routes(
-    typed_reply(STREAM_BOARD, stream_board),
+    typed_route(STREAM_BOARD, stream_board),
     typed_route(usage.PEAKS, usage_routes.get_peaks),
     typed_route(usage.DISKS, usage_routes.get_disks),
     typed_route(usage.DISK_OWNERS, usage_routes.get_disk_owners),

@@ -13,7 +13,8 @@ from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.web.local_api import LocalApi
 from swarmlet.model.access.roles import ClientRole
-from swarmlet.model.dashboard import ALL_PROBLEMS, Board
+from swarmlet.model.api.dashboard import ALL_PROBLEMS, STREAM_BOARD
+from swarmlet.model.dashboard import Board
 from swarmlet.runtime.wakeup import Wakeup
 
 log: Final = structlog.get_logger(__name__)
@@ -69,7 +70,8 @@ class BoardFeed:
         with self.scope:
             while True:
                 try:
-                    await self._api.follow(f"/swarmlet/board?{ALL_PROBLEMS}&eager=1", self._apply)
+                    query = msgspec.structs.replace(ALL_PROBLEMS, eager=True)
+                    await self._api.follow(STREAM_BOARD.target(query), self._apply)
                 except SwarmletError as error:
                     self._error = error.message
                 except Exception:  # raised, it would end the daemon

@@ -8,7 +8,8 @@ import msgspec
 from swarmlet.api.http.exchange import Exchange
 from swarmlet.features.web.core.guards import RESPONSE_HEADERS
 from swarmlet.features.web.core.places import PagePlace, log_span
-from swarmlet.features.web.local_api import LocalApi, api_path
+from swarmlet.features.web.local_api import LocalApi
+from swarmlet.model.api.merged_logs import READ_LOGS, LogQuery, LogUpdate
 from swarmlet.model.dashboard import task_label
 from swarmlet.runtime.plain_text import shown_text
 
@@ -47,41 +48,43 @@ class PageLine(NamedTuple):
         return self._replace(text=text)
 
 
-def log_query(place: PagePlace, now: int) -> dict[str, str]:
+def log_query(place: PagePlace, now: int) -> LogQuery:
     """The parameters that select the lines of a view of logs."""
     since, until = log_span(place, now)
     subject = {place.section.removesuffix("s"): place.name}
     subject = {"task": place.option("task")} if place.option("task") else subject
-    return subject | {"grep": place.option("q"), "ignore_case": "1", "since": since, "until": until}
+    return LogQuery(grep=place.option("q"), ignore_case=True, since=since, until=until).about(
+        subject
+    )
 
 
 async def read_log(
-    api: LocalApi, receive: Callable[[list[PageLine], list[str]], Awaitable[None]], **query: str
+    api: LocalApi, receive: Callable[[list[PageLine], list[str]], Awaitable[None]], query: LogQuery
 ) -> None:
     """Pass each part of a log to a callback: its lines, and the notes about missing ones."""
     tasks = dict[str, PageLine]()  # each task's last line, without its text
 
     async def decode(part: bytes) -> None:
-        update = msgspec.json.decode(part)
-        for task in update.get("Tasks", ()):
-            tasks[task["ID"]] = PageLine("", task["ID"], task["Name"], task["Node"])
+        update = msgspec.json.decode(part, type=LogUpdate)
+        for task in update.tasks:
+            tasks[task.id] = PageLine("", task.id, task.name, task.node)
         lines = []
-        for entry in update.get("Lines", ()):
-            last = tasks.get(entry["Task"]) or PageLine("", entry["Task"], "", "")
+        for entry in update.lines:
+            last = tasks.get(entry.task) or PageLine("", entry.task, "", "")
             tasks[last.task] = last._replace(
-                time=entry["Time"],
-                is_stderr=entry["Stream"] == 2,
-                place=last.place + 1 if last.time == entry["Time"] else 0,
+                time=entry.time,
+                is_stderr=entry.stream == 2,
+                place=last.place + 1 if last.time == entry.time else 0,
             )
-            lines.append(tasks[last.task]._replace(text=shown_text(entry["Text"])))
+            lines.append(tasks[last.task]._replace(text=shown_text(entry.text)))
         while len(tasks) > _LOG_TASKS:
             del tasks[next(iter(tasks))]
-        await receive(lines, [entry["Message"] for entry in update.get("Missing", ())])
+        await receive(lines, [entry.message for entry in update.missing])
 
-    await api.follow(api_path("/swarmlet/logs", **query), decode)
+    await api.follow(READ_LOGS.target(query), decode)
 
 
-async def send_log_file(api: LocalApi, exchange: Exchange, query: dict[str, str]) -> None:
+async def send_log_file(api: LocalApi, exchange: Exchange, query: LogQuery) -> None:
     """Answer with all selected lines, uncut. The response begins only once the API has agreed."""
 
     async def write(lines: list[PageLine], notes: list[str]) -> None:
@@ -91,6 +94,6 @@ async def send_log_file(api: LocalApi, exchange: Exchange, query: dict[str, str]
         rows += [f"swarmlet: {note}\n" for note in notes]
         await exchange.send_promptly("".join(rows).encode())
 
-    await read_log(api, write, **query)
+    await read_log(api, write, query)
     await write([], [])
     await exchange.end()

@@ -3,25 +3,24 @@
 A view is rendered after the previous one was sent. So a slow tab gets fewer, and nothing piles up.
 """
 
-import json
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Final, NamedTuple
+from typing import Final
 
-import msgspec
 import trio
+from msgspec.structs import replace
 
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.errors import SwarmletError
-from swarmlet.features.web.core.places import PagePlace, parse_place
+from swarmlet.features.web.core.places import parse_place
+from swarmlet.features.web.core.view_reads import ViewRead, reads_by_view
 from swarmlet.features.web.feeds import BoardFeed
-from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
+from swarmlet.features.web.local_api import ApiRefusal, LocalApi
 from swarmlet.features.web.logs import PageLine, log_query, read_log
 from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.features.web.websocket import JsonSocket
-from swarmlet.model.api import jobs, notifications
-from swarmlet.model.api.usage import DISKS, NodeQuery
-from swarmlet.model.api.work import LIST_WORK
+from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.merged_logs import LogQuery
 from swarmlet.model.json_types import Json
 from swarmlet.model.service_health import HealthReport, SlotProblemCause
 from swarmlet.runtime.clock import SECOND
@@ -38,38 +37,6 @@ _FIRST_DATA_TIMEOUT: Final = 0.3
 LOG_LINES: Final = 500
 _LOG_BATCH: Final = 250
 
-#: Entries of the audit log on the page.
-AUDIT_ENTRIES: Final = 100
-
-
-class _Source(NamedTuple):
-    """An API request of a view. It is repeated after ``seconds``, and maybe when rows change."""
-
-    target: str
-    seconds: float = 2.0
-    follows_rows: bool = True
-    has_lines: bool = False
-
-
-def _source(place: PagePlace) -> _Source | None:
-    """The request for what a view shows beyond the board."""
-    filters = {"result": [place.option("result")]} if place.option("result") else {}
-    audit = api_path("/swarmlet/audit", last=str(AUDIT_ENTRIES), filters=json.dumps(filters))
-    return {
-        "service": _Source(api_path("/services/{}", place.name, health="why")),
-        "history": _Source(api_path("/swarmlet/services/{}/history", place.name)),
-        "stack": _Source(api_path("/swarmlet/stacks/{}/deployments", place.name), 0.8),
-        "jobs": _Source(jobs.LIST.path),
-        "job": _Source(jobs.SHOW.target(id=place.name), 0.8),
-        "work": _Source(LIST_WORK.path, 1.0, follows_rows=False),
-        "notifications": _Source(notifications.SHOW.path, follows_rows=False),
-        "node": _Source(DISKS.target(NodeQuery(place.name)), 30.0, follows_rows=False),
-        # These call all nodes.
-        "nodes": _Source(DISKS.path, 30.0, follows_rows=False),
-        "volumes": _Source("/swarmlet/volumes", 5.0, follows_rows=False),
-        "audit": _Source(audit, 3.0, follows_rows=False, has_lines=True),
-    }.get(place.view)
-
 
 class _Visit:
     """The state of a tab while it shows one address, with the latest API result for that view."""
@@ -77,7 +44,7 @@ class _Visit:
     def __init__(self, address: str) -> None:
         self.address = address
         self.place = parse_place(address)
-        self.data: Json = None
+        self.data: object = None
         self.error = ""
         self.last_lines: list[PageLine] = []
         self.loaded = trio.Event()
@@ -128,7 +95,7 @@ class BrowserTab:
     async def _serve_visit(self, visit: _Visit, changed: Wakeup) -> None:
         with visit.scope:
             async with trio.open_nursery() as nursery:
-                if source := _source(visit.place):
+                if source := reads_by_view(visit.place).get(visit.place.view):
                     nursery.start_soon(self._poll, visit, source, changed)
                     with trio.move_on_after(_FIRST_DATA_TIMEOUT):
                         await visit.loaded.wait()
@@ -160,14 +127,13 @@ class BrowserTab:
         )
         return html
 
-    async def _poll(self, visit: _Visit, source: _Source, changed: Wakeup) -> None:
+    async def _poll(self, visit: _Visit, source: ViewRead, changed: Wakeup) -> None:
         while True:
             revision, started_at = self._feed.revision, trio.current_time()
             before = visit.data, visit.error
             try:
-                body = await self._api.read("GET", source.target)
-                lines = list(map(msgspec.json.decode, body.splitlines()))
-                visit.data, visit.error = lines if source.has_lines else lines[0], ""
+                body = await self._api.read("GET", source.request.path)
+                visit.data, visit.error = source.decode(body), ""
             except SwarmletError as error:
                 visit.error = error.message
                 if isinstance(error, ApiRefusal) and error.status == HTTPStatus.NOT_FOUND:
@@ -177,7 +143,7 @@ class BrowserTab:
                 changed.set()
             # A request that is slow for the manager is repeated less often.
             await trio.sleep(min(4 * (trio.current_time() - started_at), 10.0) + PACE)
-            while trio.current_time() < started_at + source.seconds and not (  # noqa: ASYNC110
+            while trio.current_time() < started_at + source.request.every and not (  # noqa: ASYNC110
                 source.follows_rows and revision != self._feed.revision
             ):
                 await trio.sleep(PACE)
@@ -188,20 +154,21 @@ class BrowserTab:
         async def forward(lines: list[PageLine], notes: list[str]) -> None:
             for start in range(0, len(lines), _LOG_BATCH):
                 batch = lines[start : start + _LOG_BATCH]
-                await self._send(visit, lines=[line.shortened(query["grep"]) for line in batch])
+                await self._send(visit, lines=[line.shortened(query.grep) for line in batch])
                 await trio.sleep(PACE / 4)  # a task that floods its log gets 5,000 lines a second
             if notes:
                 await self._send(visit, notes=notes)
 
         query = log_query(visit.place, self._feed.cluster.at)
-        follow = "" if query["until"] else "1"
+        query = replace(query, last=str(LOG_LINES), follow=not query.until)
         while True:
             started_at = self._feed.cluster.at // SECOND
             try:
-                await read_log(self._api, forward, **query, last=str(LOG_LINES), follow=follow)
-                if not follow:
+                await read_log(self._api, forward, query)
+                if not query.follow:
                     return
-                query["since"] = str(started_at)  # the browser skips the lines that it has
+                # The browser skips the lines that it has.
+                query = replace(query, since=str(started_at))
             except SwarmletError as error:
                 await self._send(visit, notes=[error.message])
             await trio.sleep(5 * HEARTBEAT)
@@ -215,12 +182,12 @@ class BrowserTab:
 
         await visit.loaded.wait()
         while True:
-            health = msgspec.convert((visit.data or {}).get("Health", {}), HealthReport)
+            health = visit.data.health if isinstance(visit.data, ApiService) else HealthReport()
             lines.clear()
             failed = (r.task_id for r in health.reasons if r.cause != SlotProblemCause.ENDED)
             if task := failing_task(failed):
                 with suppress(SwarmletError):
-                    await read_log(self._api, collect, task=task, last=str(LAST_LINES))
+                    await read_log(self._api, collect, LogQuery(task=task, last=str(LAST_LINES)))
             if lines != visit.last_lines:
                 visit.last_lines = lines.copy()
                 changed.set()

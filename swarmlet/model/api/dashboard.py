@@ -16,6 +16,9 @@ class BoardQuery(ApiQuery, frozen=True, kw_only=True):
     eager: bool = False
 
 
+#: The query for all problems that this release knows; the number is the newest format of the log.
+ALL_PROBLEMS: Final = BoardQuery(problems="2", format="10")
+
 STREAM_BOARD: Final = TypedRoute(
     "GET", "/swarmlet/board", Permission.VIEW, BoardQuery, Lines[Board], "0.1"
 )

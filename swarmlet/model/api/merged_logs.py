@@ -1,5 +1,6 @@
 """The routes that merge the logs of tasks from all nodes, and the requests of HTTP routes."""
 
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -26,6 +27,10 @@ class LineQuery(ApiQuery, frozen=True, kw_only=True):
 class LogQuery(LineQuery, frozen=True, kw_only=True):
     stack: str = ""
     task: str = ""
+
+    def about(self, names: Mapping[str, str]) -> "LogQuery":
+        """This query for the names that are given by kind: ``service``, ``stack`` or ``task``."""
+        return msgspec.structs.replace(self, **names)
 
 
 class TaskOfLog(ApiBody, frozen=True):

@@ -14,6 +14,7 @@ from swarmlet.cli.common.log_lines import LogPart, TaskLogLine
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.logs import LogPrinter
+from swarmlet.model.api.merged_logs import TaskOfLog
 from swarmlet.model.json_types import Json
 from swarmlet.runtime import console
 from swarmlet.runtime.console import sanitize_line
@@ -175,7 +176,7 @@ def test_a_log_line_is_shown_without_escape_sequences_and_overwritten_text(line,
 
 def test_a_terminal_gets_names_colours_and_the_end_of_a_progress_bar(monkeypatch):
     app = mock.Mock(colorize=lambda text, *_, **__: text)
-    task = {"ID": "t", "Name": "web.1", "Node": "n", "Ended": False}
+    task = TaskOfLog("t", "web.1", node="n")
     text = b"\x1b=10%\r\x1b[32mdone\n"
     for is_terminal, shown in ((True, b"\x1b[32mdone"), (False, text)):
         monkeypatch.setattr(console, "is_terminal", mock.Mock(return_value=is_terminal))

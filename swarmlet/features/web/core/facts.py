@@ -183,9 +183,9 @@ def volume_protection(cluster: ClusterModel, volume: Mapping[str, Any]) -> Span:
     return volumes.volume_protection(cluster, msgspec.convert(volume, volumes.ListedVolume))
 
 
-def disk_spaces(report: Mapping[str, Any] | None) -> dict[str, list[DiskSpace]]:
+def disk_spaces(report: DiskReport | None) -> dict[str, list[DiskSpace]]:
     """The disks in an answer of ``/swarmlet/disks`` by node ID, the one with least room first."""
-    nodes_disks = msgspec.convert(report or {}, DiskReport).nodes
+    nodes_disks = report.nodes if report else ()
     return {
         node.id: sorted((disk.space for disk in node.disks), key=lambda space: space.free)
         for node in nodes_disks

@@ -16,14 +16,8 @@ from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.control.health import evaluate_health
 from swarmlet.features.dashboard import feature as board
 from swarmlet.features.problems.node import ProblemFinder
-from swarmlet.model.dashboard import (
-    ALL_PROBLEMS,
-    Board,
-    BoardEvent,
-    BoardRows,
-    ResourceUsage,
-    UsageSample,
-)
+from swarmlet.model.api.dashboard import ALL_PROBLEMS
+from swarmlet.model.dashboard import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
 from swarmlet.model.objects import NodeState, Service, Task, TaskState, TaskStatus
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.specs import (
@@ -383,7 +377,12 @@ def test_the_row_of_a_sidecar_names_its_main_service(backend):
 
 @pytest.mark.parametrize(
     ("query", "count"),
-    [("problems=1", 1), ("problems=2", 2), ("problems=2&format=x", 2), (ALL_PROBLEMS, 3)],
+    [
+        ("problems=1", 1),
+        ("problems=2", 2),
+        ("problems=2&format=x", 2),
+        (f"problems=2&format={ALL_PROBLEMS.format}", 3),
+    ],
 )
 async def test_an_older_dashboard_gets_no_problem_kind_that_it_cannot_decode(
     backend, api, query, count
@@ -402,4 +401,4 @@ async def test_an_older_dashboard_gets_no_problem_kind_that_it_cannot_decode(
 
 
 def test_the_dashboard_asks_for_the_problems_of_the_newest_format():
-    assert ALL_PROBLEMS.endswith(f"&format={formats.NEWEST}")
+    assert ALL_PROBLEMS.format == str(formats.NEWEST)

@@ -16,6 +16,7 @@ from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.features.web import server
 from swarmlet.features.web.core.facts import by_urgency
 from swarmlet.features.web.core.places import parse_place
+from swarmlet.features.web.core.view_reads import reads_by_view
 from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.model.access.roles import LOCAL_ADMIN
 from swarmlet.model.dashboard import RouteRow, ServiceRow
@@ -332,9 +333,12 @@ async def test_the_page_and_its_dialogs_name_the_cluster(browser, api, ids):
     ],
 )
 async def test_a_page_shows_deadlines_and_free_space(address, read, expected):
-    cluster, data = apply_board(ClusterModel(), trouble.board()), trouble.ANSWERS.get(read)
+    cluster, data = apply_board(ClusterModel(), trouble.board()), None
+    place = parse_place(address)
+    if read:
+        data = reads_by_view(place)[place.view].decode(msgspec.json.encode(trouble.ANSWERS[read]))
     html = await PageRenderer().render_view(
-        parse_place(address), cluster, DEPLOYER, data=data, error="", is_stale=False
+        place, cluster, DEPLOYER, data=data, error="", is_stale=False
     )
     assert expected in html
     assert "2026-03-14 " not in html  # also no beginning of a time in UTC
