@@ -53,9 +53,8 @@ def log_query(place: PagePlace, now: int) -> LogQuery:
     since, until = log_span(place, now)
     subject = {place.section.removesuffix("s"): place.name}
     subject = {"task": place.option("task")} if place.option("task") else subject
-    return LogQuery(grep=place.option("q"), ignore_case=True, since=since, until=until).about(
-        subject
-    )
+    query = LogQuery(grep=place.option("q"), ignore_case=True, since=since, until=until)
+    return query.about(subject)
 
 
 async def read_log(

@@ -30,7 +30,12 @@ class LogQuery(LineQuery, frozen=True, kw_only=True):
 
     def about(self, names: Mapping[str, str]) -> "LogQuery":
         """This query for the names that are given by kind: ``service``, ``stack`` or ``task``."""
-        return msgspec.structs.replace(self, **names)
+        return msgspec.structs.replace(
+            self,
+            service=names.get("service", ""),
+            stack=names.get("stack", ""),
+            task=names.get("task", ""),
+        )
 
 
 class TaskOfLog(ApiBody, frozen=True):
