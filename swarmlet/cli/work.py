@@ -106,7 +106,10 @@ def _with_author(work: Work) -> str:
 
 
 def _age_of_end(work: Work) -> str:
-    """Last week's outcome must not pass for that of a command which has never handed over."""
+    """How long ago work has ended, in parentheses; "" if it has not.
+
+    Last week's outcome must not pass for that of a command which has never handed over its plan.
+    """
     return f" ({_age(work.ended_at)})" if work.ended_at else ""
 
 

@@ -1,4 +1,4 @@
-"""A local socket for Docker's client, which leads to a manager by whatever way a context has."""
+"""A local socket for Docker's client, which is relayed to the manager of a context."""
 
 import json
 import socket
@@ -23,7 +23,7 @@ class _ErrorBody(msgspec.Struct):
 
 
 def serve(listener: socket.socket, client: Client, refusals: list[str]) -> None:
-    """Relay each connection as a script's, until the listener is closed.
+    """Relay each connection of a script to the daemon, until the listener is closed.
 
     ``refusals`` gets the message for each step on data that the daemon has refused.
     """
@@ -75,9 +75,10 @@ def _relay(local: DuplexStream, remote: DuplexStream, refusals: list[str]) -> No
 
 
 class RefusalReader:
-    """Finds refused steps on data in the daemon's answers, which the network may split anywhere.
+    """Finds the daemon's refusals of requests that would miss their data.
 
-    Docker's client waits for each answer before it asks again, so an answer begins with a read.
+    It reads the answers as a stream of bytes, which the network may split anywhere. Docker's client
+    waits for each answer before it asks again, so an answer begins with a read.
     """
 
     def __init__(self) -> None:

@@ -371,7 +371,10 @@ class MembershipOperations:
 
 
 def _as_before(request: RestoreRequest, survivor: Membership) -> RestoreRequest:
-    """Fill in the addresses that a survivor had. The defaults may be public, or a Swarm's port."""
+    """Complete a request with the addresses that this machine had in the lost cluster.
+
+    The defaults might be a public address, or a port that a Swarm uses.
+    """
     former = survivor.file
     is_default = request.listen_addr in ("", ANYWHERE)
     return replace(

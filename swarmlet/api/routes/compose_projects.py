@@ -40,7 +40,7 @@ _LIST_VOLUMES: Final = "/volumes?" + urlencode(
 
 
 class _Claim(NamedTuple):
-    """What a service is about to write to and to publish, and has not so far."""
+    """The mounts that a service newly writes to, and the ports that it newly publishes."""
 
     spec: ServiceSpec
     mounts: Sequence[Mount]

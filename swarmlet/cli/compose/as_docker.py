@@ -82,7 +82,7 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
 
 
 def _changed_data_folders(cluster: str) -> set[tuple[str, str]]:
-    """Advice and fingerprint for this project's data folders with files that are only here."""
+    """The data folders whose local files have changed, each as its advice and fingerprint."""
     stored = dict(data_marks.stored_above("."))
     for file, mark in data_marks.stored_below(".", depth=_PROJECT_DEPTH):
         # A backup of a whole project has marks too, and its files are meant to stay here.

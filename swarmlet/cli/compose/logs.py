@@ -55,7 +55,7 @@ def logs(
 
 
 def as_in_compose(project: ComposeProject, options: LogOptions) -> LogOptions:
-    """Put all lines on stdout; under ``as-docker``, behind names such as ``web-1``."""
+    """Log options that put all lines on stdout, prefixed like ``web-1`` under ``as-docker``."""
 
     def name_of(task: TaskOfLog) -> str:
         service, _, slot = project.short_name(task.name).partition(".")

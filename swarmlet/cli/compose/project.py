@@ -131,7 +131,7 @@ class ComposeProject:
 
     @property
     def existing(self) -> dict[str, EditableService]:
-        """The same by their full names, as a deployment takes them."""
+        """The deployed services by their full names, as a deployment takes them."""
         return {service.details.spec.name: service for service in self.deployed.values()}
 
     @property
@@ -189,7 +189,10 @@ class ComposeProject:
 
 
 def project_name(app: App) -> str:
-    """Only the name, so that a mistake among the project's services stops no rollback."""
+    """Find the project's name without reading its services.
+
+    A mistake among the services must not stop a rollback.
+    """
     try:
         return find(click.get_current_context()).name
     except StackError:
@@ -228,7 +231,7 @@ def find(context: click.Context, name: str = "", locate: Locator = str) -> Found
 
 
 def read_outline(found: FoundProject) -> Outline:
-    """Raises StackError if a file cannot be read."""
+    """Read the outline of a project's services. Raises StackError if a file cannot be read."""
     if not found.files:
         return {}
     return outline_of(load_tree(found.files, found.folder, found.variables), found.name)

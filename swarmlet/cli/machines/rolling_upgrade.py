@@ -328,7 +328,10 @@ class RollingUpgrade:
         return self._call("GET", path, None)
 
     def _call(self, method: str, path: str, body: Json) -> Json:
-        """Use a manager's own ssh session, since the context's manager is restarted too."""
+        """Send an API request, through the ssh session to a manager if there is one.
+
+        The context's connection is avoided, since its manager is restarted too.
+        """
         managers = [machine for machine in self._machines.values() if machine.node.is_manager]
         if managers:
             return managers[0].call_api(method, path, body)

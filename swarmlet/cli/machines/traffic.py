@@ -81,7 +81,10 @@ class TrafficCheck:
         return not self._gaps
 
     def _try_on(self, machines: Iterable[Machine], step: Callable[[Machine], object]) -> None:
-        """Run a step on machines. Its errors say nothing about the traffic, so they are gaps."""
+        """Run a step on machines, and record its errors as things that were not checked.
+
+        They say nothing about the traffic.
+        """
         self._gaps += [error.message for _, error in try_each(list(machines), step)]
 
     def _start_tasks(self) -> dict[str, int]:

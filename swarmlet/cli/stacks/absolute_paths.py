@@ -54,7 +54,7 @@ def local_names(
 
 
 def missing_on_nodes(app: App, paths: Collection[str]) -> list[str]:
-    """Those of the paths of which every node says that it lacks them."""
+    """The paths that no node has, according to all nodes; none if that cannot be asked."""
     if not paths:
         return []
     try:
@@ -64,7 +64,7 @@ def missing_on_nodes(app: App, paths: Collection[str]) -> list[str]:
 
 
 def _marked_names(marks: DataMarks, path: str, stack: str) -> Iterator[str]:
-    """The path's name in the folder from which the stack was deployed before."""
+    """Yield the names that the stack's earlier deployments from this machine imply for a path."""
     real = os.path.realpath(path)
     for mark in marks.around(path):
         tail = mark.name.removeprefix(".")

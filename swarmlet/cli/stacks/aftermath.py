@@ -45,7 +45,10 @@ def print_failed_log(app: App, service: str, began_at: str | None) -> None:
 
 
 class Aftermath:
-    """``written`` are the deployment's specs, to say which guards a rollback takes away."""
+    """Explains the state in which a failed deployment has left its stack.
+
+    ``written`` are the deployment's specs, to say which guards a rollback takes away.
+    """
 
     def __init__(self, app: App, stack: str, written: Mapping[str, ServiceSpec]) -> None:
         self._app = app

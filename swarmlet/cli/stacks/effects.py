@@ -100,7 +100,7 @@ def _values_by_name(variables: Sequence[str] | None) -> dict[str, str]:
 
 
 def _summarize(changes: Sequence[FieldDiff]) -> str:
-    """Such as ``changed: replicas 5 → 2, Env.MODE; removed: Env.DEBUG``."""
+    """Sum up differences in a line: ``changed: replicas 5 → 2, Env.MODE; removed: Env.DEBUG``."""
     groups: dict[str, list[FieldDiff]] = {"changed": [], "added": [], "removed": []}
     for change in changes:
         if change.before is None and change.path != FORCED:

@@ -41,7 +41,10 @@ class Handover:
         self._held: set[str] = set()
 
     def run(self) -> Outcome:
-        """Raises SwarmletError, or PlanTooLarge before any service has changed."""
+        """Hand the deployment over to the leader, and follow it to its end.
+
+        Raises SwarmletError, or PlanTooLarge before any service has changed.
+        """
         app, turn, options = self._app, self._turn, self._options
         turn.check_again = options.check_again
         first = self._hand_over()

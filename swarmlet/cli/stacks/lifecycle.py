@@ -35,10 +35,11 @@ _FOLLOW: Final = "swarmlet service ls"
 def _by_stack(
     app: App, services: Sequence[ApiService], kind: PlanKind
 ) -> Iterator[tuple[Turn | None, list[ApiService]]]:
-    """Group services by the plan that handles them; with None, those that the command does itself.
+    """Yield each stack's turn with its services, and None with those that need no plan.
 
-    These are in no stack, or have managers of an older release. And one service alone is stopped
-    or started by one write, which must work at once, whoever deploys.
+    The command handles these itself: they are in no stack, or have managers of an older release.
+    And one service alone is stopped or started by one write, which must work at once, whoever
+    deploys.
     """
     names = {service.spec.name: service for service in services}
     stacks: dict[str, list[ApiService]] = {}
@@ -86,7 +87,10 @@ def stop_services(
 
 
 def _await_stop(app: App, services: Sequence[ApiService], timeout: float | None) -> None:
-    """A deployment that has waited for a job starts it anew. That run is not waited for."""
+    """Wait until services have stopped, and warn of those that were started again meanwhile.
+
+    A deployment that has waited for a job starts it anew. That run is not waited for.
+    """
     statuses = wait.wait_for_convergence(
         app,
         [service.id for service in services],
@@ -190,9 +194,10 @@ def _to_replace(app: App, services: Sequence[ApiService]) -> list[ApiService]:
 
 
 def require_decided(status: ServiceProgress, *, retry: str = "") -> None:
-    """Refuse a restart that would give all tasks a version which has failed, or is on test.
+    """Refuse to restart a service with a paused update or a release in progress.
 
-    ``retry`` is the caller's own command for going on with a paused update.
+    All tasks would get a version that has failed, or is being tested. ``retry`` is the caller's own
+    command for going on with a paused update.
     """
     name = status.name
     if status.step:

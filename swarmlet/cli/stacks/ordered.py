@@ -47,7 +47,10 @@ def stored_needs(services: Sequence[ApiService]) -> Needs:
 
 
 def ending_steps(stages: Sequence[Sequence[str]], action: StepAction) -> list[StepRequest]:
-    """Each stage ends after the one before it, which can so save its work there."""
+    """The steps that stop or remove services, one stage after the other.
+
+    A service can so save its work to those of later stages.
+    """
     return [
         StepRequest(service=name, action=action, after=tuple(map(Dependency, earlier)))
         for earlier, stage in pairwise([(), *stages])
@@ -56,7 +59,10 @@ def ending_steps(stages: Sequence[Sequence[str]], action: StepAction) -> list[St
 
 
 def starting_steps(needs: Needs) -> list[StepRequest]:
-    """A migration that failed last week must not keep down what has served since."""
+    """The steps that start services in order, with every dependency made optional.
+
+    A migration that failed last week must not keep down what has served since.
+    """
     return [
         StepRequest(service=name, after=tuple(replace(need, required=False) for need in own))
         for name, own in needs.items()
@@ -66,7 +72,10 @@ def starting_steps(needs: Needs) -> list[StepRequest]:
 def restarting_steps(
     stopped: Sequence[ApiService], running: Sequence[ApiService]
 ) -> list[StepRequest]:
-    """One follows the other, or a new task might crash because its database is restarting too."""
+    """The steps that start the stopped services, and restart the running ones one by one.
+
+    Otherwise a new task might crash because its database is restarting too.
+    """
     needs = stored_needs([*stopped, *running])
     to_replace = {service.spec.name for service in running}
     steps: list[StepRequest] = []
@@ -81,9 +90,10 @@ def restarting_steps(
 
 
 def ends_all(app: App, turn: Turn, names: Container[str]) -> bool:
-    """Whether others change the stack, and nothing of it would run after these services end.
+    """Whether this ends all running services of a stack that somebody else is changing.
 
-    Such a stop does not wait. One of a part does, or it would leave half a deployment.
+    Such a stop does not wait for its turn. A stop of some services does, or it would leave half a
+    deployment.
     """
     if not turn.ahead or turn.follows_removal:
         return False

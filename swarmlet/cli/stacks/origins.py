@@ -42,7 +42,10 @@ def announce(app: App, stack: str, checkout: Checkout) -> None:
 
 
 def warn_of_unread_dotenv(app: App, stack: str, checkout: Checkout, turns: StackTurns) -> None:
-    """Else somebody edits the file, deploys, and believes that the new value is in use."""
+    """Warn if the local ``.env`` differs from the cluster's, which is read in its place.
+
+    Otherwise somebody edits the file, deploys, and believes that the new value is in use.
+    """
     local = map(Path, checkout.replaced_env_files)
     with suppress(OSError):
         if turns.dotenv is not None and any(
@@ -53,7 +56,7 @@ def warn_of_unread_dotenv(app: App, stack: str, checkout: Checkout, turns: Stack
 
 
 class _Omission(NamedTuple):
-    """What a command has or lacks, unlike the last deployment of a service."""
+    """A file or variable in which this command differs from a service's last deployment."""
 
     service: str
     subject: str
@@ -181,7 +184,10 @@ def _variable_names(spec: ServiceSpec) -> set[str]:
 
 
 def _gets_other_spec(service: DesiredService) -> bool:
-    """A forced restart, or a job that only runs again, does not count."""
+    """Whether a deployment creates a service or changes its spec.
+
+    A forced restart, or a job that only runs again, does not count.
+    """
     if service.existing is None:
         return True
     before = service.existing.spec_json

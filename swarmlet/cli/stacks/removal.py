@@ -28,7 +28,7 @@ from swarmlet.model.stack_plans import (
 
 
 class Removal(NamedTuple):
-    """The services that go, each stage after the one before it, and what goes after them."""
+    """The services to remove, stage by stage, and what to clean up after them."""
 
     stages: Sequence[Sequence[ApiService]]
     cleanup: Cleanup
@@ -39,7 +39,11 @@ class Removal(NamedTuple):
 def remove(
     app: App, stack: str, asked: Removal, waiting: Waiting, look_again: Callable[[], Removal]
 ) -> None:
-    """``look_again`` says what goes after others have had their turn. Raises SwarmletError."""
+    """Remove services of a stack and what they leave behind.
+
+    If the command had to wait for its turn, ``look_again`` says what to remove by then. Raises
+    SwarmletError.
+    """
     turn = Turn.ask_for(app, stack, PlanKind.REMOVAL)
     if turn is None:
         older_removal.remove(app, stack, asked.stages, asked.cleanup, waiting)

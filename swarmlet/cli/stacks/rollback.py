@@ -132,7 +132,10 @@ def _may_change_routes(step: ServiceStep) -> bool:
 
 
 def _warn_of_other_meaning(app: App, stack: str, plan: RollbackPlan) -> None:
-    """The label that remembers ``--as-compose`` is rolled back with its services."""
+    """Warn if a rollback switches ``--as-compose`` on or off for later deployments.
+
+    The label that remembers the option is rolled back with its services.
+    """
     steps = (step for step in plan.steps if step.action == Action.UPDATE)
     for difference in (field for step in steps for field in step.differences):
         if difference.path == f"Labels.{AS_COMPOSE_LABEL}":

@@ -126,7 +126,7 @@ def _awaited_jobs(change: StackChange, name: str) -> list[str]:
 
 
 def _is_changed(service: DesiredService) -> bool:
-    """Whether a service does other work than before, and does not only run again."""
+    """Whether a service is new or its tasks change, apart from a forced or repeated run."""
     if service.existing is None or service.is_unbuilt:
         return True
     changed = service._replace(is_forced=False, reruns=False).changed

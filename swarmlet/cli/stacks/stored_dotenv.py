@@ -12,7 +12,7 @@ from swarmlet.stack.variables import DOTENV
 
 
 def dotenv_locator(turns: StackTurns | None, *folders: str) -> Locator:
-    """Leads from the ``.env`` of a project's folders to a copy that ends with the command.
+    """A function that redirects a project's ``.env`` to a temporary copy of the cluster's.
 
     A local file does not win: it may have a developer's settings, or a key that was replaced.
     """

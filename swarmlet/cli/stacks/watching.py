@@ -42,7 +42,10 @@ class Outcome(NamedTuple):
 
 
 class PlanWatcher:
-    """``show_step`` prints a taken step. ``is_brief`` leaves out services that just run on."""
+    """Follows a plan, and prints its progress.
+
+    ``show_step`` prints a step that was taken. ``is_brief`` leaves out services that just run on.
+    """
 
     def __init__(
         self,
@@ -230,7 +233,7 @@ class PlanWatcher:
 
 @contextmanager
 def going_on_alone(app: App, turn: Turn) -> Generator[None]:
-    """If the block that watches a plan breaks off, say that the plan does not."""
+    """If the block that watches a plan breaks off, tell the user that the plan may go on."""
     try:
         with interrupted_by_sigterm():
             yield

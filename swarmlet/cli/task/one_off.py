@@ -135,7 +135,10 @@ class _Session:
                 await self._command.send_eof()
 
     def _is_ignored_interrupt(self, keys: bytes) -> bool:
-        """Process 1 ignores Ctrl-C unless it has a handler, so no key would end a ``sleep``."""
+        """Whether the user presses Ctrl-C after the command has ignored it twice.
+
+        Process 1 ignores that key unless it has a handler, so nothing would end a ``sleep``.
+        """
         return self._tty and _CTRL_C in keys and self._last_output == _IGNORED_TWICE
 
     async def _pass_output(self, scope: trio.CancelScope) -> None:

@@ -68,7 +68,10 @@ def run(app: App, /, service: str, command: tuple[str, ...], **given: Unpack[_Ru
 
 
 def _refuse_late_option(service: str, command: tuple[str, ...]) -> None:
-    """Such an option would go to the image's entry point, and start the service's own program."""
+    """Refuse an option of ``run`` that stands after the service's name.
+
+    It would go to the image's entry point, and start the service's own program.
+    """
     flags = {flag for option in run.params for flag in (*option.opts, *option.secondary_opts)}
     first = command[0].partition("=")[0] if command else ""
     if first.startswith("-") and first in {*flags, "-it"}:

@@ -25,7 +25,10 @@ _OF_FAILURES: Final = (
 def work_problems(
     view: StoreView, found: Sequence[Work], listed: Container[str], now: Instant
 ) -> Iterator[ClusterProblem]:
-    """``listed`` has the IDs of the other problems."""
+    """Yield a problem for work that is overdue or has stopped halfway.
+
+    ``listed`` has the IDs of the other problems.
+    """
     busy_stacks = {work.name for work in found if _may_mend_stack(work)}
     for work in found:
         if work.is_open and 0 < work.overdue_at < now:

@@ -63,7 +63,11 @@ def machine_work(view: StoreView, now: Instant) -> Iterator[Work]:
 def _driven(
     work: Work, noted_at: int, now: Instant, *, has_stopped: bool, silence: int = SILENCE
 ) -> Work:
-    """Work as it is while its command runs, or after that has gone. Its advice is for then."""
+    """Adjust work to whether the command that drives it still runs.
+
+    If the command has ended or gone silent, the work has stopped halfway. The advice of ``work`` is
+    written for that case.
+    """
     if has_stopped:
         reason = "its command has ended"
     elif abs(now - noted_at) > silence:
@@ -103,7 +107,7 @@ def _reboot(node: Node, progress: Reboot, now: Instant) -> Work:
 
 
 def _instant(seconds: int, now: Instant) -> Instant:
-    """A time of the command's clock, which may be ahead."""
+    """Convert a time from the command's clock, which may be ahead, to an instant up to ``now``."""
     return Instant(max(0, min(seconds * SECOND, now)))
 
 

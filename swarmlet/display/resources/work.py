@@ -40,7 +40,10 @@ def cancel_refusal(_: ClusterModel, row: WorkRow) -> str:
 
 
 def cancel_effect(work: Work) -> str:
-    """Raises FailedPrecondition if the work cannot be cancelled."""
+    """A sentence on what cancelling this work does.
+
+    Raises FailedPrecondition if the work cannot be cancelled.
+    """
     return f"This ends {work.title}: {work.require_cancellation().effect}."
 
 

@@ -73,7 +73,11 @@ class EncryptionLeader(LeaderTask):
         await leader.proposer.propose(command)
 
     async def _await_spread(self) -> None:
-        """A node that has yet to find a new leader would fall two stages behind, and be cut off."""
+        """Wait for the present stage to reach the nodes, and longer while some are reconnecting.
+
+        A node that has yet to find a new leader would otherwise fall two stages behind, and be cut
+        off.
+        """
         for _ in range(int(_RECONNECT / SPREAD)):
             all_listen = all(self._leader.format_of(node.id) for node in self._nodes() if node.up)
             await trio.sleep(SPREAD)

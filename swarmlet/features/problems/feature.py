@@ -29,7 +29,7 @@ from swarmlet.state.store import StoreView
 
 
 def problem_to_json(problem: ClusterProblem) -> Json:
-    """A problem in a notification, which has its own way to name causes."""
+    """A problem as JSON for a notification, which names the causes without ``CausedBy``."""
     fields = msgspec.to_builtins(_described(problem))
     return {name: value for name, value in fields.items() if name != "CausedBy"}
 

@@ -55,7 +55,10 @@ async def _audit_steps(call: ApiCall, stack: str, wanted: Cleanup) -> list[tuple
 
 
 def require_replaceable(call: ApiCall, plan: Plan) -> None:
-    """A deployment in the place of a clean-up would start with a part of the old data."""
+    """Refuse to replace a plan that is removing volumes.
+
+    The deployment in its place would start with a part of the old data.
+    """
     if plan.cleanup and plan.cleanup.has_volumes and cleanup.is_due(call.unfiltered.view(), plan):
         raise FailedPrecondition(
             f"{plan.author.name} is removing volumes of {call.params['name']}",

@@ -340,7 +340,7 @@ def _pair_findings(
 
 
 def _tried_directions(views: Sequence[NodePair], probe: _Probe) -> list[NodePair]:
-    """The directions in which this kind of probe was sent."""
+    """The pairs of nodes between which this kind of probe was sent."""
     return [view for view in views if probe(view.peer) != "untried"]
 
 
