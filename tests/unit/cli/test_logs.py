@@ -53,7 +53,7 @@ def shop(api):
     return tasks
 
 
-def test_missing_lines_that_the_manager_does_not_call_a_failure_are_only_reported(api, cli):
+def test_missing_log_lines_do_not_fail_the_command_unless_the_manager_marks_a_failure(api, cli):
     update = b'{"Missing": [{"Message": "lines were rotated away", "Failed": false}]}\n'
     api.on("GET /swarmlet/logs", Pieces([update[:20], update[20:]]))
     result = cli("stack", "logs", "shop")

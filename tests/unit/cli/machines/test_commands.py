@@ -209,7 +209,7 @@ def test_the_error_of_a_script_arrives_whatever_it_says(cli):
     )
 
 
-def test_only_the_script_says_what_it_has_installed_and_warns_of():
+def test_output_of_apt_is_not_mistaken_for_the_results_and_warnings_of_the_script():
     apt = "when_unlocked() { echo 'warning: of apt'; echo 'installed c'; }"
     commands = f"system=debian packages=(a b); {apt}"
     _, output = _bash(_script(f"{commands}; install_packages; warn 'own words'"))
@@ -283,7 +283,7 @@ DAMAGED = "[error    ] fatal    advice='join again' code=damaged reason='no log'
         ([], False),
     ],
 )
-def test_a_state_is_set_aside_only_if_the_last_start_has_refused_it(
+def test_a_state_is_set_aside_only_if_the_daemons_last_start_failed_on_damaged_files(
     tmp_path, monkeypatch, lines, is_damaged
 ):
     (tmp_path / "log").write_text("\n".join(lines))

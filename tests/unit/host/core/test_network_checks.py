@@ -353,7 +353,7 @@ def test_unsaved_forwarding_records_give_a_warning_with_the_node_and_a_fix():
         ),
     ],
 )
-def test_the_kind_of_an_obstacle_decides_the_advice_and_only_without_it_the_text(
+def test_advice_follows_the_kind_of_an_obstacle_or_its_text_if_an_older_node_sends_no_kind(
     kind, text_of_0_4, result, fix
 ):
     for fields in ({"Obstacle": "other words", "ObstacleKind": kind}, {"Obstacle": text_of_0_4}):
