@@ -3,17 +3,28 @@
 import datetime as dt
 import posixpath
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import closing
 from typing import Final, NamedTuple
 
+from msgspec import UNSET
+from msgspec.structs import asdict
+
 from swarmlet.cli.app import App
-from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, CliError, InvalidSpec, NoSuchObject
 from swarmlet.client.api import RemoteError, if_route_is_unknown, quote_segment
+from swarmlet.client.typed import ask, download, find
 from swarmlet.errors import About, InvalidInput, SwarmletError
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.volume_operations import (
+    LIST_BACKUPS,
+    READ_BACKUP_FILES,
+    BackupFilesQuery,
+    RepositoryQuery,
+    VolumeBackup,
+    VolumeBackups,
+)
+from swarmlet.model.api.volumes import SHOW_VOLUME
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes.labels import name_in_slot
 from swarmlet.runtime.clock import SECOND, format_time, utc_now
@@ -35,29 +46,25 @@ _DAY: Final = 86_400
 _EARLIEST: Final = 10**9
 
 
-def volume_route(volume: str) -> str:
-    return f"/swarmlet/volumes/{quote_segment(volume)}"
-
-
 # --- which backup -------------------------------------------------------------------------------
 
 
-def backup_id(app: App, volume: str, text: str, place: Mapping[str, str]) -> str:
-    """The ID for a request; "" for the latest. ``place`` is the query that names a repository."""
+def backup_id(app: App, volume: str, text: str, place: RepositoryQuery) -> str:
+    """The ID for a request; "" for the latest."""
     if text in {"", LATEST}:
         return ""
     return text if _ID.fullmatch(text) else find_backup(app, volume, text, place)
 
 
-def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> str:
+def find_backup(app: App, volume: str, text: str, place: RepositoryQuery) -> str:
     """Look a backup up, say which one it is, and return its ID. Raises NoSuchObject."""
     is_id = bool(_ID.fullmatch(text))
     end = None if is_id or text == LATEST else end_of(text, utc_now())
-    backups = _list_backups(app, volume, place)["Backups"]
+    backups = _list_backups(app, volume, place).backups
     fitting = [
         backup
         for backup in backups
-        if (not is_id or backup["ID"].startswith(text)) and (end is None or _made_at(backup) <= end)
+        if (not is_id or backup.id.startswith(text)) and (end is None or _made_at(backup) <= end)
     ]
     advice = f"swarmlet volume backups {volume} lists them"
     if not fitting and end is not None:
@@ -67,26 +74,26 @@ def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> s
         raise NoSuchObject(f"volume {volume} has no backup {text}", advice=advice)
     chosen = fitting[-1]
     made_at = _made_at(chosen)
-    title = f"backup {chosen['ID'][:8]}".strip()
+    title = f"backup {chosen.id[:8]}".strip()
     line = f"taking the {title} of {volume}, made {format_time(made_at * SECOND)}"
     if end is not None and end - made_at >= _DAY:
         app.warn(f"{line}; there is none from the 24 hours before the time that you named")
     else:
         app.note(line)
-    earlier = [backup["ID"] for backup in fitting if not backup.get("OfNewVolume")]
-    if chosen.get("OfNewVolume") and earlier:
+    earlier = [backup.id for backup in fitting if not backup.of_new_volume]
+    if chosen.of_new_volume and earlier:
         app.warn(
             "it is of a new volume that has taken the name of an earlier one, and may be empty; "
             f"for the earlier one's data, use --backup {earlier[-1][:8]}"
         )
     if _is_bad(chosen):
-        good = [backup["ID"] for backup in fitting if not _is_bad(backup)]
+        good = [backup.id for backup in fitting if not _is_bad(backup)]
         way = f"; for the last good one before it, use --backup {good[-1][:8]}" if good else ""
         app.warn(f"that backup is marked: {backup_note(chosen)}{way}")
-    return str(chosen["ID"])
+    return chosen.id
 
 
-def moment_to_restore(app: App, volume: str, text: str, place: Mapping[str, str]) -> float:
+def moment_to_restore(app: App, volume: str, text: str, place: RepositoryQuery) -> float:
     """The time that ``--at`` means, in Unix seconds. Raises SwarmletError."""
     now = utc_now()
     first, _, rest = " ".join(text.split()).partition(" ")
@@ -96,43 +103,43 @@ def moment_to_restore(app: App, volume: str, text: str, place: Mapping[str, str]
     if moment < _EARLIEST:
         raise BadValue(f"--at: {quote_input(text)} is not a time", advice="write it like 14:31:07")
     # An older manager would overlook the moment, and restore the latest backup.
-    if "Spans" not in _list_backups(app, volume, place):
+    if _list_backups(app, volume, place).spans is UNSET:
         raise CliError("this manager's release has no --at", advice="upgrade it first")
     return moment
 
 
-def backup_note(backup: Json) -> str:
+def backup_note(backup: VolumeBackup) -> str:
     """What speaks against restoring a listed backup."""
     notes = {
-        "damaged": backup.get("Damaged"),
-        f"its {backup.get('Failure')} has failed": backup.get("Failure"),
-        "of a new volume": backup.get("OfNewVolume"),
+        "damaged": backup.damaged,
+        f"its {backup.failure} has failed": backup.failure,
+        "of a new volume": backup.of_new_volume,
     }
     return ", ".join(note for note in notes if notes[note])
 
 
-def _is_bad(backup: Json) -> bool:
-    return bool(backup.get("Failure") or backup.get("Damaged"))
+def _is_bad(backup: VolumeBackup) -> bool:
+    return bool(backup.failure or backup.damaged)
 
 
-def _list_backups(app: App, volume: str, place: Mapping[str, str]) -> Json:
+def _list_backups(app: App, volume: str, place: RepositoryQuery) -> VolumeBackups:
     """The listing of a volume's backups, which has at least one. Raises SwarmletError."""
-    route = volume_route(volume)
     with closing(app.client_with_timeout(timeout=CALL_TIMEOUT)) as client:
         failure: SwarmletError = NoSuchObject(
             f"volume {volume} has no backup", advice=f"swarmlet volume backup {volume} makes one"
         )
         try:
-            listing = client.get(f"{route}/backups", place)
-            print_warnings(app, listing)
-            if listing["Backups"]:
+            listing = ask(client, LIST_BACKUPS, place, name=volume)
+            for warning in listing.warnings:
+                app.warn(warning)
+            if listing.backups:
                 return listing
         except RemoteError as error:
             if error.remote_code != InvalidInput.code:  # as for a volume without a place
                 raise
             failure = error
         # A removed volume may have backups, so the name is in doubt only now.
-        if not place.get("repository") and client.find(route) is None:
+        if not place.repository and find(client, SHOW_VOLUME, name=volume) is None:
             raise NoSuchObject(
                 f"there is no volume {volume}, and no backup of one",
                 advice="swarmlet volume ls lists the volumes; for a removed one, add --from",
@@ -141,8 +148,8 @@ def _list_backups(app: App, volume: str, place: Mapping[str, str]) -> Json:
     raise failure
 
 
-def _made_at(backup: Json) -> int:
-    return int(dt.datetime.fromisoformat(backup["CreatedAt"]).timestamp())
+def _made_at(backup: VolumeBackup) -> int:
+    return int(dt.datetime.fromisoformat(backup.created_at).timestamp())
 
 
 def end_of(text: str, now: dt.datetime) -> int:
@@ -219,10 +226,10 @@ def locate(app: App, owner: str, path: str) -> VolumePath:
     )
 
 
-def download(app: App, source: VolumePath, query: Mapping[str, str]) -> Iterator[bytes]:
-    """Yield a tar archive of a file or a folder of the backup that ``query`` names."""
+def download_files(app: App, source: VolumePath, place: RepositoryQuery) -> Iterator[bytes]:
+    """Yield a tar archive of a file or a folder of the backup that ``place`` names."""
     too_old = CliError("this manager's release has no cp --backup", advice="upgrade it first")
     client = app.client_with_timeout(timeout=_FETCH_TIMEOUT)
     with closing(client), if_route_is_unknown(too_old):
-        route = f"{volume_route(source.volume)}/archive"
-        yield from client.stream(route, {**query, "path": source.path})
+        query = BackupFilesQuery(**asdict(place), path=source.path)
+        yield from download(client, READ_BACKUP_FILES, query, name=source.volume)

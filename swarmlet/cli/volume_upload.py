@@ -3,7 +3,7 @@
 import os
 import stat
 import sys
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -12,9 +12,11 @@ from typing import Final, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common import archives
 from swarmlet.cli.errors import CliError, UsageError
-from swarmlet.cli.volume_backups import volume_route
+from swarmlet.client import typed
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.duplex import CHUNK
+from swarmlet.model.api.volume_operations import UPLOAD, VolumeUploadQuery
+from swarmlet.model.api.volumes import REMOVE_VOLUME, VolumeRemovalQuery
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.labels import is_tar_name
 
@@ -63,21 +65,21 @@ def _read(path: Path) -> Iterator[bytes]:
 
 @contextmanager
 def uploaded(
-    app: App, volume: str, upload: Upload, query: Mapping[str, str]
+    app: App, volume: str, upload: Upload, query: VolumeUploadQuery
 ) -> Generator[Uploaded]:
     """Yield a temporary volume with the files, on the node on which ``volume`` is restored."""
     app.note(f"uploading {upload.title}")
     archive = _with_progress(app, upload.archive)
     too_old = CliError("this manager's release has no --upload", advice="upgrade it first")
     with if_route_is_unknown(too_old):
-        answer = app.client.upload(f"{volume_route(volume)}/upload", query, archive)
-    for warning in answer["Warnings"]:
+        answer = typed.upload(app.client, UPLOAD, query, archive, name=volume)
+    for warning in answer.warnings:
         app.warn(warning)
-    names = answer["Volumes"]
+    names = answer.volumes
     # After an error they stay: a restore that continues still reads them, and one that has failed
     # can be repeated without another upload.
     try:
-        yield Uploaded(names[0], answer["NodeID"])
+        yield Uploaded(names[0], answer.node_id)
     except BaseException:
         app.warn(
             f"the upload stays, for swarmlet volume restore --from {names[0]} {volume}; "
@@ -85,7 +87,7 @@ def uploaded(
         )
         raise
     for name in names:
-        app.client.delete(volume_route(name), {"node": answer["NodeID"]})
+        typed.ask(app.client, REMOVE_VOLUME, VolumeRemovalQuery(node=answer.node_id), name=name)
 
 
 def _with_progress(app: App, archive: Iterator[bytes]) -> Iterator[bytes]:

@@ -1,11 +1,11 @@
 """``volume``: the volumes of all nodes."""
 
 import re
-from collections.abc import Mapping
 from contextlib import closing
-from typing import Final
+from typing import Final, TypedDict, TypeVar, Unpack
 
 import click
+from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import ago
@@ -32,10 +32,38 @@ from swarmlet.cli.volume_backups import (
     backup_id,
     backup_note,
     moment_to_restore,
-    volume_route,
 )
-from swarmlet.cli.volume_upload import open_upload, uploaded
+from swarmlet.cli.volume_upload import Upload, open_upload, uploaded
+from swarmlet.client.api import Client
+from swarmlet.client.typed import ask, ask_for_json, decode, find
 from swarmlet.model.api.grants import Changes
+from swarmlet.model.api.volume_operations import (
+    BACK_UP,
+    CANCEL,
+    LIST_BACKUPS,
+    MOVE,
+    RESTORE,
+    SHOW_REQUEST,
+    VERIFY,
+    AcceptedRequest,
+    RepositoryQuery,
+    VolumeBackupRequest,
+    VolumeBackups,
+    VolumeMoveRequest,
+    VolumeUploadQuery,
+)
+from swarmlet.model.api.volumes import (
+    LIST_PROTECTION,
+    LIST_VOLUMES,
+    REMOVE_VOLUME,
+    SHOW_VOLUME,
+    ListedVolume,
+    VolumeDetails,
+    VolumeListing,
+    VolumeListQuery,
+    VolumeRemovalQuery,
+)
+from swarmlet.model.api_routes import Nothing, Request, TypedRoute
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.labels import VOLUME_NAME
@@ -90,12 +118,62 @@ _PLACE: Final = "A folder or .tar file on the volume's node, or an s3: address."
 _FROM: Final = click.option("--from", "repository", default="", metavar="PLACE", help=_PLACE)
 
 
-def _call(app: App, method: str, path: str, body: Json = None, **query: str) -> Json:
-    with closing(app.client_with_timeout(timeout=CALL_TIMEOUT)) as client:
-        answer = client.call(method, path, body=body, query=query)
-    for warning in (answer or {}).pop("Warnings", ()):
+class _RepositoryOptions(TypedDict):
+    repository: str
+    secret: str
+    node: str
+
+
+class _WaitOptions(TypedDict):
+    detach: bool
+    timeout: str
+
+
+class _MoveOptions(_WaitOptions):
+    source: str
+    force: bool
+
+
+class _BackupOptions(_WaitOptions):
+    repository: str
+    secret: str
+    command: str | None
+    pause: bool | None
+    new_repository: bool
+
+
+class _VerifyOptions(_RepositoryOptions, _WaitOptions):
+    backup: str
+    command: str | None
+
+
+class _RestoreOptions(_RepositoryOptions, _WaitOptions):
+    backup: str
+    at: str | None
+    name: str | None
+    into: str | None
+    discard: bool
+    upload: str | None
+    subpath: str | None
+    no_unpack: bool
+
+
+_WithWarnings = TypeVar("_WithWarnings", bound=VolumeListing | VolumeBackups | AcceptedRequest)
+
+
+def _patient_client(app: App) -> closing[Client]:
+    """A client that waits for as long as all nodes may need to answer."""
+    return closing(app.client_with_timeout(timeout=CALL_TIMEOUT))
+
+
+def _ask_and_warn(
+    app: App, route: TypedRoute[Request, _WithWarnings], request: Request, **segments: str
+) -> _WithWarnings:
+    with _patient_client(app) as client:
+        reply = ask(client, route, request, **segments)
+    for warning in reply.warnings:
         app.warn(warning)
-    return answer
+    return reply
 
 
 @click.command(epilog=example("swarmlet volume ls -f node=wrk-2"))
@@ -103,50 +181,50 @@ def _call(app: App, method: str, path: str, body: Json = None, **query: str) -> 
 @pass_app
 def ls(app: App, wanted: FilterValues) -> None:
     """List the volumes of all nodes, and their copies."""
-    volumes = _call(app, "GET", "/swarmlet/volumes", size=str(not app.quiet))["Volumes"]
-    volumes = [volume for volume in volumes if _passes_filters(volume, wanted)]
-    volumes.sort(key=lambda v: (v["Name"], v["Role"] != "primary", v["Node"]))
+    listing = _ask_and_warn(app, LIST_VOLUMES, VolumeListQuery(size=not app.quiet))
+    volumes = [volume for volume in listing.volumes if _passes_filters(volume, wanted)]
+    volumes.sort(key=lambda v: (v.name, v.role != "primary", v.node))
     rows = list(map(_table_row, volumes))
     if app.quiet:
         rows = list({row["Name"]: row for row in rows}.values())
     # These columns are of use only where the cluster manages volumes.
-    is_managed = any(volume.get("Protection") for volume in volumes)
+    is_managed = any(volume.protection for volume in volumes)
     columns = [c for c in COLUMNS if is_managed or c.field not in _PROTECTION_TIMES]
     print_table(app, columns, rows, key="Name")
     if app.quiet:
         return
-    problems = (f"volume {v['Name']}: {text}" for v in volumes for text in _problem_lines(v))
+    problems = (f"volume {v.name}: {problem.line}" for v in volumes for problem in v.problems)
     for line in dict.fromkeys(problems):
         app.warn(line)
 
 
-def _problem_lines(volume: Json) -> list[str]:
-    problems = (volume.get("Protection") or {}).get("Problems", ())
-    return ["; ".join(filter(None, (p["Message"], p["Advice"]))) for p in problems]
-
-
-def _table_row(volume: Json) -> dict[str, str]:
-    protection = volume.get("Protection")
-    problems = _problem_lines(volume)
+def _table_row(volume: ListedVolume) -> dict[str, str]:
+    protection = volume.protection
+    problems = [problem.line for problem in volume.problems]
     return {
-        **{field: volume[field] for field in ("Name", "Node", "Role")},
-        "Status": volume["Status"] or ("at risk" if problems else ""),
-        "Size": "" if volume["Size"] is None else format_bytes(volume["Size"]),
-        "CreatedAt": ago.describe_age(volume["CreatedAt"]),
-        "UpdatedAt": ago.describe_age(volume["UpdatedAt"]),
-        "Services": ", ".join(volume["Services"]),
-        **{
-            field: (ago.describe_age(protection[field]) or "never") if protection else ""
-            for field in _PROTECTION_TIMES
-        },
+        "Name": volume.name,
+        "Node": volume.node,
+        "Role": volume.role,
+        "Status": volume.status or ("at risk" if problems else ""),
+        "Size": "" if volume.size is None else format_bytes(volume.size),
+        "CreatedAt": ago.describe_age(volume.created_at),
+        "UpdatedAt": ago.describe_age(volume.updated_at),
+        "Services": ", ".join(volume.services),
+        "CopiedAt": _age_or_never(protection.copied_at) if protection else "",
+        "BackedUpAt": _age_or_never(protection.backed_up_at) if protection else "",
+        "VerifiedAt": _age_or_never(protection.verified_at) if protection else "",
         "Problems": "; ".join(problems),
     }
 
 
-def _passes_filters(volume: Json, wanted: FilterValues) -> bool:
+def _age_or_never(time: str) -> str:
+    return ago.describe_age(time) or "never"
+
+
+def _passes_filters(volume: ListedVolume, wanted: FilterValues) -> bool:
     """Whether a volume passes the filters. A substring of the name matches, as in Docker."""
-    nodes = (volume["Node"], volume["NodeID"])
-    fields = {"name": volume["Name"], "node": nodes, "service": volume["Services"]}
+    nodes = (volume.node, volume.node_id)
+    fields = {"name": volume.name, "node": nodes, "service": volume.services}
     return all(any(value in fields[key] for value in values) for key, values in wanted.items())
 
 
@@ -156,7 +234,17 @@ def _passes_filters(volume: Json, wanted: FilterValues) -> bool:
 @pass_app
 def inspect(app: App, volumes: tuple[str, ...]) -> None:
     """Show where the data of volumes is, and what was last done with it."""
-    print_objects(app, [_call(app, "GET", volume_route(name)) for name in volumes])
+    print_objects(app, [_inspected(app, name) for name in volumes])
+
+
+def _inspected(app: App, name: str) -> Json:
+    """A volume with all fields that the manager sends. Its warnings go to stderr instead."""
+    with _patient_client(app) as client:
+        document = ask_for_json(client, SHOW_VOLUME, Nothing(), name=name)
+    for warning in decode(document, VolumeDetails).warnings:
+        app.warn(warning)
+    document.pop("Warnings", None)
+    return document
 
 
 @click.command(epilog=example("swarmlet volume rm shop_data"))
@@ -170,7 +258,8 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
     app.confirm(f"Remove {', '.join(volumes)} with all data?", assume_yes=yes)
 
     def remove(name: str) -> None:
-        _call(app, "DELETE", volume_route(name), node=node, force=str(force))
+        with _patient_client(app) as client:
+            ask(client, REMOVE_VOLUME, VolumeRemovalQuery(node=node, force=force), name=name)
         app.out(name)
 
     require_allowed(app, Changes(volumes=tuple(volumes)))
@@ -193,9 +282,10 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
 @DETACH
 @TIMEOUT
 @pass_app
-def move(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
+def move(app: App, /, volume: str, node: str, **options: Unpack[_MoveOptions]) -> None:
     """Move a volume and its tasks to NODE. They stop only for the last changes."""
-    _run_operation(app, volume, "move", options, timeout, detach=detach)
+    request = VolumeMoveRequest(node=node, source=options["source"], force=options["force"])
+    _run_operation(app, volume, MOVE, request, options)
 
 
 @click.command(epilog=example("swarmlet volume backup --to /mnt/backups --secret restic shop_data"))
@@ -213,9 +303,16 @@ def move(app: App, /, volume: str, timeout: str, *, detach: bool, **options: obj
 @DETACH
 @TIMEOUT
 @pass_app
-def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
+def backup(app: App, /, volume: str, **options: Unpack[_BackupOptions]) -> None:
     """Back up a volume. Its service's labels or the cluster's backups give the defaults."""
-    _run_operation(app, volume, "backup", options, timeout, detach=detach)
+    request = VolumeBackupRequest(
+        repository=options["repository"],
+        secret=options["secret"],
+        command=options["command"],
+        pause=options["pause"],
+        new_repository=options["new_repository"],
+    )
+    _run_operation(app, volume, BACK_UP, request, options)
 
 
 @click.command(epilog=example("swarmlet volume backups shop_data"))
@@ -225,26 +322,26 @@ def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
 @click.option("--node", default="", type=NODE, help="Read the repository on this node.")
 @list_options()
 @pass_app
-def backups(app: App, /, volume: str, **options: str) -> None:
+def backups(app: App, /, volume: str, **options: Unpack[_RepositoryOptions]) -> None:
     """List the complete backups of a volume, the latest last."""
-    listing = _call(app, "GET", f"{volume_route(volume)}/backups", **options)
+    listing = _ask_and_warn(app, LIST_BACKUPS, _place(options), name=volume)
     rows = [
         {
-            "ID": backup["ID"] if app.no_trunc else backup["ID"][:8],
-            "Time": _in_utc(backup["CreatedAt"]),
-            "CreatedAt": ago.describe_age(backup["CreatedAt"]),
-            "Volumes": ", ".join(backup["Volumes"]),
-            "VerifiedAt": ago.describe_age(backup["VerifiedAt"]),
-            "Size": "" if backup.get("Size") is None else format_bytes(backup["Size"]),
+            "ID": backup.id if app.no_trunc else backup.id[:8],
+            "Time": _in_utc(backup.created_at),
+            "CreatedAt": ago.describe_age(backup.created_at),
+            "Volumes": ", ".join(backup.volumes),
+            "VerifiedAt": ago.describe_age(backup.verified_at),
+            "Size": "" if backup.size is None else format_bytes(backup.size),
             "Note": backup_note(backup),
         }
-        for backup in listing["Backups"]
+        for backup in listing.backups
     ]
     print_table(app, BACKUP_COLUMNS, rows, key="ID")
-    for span in listing.get("Spans", ()):
-        times = f"{_in_utc(span['From'])} to {_in_utc(span['To'])}"
+    for span in listing.spans or ():
+        times = f"{_in_utc(span.from_)} to {_in_utc(span.to)}"
         app.note_below_list(f"With --at, a restore reaches any second from {times}.")
-    for note in listing.get("Notes", ()):
+    for note in listing.notes:
         app.note_below_list(note)
 
 
@@ -262,10 +359,10 @@ def _in_utc(time: str) -> str:
 @DETACH
 @TIMEOUT
 @pass_app
-def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
+def verify(app: App, /, volume: str, **options: Unpack[_VerifyOptions]) -> None:
     """Start the service on a restored backup, without a network, and check that it works."""
-    options["backup"] = _chosen_backup(app, volume, options)
-    _run_operation(app, volume, "verify", options, timeout, detach=detach)
+    request = replace(_request_for_backup(app, volume, options), command=options["command"])
+    _run_operation(app, volume, VERIFY, request, options)
 
 
 @click.command(
@@ -305,37 +402,37 @@ def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
 @DETACH
 @TIMEOUT
 @pass_app
-def restore(
-    app: App, /, volume: str, timeout: str, *, yes: bool, detach: bool, **options: object
-) -> None:
+def restore(app: App, /, volume: str, *, yes: bool, **options: Unpack[_RestoreOptions]) -> None:
     """Restore a volume and restart its tasks. Its present data is set aside."""
-    _check_restore_options(volume, options | {"detach": detach})
-    parse_timeout(timeout)  # refuse a bad one before anything is sent
+    _check_restore_options(options)
+    parse_timeout(options["timeout"])  # refuse a bad one before anything is sent
     options = _without_overlooked(app, volume, options)
     if options["upload"]:
-        restore_upload(app, volume, options, timeout, yes=yes)
+        upload = open_upload(app, options["upload"], unpacks=not options["no_unpack"])
+        query = VolumeUploadQuery(node=options["node"], subpath=options["subpath"])
+        restore_upload(app, volume, upload, query, options["timeout"], yes=yes)
         return
-    body = {key: options[key] for key in ("repository", "secret", "node")}
-    body["backup"] = _chosen_backup(app, volume, options)
-    body["name"] = options["name"] or options["into"] or ""
+    request = _request_for_backup(app, volume, options)
+    request = replace(request, name=options["name"] or options["into"] or "")
     # An older manager would overlook the new name, and replace the volume itself.
-    if body["name"] and app.client.find("/swarmlet/volume-protection") is None:
+    if request.name and find(app.client, LIST_PROTECTION) is None:
         raise CliError("this manager's release has no --as or --into", advice="upgrade it first")
     source = "a backup"
     if options["at"]:
-        body["until"] = until = moment_to_restore(app, volume, str(options["at"]), _place(options))
+        until = moment_to_restore(app, volume, options["at"], _place(options))
+        request = replace(request, until=until)
         source = app.local_times(format_time(int(until * SECOND)))
     if options["into"]:
-        body |= {"replace": True, "discard": options["discard"]}
+        request = replace(request, replace=True, discard=options["discard"])
         fate = "deleted" if options["discard"] else "set aside"
         data = f"the data of {volume} at {source}" if options["at"] else f"{source} of {volume}"
-        _confirm_replacement(app, str(options["into"]), data, fate, yes=yes)
+        _confirm_replacement(app, options["into"], data, fate, yes=yes)
     elif not options["name"]:
         app.confirm(f"Restart the tasks of {volume} with the data of {source}?", assume_yes=yes)
-    _run_operation(app, volume, "restore", body, timeout, detach=detach)
+    _run_operation(app, volume, RESTORE, request, options)
 
 
-def _check_restore_options(volume: str, options: Mapping[str, object]) -> None:
+def _check_restore_options(options: _RestoreOptions) -> None:
     flags = {"name": "--as", "repository": "--from", "no_unpack": "--no-unpack"}
     given = {flags.get(key, f"--{key}") for key, value in options.items() if value}
     for key in ("at", "into", "upload", "subpath"):
@@ -348,7 +445,7 @@ def _check_restore_options(volume: str, options: Mapping[str, object]) -> None:
     for flag, others in _EXCLUDES.items():
         if flag in given and (clash := given.intersection(others)):
             raise UsageError(f"{flag} does not go with {min(clash)}", advice="leave one out")
-    source = str(options["repository"])
+    source = options["repository"]
     if source.startswith("."):
         raise InvalidSpec(
             f"invalid place for backups: nodes do not see {source}",
@@ -356,12 +453,12 @@ def _check_restore_options(volume: str, options: Mapping[str, object]) -> None:
         )
 
 
-def _without_overlooked(app: App, volume: str, options: Mapping[str, object]) -> dict[str, object]:
+def _without_overlooked(app: App, volume: str, options: _RestoreOptions) -> _RestoreOptions:
     """Drop the options that have no effect, with a warning. Scripts may always pass them."""
-    kept = dict(options)
+    kept = options.copy()
     if kept["name"] == "":
         app.warn("--as is empty, so no new volume is made")
-    source = str(kept["repository"])
+    source = kept["repository"]
     if re.fullmatch(VOLUME_NAME, source) and kept["backup"]:
         app.warn(
             f"--backup is ignored: --from {source} copies that volume as it is now; for a backup "
@@ -371,16 +468,26 @@ def _without_overlooked(app: App, volume: str, options: Mapping[str, object]) ->
     return kept
 
 
-def _chosen_backup(app: App, volume: str, options: Mapping[str, object]) -> str:
-    return backup_id(app, volume, str(options["backup"]), _place(options))
+def _request_for_backup(
+    app: App, volume: str, options: _VerifyOptions | _RestoreOptions
+) -> VolumeBackupRequest:
+    """A request that names the backup which the options mean, and its place."""
+    return VolumeBackupRequest(
+        repository=options["repository"],
+        secret=options["secret"],
+        node=options["node"],
+        backup=backup_id(app, volume, options["backup"], _place(options)),
+    )
 
 
-def _place(options: Mapping[str, object]) -> dict[str, str]:
-    return {key: str(options[key]) for key in ("repository", "secret", "node")}
+def _place(options: _RepositoryOptions) -> RepositoryQuery:
+    return RepositoryQuery(
+        repository=options["repository"], secret=options["secret"], node=options["node"]
+    )
 
 
 def _confirm_replacement(app: App, volume: str, data: str, fate: str, *, yes: bool) -> None:
-    if app.client.find(volume_route(volume)) is None:  # its name may be mistyped
+    if find(app.client, SHOW_VOLUME, name=volume) is None:  # its name may be mistyped
         app.warn(f"there is no volume {volume} yet, so it is created")
         app.confirm(f"Create {volume} with {data}?", assume_yes=yes)
         return
@@ -389,14 +496,12 @@ def _confirm_replacement(app: App, volume: str, data: str, fate: str, *, yes: bo
 
 
 def restore_upload(
-    app: App, volume: str, options: Mapping[str, object], timeout: str, *, yes: bool
+    app: App, volume: str, upload: Upload, query: VolumeUploadQuery, timeout: str, *, yes: bool
 ) -> None:
-    upload = open_upload(app, str(options["upload"]), unpacks=not options["no_unpack"])
     _confirm_replacement(app, volume, upload.title, "set aside", yes=yes)
-    query = {key: str(options[key]) for key in ("node", "subpath") if options[key]}
     with uploaded(app, volume, upload, query) as source:
-        body = {"repository": source.volume, "node": source.node_id}
-        _run_operation(app, volume, "restore", body, timeout, detach=False)
+        request = VolumeBackupRequest(repository=source.volume, node=source.node_id)
+        _run_operation(app, volume, RESTORE, request, _WaitOptions(detach=False, timeout=timeout))
 
 
 @click.command(epilog=example("swarmlet volume cancel shop_data"))
@@ -404,19 +509,24 @@ def restore_upload(
 @pass_app
 def cancel(app: App, volume: str) -> None:
     """Cancel a move, a backup, a verification or a restore. The volume stays as it is."""
-    _call(app, "POST", f"{volume_route(volume)}/cancel")
+    _ask_and_warn(app, CANCEL, Nothing(), name=volume)
     app.out(volume)
 
 
 def _run_operation(
-    app: App, volume: str, verb: str, options: Mapping[str, object], timeout: str, *, detach: bool
+    app: App,
+    volume: str,
+    route: TypedRoute[Request, AcceptedRequest],
+    request: Request,
+    options: _WaitOptions,
 ) -> None:
     """Request an operation on a volume, and wait for its end unless ``detach`` is set."""
-    limit = parse_timeout(timeout)
-    body = {name.title().replace("_", ""): value for name, value in options.items()}
-    request_id = _call(app, "POST", f"{volume_route(volume)}/{verb}", body)["ID"]
-    volume = str(options.get("name") or volume)
-    if detach or not request_id:
+    limit = parse_timeout(options["timeout"])
+    verb = route.path.rpartition("/")[2]
+    request_id = _ask_and_warn(app, route, request, name=volume).id
+    if isinstance(request, VolumeBackupRequest) and request.name:
+        volume = request.name  # the request is recorded with the volume that gets the data
+    if options["detach"] or not request_id:
         app.out(volume)
         return
     try:
@@ -429,14 +539,15 @@ def _run_operation(
 def _follow_operation(
     app: App, volume: str, verb: str, request_id: str, limit: float | None
 ) -> None:
-    path = f"{volume_route(volume)}/requests/{request_id}"
     shown = ""
-    for status in poll(app, lambda: app.client.get(path), limit):
-        line = one_line(f"{volume}: {status['Message']}")
-        if status["State"] == "failed":
-            output = (shown_text(text).strip() for text in status.get("Output", "").split("\n"))
+    for status in poll(
+        app, lambda: ask(app.client, SHOW_REQUEST, name=volume, id=request_id), limit
+    ):
+        line = one_line(f"{volume}: {status.message}")
+        if status.state == "failed":
+            output = (shown_text(text).strip() for text in status.output.split("\n"))
             raise CliError(line, why=" / ".join(filter(None, output)))
-        if status["State"] == "done":
+        if status.state == "done":
             app.out(app.local_times(line))
             return
         if line != shown:

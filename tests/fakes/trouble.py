@@ -162,7 +162,9 @@ ANSWERS = {
             "Size": 212 * MIB,
             "PushedAt": _stamp(50 * HOUR),
             "WantedCopies": 2,
-            "Nodes": [{"Hostname": f"mgr-{n}", "Up": n != "c"} for n in holders],
+            "Nodes": [
+                {"ID": f"id-mgr-{n}", "Hostname": f"mgr-{n}", "Up": n != "c"} for n in holders
+            ],
             "Services": ["shop_report", "shop_web"] if tags else [],
         }
         for letter, tags, holders in (("a", ["4.2.0"], "ac"), ("b", [], "c"))

@@ -6,14 +6,19 @@ from collections.abc import Iterable, Sequence
 from swarmlet.cli.app import App
 from swarmlet.cli.cluster_backups.watch import BackupWatch
 from swarmlet.cli.common.output import count_of
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError
 from swarmlet.client.typed import ask
 from swarmlet.model.api import cluster_backups
 from swarmlet.model.api.cluster_backups import (
     BackupOverview,
     BackupQuery,
 )
-from swarmlet.model.json_types import Json
+from swarmlet.model.api.volume_operations import (
+    BACK_UP,
+    SHOW_REQUEST,
+    RequestProgress,
+    VolumeBackupRequest,
+)
 from swarmlet.model.paths import name_first
 from swarmlet.runtime.plain_text import one_line
 
@@ -41,9 +46,8 @@ def _request_volumes(app: App, watch: BackupWatch, names: Iterable[str]) -> dict
     """Request backups, and return the ID of each request that was not refused."""
     requests = {}
     for name in names:
-        path = f"/swarmlet/volumes/{quote_segment(name)}/backup"
         try:
-            requests[name] = str(app.client.post(path, {})["ID"])
+            requests[name] = ask(app.client, BACK_UP, VolumeBackupRequest(), name=name).id
         except RemoteError as error:
             watch.fail(f"volume {name}", error.message)
     return requests
@@ -63,18 +67,18 @@ def _await_volumes(app: App, watch: BackupWatch, requests: dict[str, str]) -> No
     if not waiting:
         return
 
-    def read() -> Json:
+    def read() -> RequestProgress:
         name = waiting[0]
-        return app.client.get(f"/swarmlet/volumes/{quote_segment(name)}/requests/{requests[name]}")
+        return ask(app.client, SHOW_REQUEST, name=name, id=requests[name])
 
     with app.note_if_slow(f"backing up {count_of(len(waiting), 'volume')} …"):
         for status in watch.poll(read):
             name = waiting.popleft()
-            if status["State"] == "running":
+            if status.state == "running":
                 waiting.append(name)
-            elif status["State"] == "done":
-                app.note(one_line(f"volume {name}: {status['Message']}"))
+            elif status.state == "done":
+                app.note(one_line(f"volume {name}: {status.message}"))
             else:
-                watch.fail(f"volume {name}", status["Message"])
+                watch.fail(f"volume {name}", status.message)
             if not waiting:
                 return

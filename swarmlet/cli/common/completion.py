@@ -24,6 +24,8 @@ from swarmlet.model.api.docker.base import Kind
 from swarmlet.model.api.docker.files import CONFIGS, SECRETS, ApiFile
 from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.api.docker.nodes import NODES
+from swarmlet.model.api.images import LIST_IMAGES
+from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.api.work import LIST_WORK, WorkQuery
 
 #: Seconds for fetching the candidates. They include a first login by ssh, from far away.
@@ -147,14 +149,14 @@ def _nodes(app: App) -> Iterable[Completion]:
 
 
 def _images(app: App) -> Iterable[Completion]:
-    for image in app.client.get("/swarmlet/images"):
-        for tag in image["Tags"]:
-            yield f"{image['Repository']}:{tag}", ", ".join(image["Services"])
+    for image in ask(app.client, LIST_IMAGES):
+        for name in image.tagged_names:
+            yield name, ", ".join(image.services)
 
 
 def _volumes(app: App) -> Iterable[Completion]:
-    volumes = app.client.get("/swarmlet/volumes")["Volumes"]
-    return {volume["Name"]: ", ".join(volume["Services"]) for volume in volumes}.items()
+    volumes = ask(app.client, LIST_VOLUMES, VolumeListQuery()).volumes
+    return {volume.name: ", ".join(volume.services) for volume in volumes}.items()
 
 
 def _tasks(app: App) -> Iterable[Completion]:

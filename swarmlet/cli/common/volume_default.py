@@ -1,20 +1,19 @@
 """Tells the admin of an upgraded cluster which services the default volume policy would protect."""
 
 from contextlib import suppress
-from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.api.volumes import SERVICES_AT_RISK
 from swarmlet.model.volumes.default_policy import SETTING
-
-_PATH: Final = "/swarmlet/services-at-risk"
 
 
 def risk_note(app: App) -> list[str]:
     """Lines that name the services at risk, and the command that protects them; none without."""
     names = []
     with suppress(SwarmletError):  # an older manager has no such policy
-        names = app.client.get(_PATH)
+        names = ask(app.client, SERVICES_AT_RISK)
     if not names:
         return []
     return [
@@ -26,7 +25,7 @@ def risk_note(app: App) -> list[str]:
 
 def require_default_policy(app: App) -> None:
     """Raise FailedPrecondition if the manager would store the setting, but not act on it."""
-    if app.client.find(_PATH) is None:
+    if find(app.client, SERVICES_AT_RISK) is None:
         raise FailedPrecondition(
             f"the manager runs an older release of swarmlet, which would ignore {SETTING.flag}",
             advice="upgrade swarmlet on all managers, then try again",

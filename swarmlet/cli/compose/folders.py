@@ -23,7 +23,9 @@ from swarmlet.cli.stacks.config import read_project, report_stack_errors
 from swarmlet.cli.stacks.data_check import volumes_in_use
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.stacks.volume_export import export, files_if_all_here, has_same_files
+from swarmlet.cli.volume_upload import open_upload
 from swarmlet.cli.volumes import restore_upload
+from swarmlet.model.api.volume_operations import VolumeUploadQuery
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.system_paths import is_within
 from swarmlet.stack.compose.data_paths import IN_VOLUME
@@ -116,9 +118,9 @@ def restore(
         _require_restorable(project, folder, source)
     marks = DataMarks(app, project.found.folder)
     for folder in chosen:
-        options = {"upload": source or folder.path, "no_unpack": not source, "node": ""}
-        options["subpath"] = subpath
-        restore_upload(app, folder.volume, options, timeout, yes=yes)
+        upload = open_upload(app, source or folder.path, unpacks=bool(source))
+        query = VolumeUploadQuery(subpath=subpath or None)
+        restore_upload(app, folder.volume, upload, query, timeout, yes=yes)
         if not source:
             _mark(marks, project, folder)
 

@@ -17,6 +17,7 @@ from swarmlet.cli.stacks import pulled_images
 from swarmlet.cli.stacks.build import build_images
 from swarmlet.cli.stacks.config import LoadedStack, load_stack
 from swarmlet.cli.stacks.selection import only_services
+from swarmlet.model.api.image_lookups import LookupQuery
 from swarmlet.model.json_types import Json
 from swarmlet.stack.compose.outline import with_dependencies
 
@@ -98,7 +99,7 @@ def _look_up(
         tag = pulled_images.tag_of(spec)
         headers[tag] = edit.registry_headers(tag, with_auth=auth)
         if service := project.existing.get(spec["Name"]):
-            queries[tag] = {"service": service.details.id}
+            queries[tag] = LookupQuery(service=service.details.id)
     return registry.resolve_digests(app, headers, queries)
 
 

@@ -18,6 +18,8 @@ from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue, NoSuchObject
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.client.api import RemoteError
+from swarmlet.client.typed import ask
+from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import stack_of
@@ -168,14 +170,14 @@ def volumes(app: App, names: tuple[str, ...]) -> None:
     project = ComposeProject(app, names, needs_settings=False)
     containers = (service.spec.task_template.container for service in project.members)
     mounted = {mount.source for container in containers for mount in container.mounts}
-    listing = app.client.get("/swarmlet/volumes")
-    for warning in listing.get("Warnings") or ():  # about nodes whose volumes are not known
+    listing = ask(app.client, LIST_VOLUMES, VolumeListQuery())
+    for warning in listing.warnings:  # about nodes whose volumes are not known
         app.warn(warning)
     drivers = {}
-    for volume in listing["Volumes"]:
-        is_own = (volume.get("Labels") or {}).get(STACK_LABEL) == project.name
-        is_meant = volume["Name"] in mounted or (is_own and not names)
-        if is_meant and not is_anchor(volume["Name"]):
-            drivers[volume["Name"]] = volume.get("Driver") or "local"
+    for volume in listing.volumes:
+        is_own = volume.labels.get(STACK_LABEL) == project.name
+        is_meant = volume.name in mounted or (is_own and not names)
+        if is_meant and not is_anchor(volume.name):
+            drivers[volume.name] = volume.driver or "local"
     rows = [{"Name": name, "Driver": driver} for name, driver in sorted(drivers.items())]
     print_table(app, _VOLUME_COLUMNS, rows, key="Name")

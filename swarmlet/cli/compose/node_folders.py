@@ -18,6 +18,8 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.services import list_services
 from swarmlet.cli.stacks.data_marks import files_in
 from swarmlet.cli.stand_in import SCRIPT_FOLDER
+from swarmlet.client.typed import ask
+from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.system_paths import is_system_path, is_within
 from swarmlet.model.volumes.anchors import anchor_of, is_anchor
@@ -73,9 +75,9 @@ def _write(script_folder: Path, notes: Notes) -> None:
 def _with_present_folders(app: App, notes: Notes) -> Notes:
     own_node = _own_node(app)
     anchors = {
-        volume["Name"].rpartition("_")[2]: volume["Node"]
-        for volume in app.client.get("/swarmlet/volumes")["Volumes"]
-        if is_anchor(volume["Name"]) and volume["NodeID"] != own_node
+        volume.name.rpartition("_")[2]: volume.node
+        for volume in ask(app.client, LIST_VOLUMES, VolumeListQuery()).volumes
+        if is_anchor(volume.name) and volume.node_id != own_node
     }
     places = {
         mount.source: f"{service.spec.name}:{mount.target}"

@@ -12,8 +12,8 @@ from swarmlet.cli.errors import UsageError
 from swarmlet.cli.images import upload
 from swarmlet.cli.images.local_engine import EngineCli
 from swarmlet.cli.service import registry
-from swarmlet.client.api import quote_segment
-from swarmlet.model.json_types import Json
+from swarmlet.client.typed import ask
+from swarmlet.model.api.images import LIST_IMAGES, REMOVE_IMAGE, ListedImage
 from swarmlet.model.quantities import format_bytes
 
 COLUMNS: Final = (
@@ -70,13 +70,13 @@ def ls(app: App, wanted: FilterValues) -> None:
     swarmlet stack deploy --diff -c FILE STACK, or swarmlet compose pull.
     """
     prefixes = tuple(wanted.get("name") or [""])
-    images = [i for i in app.client.get("/swarmlet/images") if i["Repository"].startswith(prefixes)]
-    images.sort(key=lambda image: (image["Repository"], image["PushedAt"]))
+    images = [i for i in ask(app.client, LIST_IMAGES) if i.repository.startswith(prefixes)]
+    images.sort(key=lambda image: (image.repository, image.pushed_at))
     is_short = not app.no_trunc and app.style == "table"
     rows = [
-        _row(image) | {"Tag": tag, "Digest": image["Digest"][7:19] if is_short else image["Digest"]}
+        _row(image) | {"Tag": tag, "Digest": image.digest[7:19] if is_short else image.digest}
         for image in images
-        for tag in image["Tags"] or ["<none>"]
+        for tag in image.tags or ["<none>"]
     ]
     if app.quiet:
         rows = list({row["ID"]: row for row in rows}.values())
@@ -86,19 +86,19 @@ def ls(app: App, wanted: FilterValues) -> None:
     registry.warn_of_missing_copies(app)
 
 
-def _row(image: Json) -> dict[str, str]:
-    nodes = image["Nodes"]
+def _row(image: ListedImage) -> dict[str, str]:
+    nodes = image.nodes
     return {
-        "ID": f"{image['Repository']}@{image['Digest']}",
-        "Repository": image["Repository"],
-        "Size": format_bytes(image["Size"]),
+        "ID": f"{image.repository}@{image.digest}",
+        "Repository": image.repository,
+        "Size": format_bytes(image.size),
         "Stored": ago.describe_age(
-            image["PushedAt"], after=" ago (cache)" if image["Cached"] else " ago"
+            image.pushed_at, after=" ago (cache)" if image.cached else " ago"
         ),
-        "Copies": f"{sum(node['Up'] for node in nodes)}/{image['WantedCopies']}",
-        "Nodes": ", ".join(sorted(n["Hostname"] + ("" if n["Up"] else " (down)") for n in nodes)),
-        "Services": ", ".join(image["Services"]),
-        "Platforms": ", ".join(image["Platforms"]),
+        "Copies": f"{sum(node.up for node in nodes)}/{image.wanted_copies}",
+        "Nodes": ", ".join(sorted(n.hostname + ("" if n.up else " (down)") for n in nodes)),
+        "Services": ", ".join(image.services),
+        "Platforms": ", ".join(image.platforms),
     }
 
 
@@ -112,9 +112,9 @@ def rm(app: App, images: tuple[str, ...]) -> None:
     """
 
     def remove(name: str) -> None:
-        answer = app.client.delete(f"/swarmlet/images/{quote_segment(name)}") or {}
+        answer = ask(app.client, REMOVE_IMAGE, name=name)
         app.out(name)
-        if services := answer.get("KeptFor"):
+        if services := answer.kept_for:
             app.note(f"the tag is removed; the image stays for {', '.join(services)}")
 
     for_each_name(app, images, remove)
@@ -126,9 +126,9 @@ def rm(app: App, images: tuple[str, ...]) -> None:
 def login(app: App, *, show: bool) -> None:
     """Log docker in to the store on this node, and print the address for docker push."""
     engine = EngineCli(app)
-    address, user, password = (engine.login[key] for key in ("Address", "Username", "Password"))
+    store = engine.login
     if show:
-        app.out(f"{address} {user} {password}")
+        app.out(f"{store.address} {store.username} {store.password}")
         return
     if not engine.is_on_node:
         raise UsageError(
@@ -136,6 +136,6 @@ def login(app: App, *, show: bool) -> None:
             advice="use swarmlet image push from here",
         )
     plain = ["--tls-verify=false"] if engine.program == "podman" else []
-    words = ("login", *plain, "--username", user, "--password-stdin", address)
-    engine.run(*words, stdin=password.encode())
-    app.out(address)
+    words = ("login", *plain, "--username", store.username, "--password-stdin", store.address)
+    engine.run(*words, stdin=store.password.encode())
+    app.out(store.address)

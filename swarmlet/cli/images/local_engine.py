@@ -14,8 +14,9 @@ from typing import IO, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import CliError
-from swarmlet.client.typed import find
+from swarmlet.client.typed import ask, find
 from swarmlet.model.api.clients import WHOAMI
+from swarmlet.model.api.images import STORE_LOGIN, StoreLogin
 from swarmlet.model.constraints import normalize_architecture
 from swarmlet.model.images.store import INDEX_TYPES
 from swarmlet.model.json_types import Json
@@ -39,7 +40,7 @@ class EngineCli:
         self._environment = dict(os.environ)
         api = f"unix://{app.client.path}"
         if self.is_on_node and os.environ.get("DOCKER_HOST", api) == api:
-            engine = self.login["EngineSocket"]
+            engine = self.login.engine_socket
             self._environment["DOCKER_HOST"] = (
                 f"unix://{engine}" if os.access(engine, os.W_OK) else api
             )
@@ -50,9 +51,9 @@ class EngineCli:
                     self._environment.pop(name, None)
 
     @cached_property
-    def login(self) -> Json:
+    def login(self) -> StoreLogin:
         """The address and credentials of the daemon's image store, which only admins get."""
-        return self._app.client.post("/swarmlet/images/login")
+        return ask(self._app.client, STORE_LOGIN)
 
     @cached_property
     def _info(self) -> Json:

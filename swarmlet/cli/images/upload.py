@@ -24,7 +24,10 @@ from swarmlet.cli.images.archive import GZIP_MAGIC, ImageArchive, ImageBlobs
 from swarmlet.cli.images.local_engine import EngineCli
 from swarmlet.client.api import DaemonUnreachable, RemoteError
 from swarmlet.client.duplex import DuplexStream
+from swarmlet.client.typed import connect
 from swarmlet.model import older_texts
+from swarmlet.model.api.images import CONNECT_TO_STORE
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.images import manifests
 from swarmlet.model.images.store import MAX_NAME, ImageReference
 from swarmlet.model.json_types import Json
@@ -270,7 +273,7 @@ class ImageUpload:
 
     def _open(self) -> _Connection:
         closer = ExitStack()
-        stream = closer.enter_context(self._app.client.upgrade("/swarmlet/images/connect", {}))
+        stream = closer.enter_context(connect(self._app.client, CONNECT_TO_STORE, Nothing()))
         return _Connection(stream, closer, time.monotonic())
 
     def _request(

@@ -30,9 +30,10 @@ from swarmlet.cli.node import reports
 from swarmlet.cli.node.change import NODE_NAMES, set_spec, wait_until_drained
 from swarmlet.cli.node.show import get_node
 from swarmlet.client.api import quote_segment
-from swarmlet.client.typed import decode
+from swarmlet.client.typed import decode, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
+from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListing, VolumeListQuery
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.reboots import GapKind, Outlook
 from swarmlet.runtime.plain_text import one_line
@@ -43,18 +44,6 @@ _FATE: Final = "tasks, logs and pushed images go; the engine with its images and
 
 class _Removal(msgspec.Struct, frozen=True, rename="pascal"):
     warnings: tuple[str, ...] = ()
-
-
-class _Volume(msgspec.Struct, frozen=True, rename="pascal"):
-    """A volume or a copy of one, on one node."""
-
-    name: str
-    node_id: str = msgspec.field(name="NodeID")
-    role: str
-
-
-class _VolumeList(msgspec.Struct, frozen=True, rename="pascal"):
-    volumes: tuple[_Volume, ...] = ()
 
 
 @click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --uninstall mgr-3"))
@@ -227,7 +216,7 @@ def _gaps_of_removal(outlook: Outlook) -> list[str]:
 
 def _volumes_left_behind(app: App, node: ClusterNode) -> list[str]:
     """The named volumes and copies on a node that no drain moves, each with its role."""
-    listing = decode(app.client.find("/swarmlet/volumes") or {}, _VolumeList)
+    listing = find(app.client, LIST_VOLUMES, VolumeListQuery()) or VolumeListing()
     names = []
     for volume in listing.volumes:
         is_anonymous = ENGINE_ID.match(volume.name)

@@ -31,6 +31,7 @@ from swarmlet.model.api.docker.base import Created
 from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.api.docker.services import SERVICES, ApiService, EditableService
 from swarmlet.model.api.grants import Changes
+from swarmlet.model.api.image_lookups import LookupQuery
 from swarmlet.model.api.services import OVERRIDE
 from swarmlet.model.https.routes import labels_by_route
 from swarmlet.model.json_types import Json, JsonObject
@@ -44,7 +45,7 @@ def _wait_and_report(
 ) -> None:
     statuses = wait.wait_for_convergence(app, ids, timeout=timeout, follow=follow, scaling=scaling)
     for service_id in () if scaling else ids:
-        registry.wait_for_copies(app, {"service": service_id}, timeout)
+        registry.wait_for_copies(app, timeout, service=service_id)
     wait.print_results(app, statuses)
 
 
@@ -280,7 +281,7 @@ def _image_pinner(
 
     @cache
     def resolve(service_id: str) -> registry.DigestResult | None:
-        queries = {image: {"service": service_id}} if service_id else {}
+        queries = {image: LookupQuery(service=service_id)}
         wanted = {} if is_skipped else {image: headers}
         return registry.resolve_digests(app, wanted, queries).get(image)
 

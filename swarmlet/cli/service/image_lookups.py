@@ -7,18 +7,23 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote
 
+from msgspec.structs import asdict
+
 from swarmlet.cli.app import App
 from swarmlet.client.api import Client, DaemonTimeout, RemoteError
 from swarmlet.client.typed import ask
-from swarmlet.model.image_lookups import (
+from swarmlet.model.api.image_lookups import (
     AT_ONCE,
+    DECLARED_VOLUMES,
     DIGEST_TIMEOUT,
     LOOK_UP,
     Answer,
+    DeclaredVolumesQuery,
     Lookup,
     LookupRequest,
     Question,
 )
+from swarmlet.model.api_routes import parameters_of
 
 LOGIN_HEADER: Final = "X-Registry-Auth"
 
@@ -43,11 +48,11 @@ def look_up_one(client: Client, question: Question, lookup: Lookup) -> Answer:
         path = f"/distribution/{quote(lookup.image, safe='/:@')}/json"
         query = lookup.query
     else:
-        path = "/swarmlet/images/volumes"
-        query = {"image": lookup.image, **lookup.query}
+        path = DECLARED_VOLUMES.path
+        query = DeclaredVolumesQuery(image=lookup.image, **asdict(lookup.query))
     headers = {LOGIN_HEADER: lookup.login} if lookup.login else {}
     try:
-        return Answer(200, client.call("GET", path, query=query, headers=headers))
+        return Answer(200, client.call("GET", path, query=parameters_of(query), headers=headers))
     except RemoteError as error:
         return Answer(error.status, {"message": error.message})
     except DaemonTimeout as error:

@@ -6,20 +6,38 @@ unless the tag may stand for a new release.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.service.image_lookups import LOGIN_HEADER, look_up, look_up_one
-from swarmlet.client.api import RemoteError, quote_segment
-from swarmlet.client.typed import ask_with
+from swarmlet.client.api import RemoteError
+from swarmlet.client.typed import UnreadableReply, ask_with, decode, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.image_lookups import (
+    Answer,
+    DeclaredVolumes,
+    Distribution,
+    Lookup,
+    LookupQuery,
+    ManifestDescriptor,
+    ManifestPlatform,
+    Question,
+)
+from swarmlet.model.api.images import (
+    CHECK_MIRRORED,
+    SHOW_TAG_USE,
+    MirrorQuery,
+    MirrorReport,
+    MissingCopies,
+)
 from swarmlet.model.api.service_checks import CHECK_PLATFORM, PlatformCheck, PlatformQuery
 from swarmlet.model.api.services import RENEW_LOGIN
-from swarmlet.model.image_lookups import Answer, Lookup, Question
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference, refuses_login
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, familiar_image_name
@@ -92,24 +110,25 @@ def full_name(image: str) -> str:
 
 
 def resolve_digests(
-    app: App, images: Mapping[str, RegistryHeaders], queries: Mapping[str, Mapping[str, str]] = {}
+    app: App, images: Mapping[str, RegistryHeaders], queries: Mapping[str, LookupQuery] = {}
 ) -> dict[str, DigestResult]:
     """Resolve images to digests concurrently. ``images`` maps each to its login headers.
 
-    An image's query may name the stack that it is ``builtFor``, and the ``service`` whose stored
-    login is to be used without another. An image's ID is left out, because no registry has it.
+    An image's ID is left out, because no registry has it.
     """
     names = [image for image in images if image and not IMAGE_ID.fullmatch(image)]
     lookups = [
-        _lookup(full_name(image), images[image], {"cached": "1", **queries.get(image, {})})
+        _lookup(
+            full_name(image), images[image], replace(queries.get(image, LookupQuery()), cached=True)
+        )
         for image in names
     ]
     answers = look_up(app, Question.DIGEST, lookups)
     return dict(zip(names, map(_read_digest, lookups, answers), strict=True))
 
 
-def _lookup(image: str, headers: RegistryHeaders, query: Mapping[str, str]) -> Lookup:
-    return Lookup(image, dict(query), headers.get(LOGIN_HEADER, ""))
+def _lookup(image: str, headers: RegistryHeaders, query: LookupQuery) -> Lookup:
+    return Lookup(image, query, headers.get(LOGIN_HEADER, ""))
 
 
 def _read_digest(lookup: Lookup, answer: Answer) -> DigestResult:
@@ -125,16 +144,15 @@ def _read_digest(lookup: Lookup, answer: Answer) -> DigestResult:
         return UnresolvedImage(
             tag, reason, is_in_registry=is_in_registry, is_login_refused=is_refused
         )
-    distribution = answer.body
     try:
-        digest = str(distribution["Descriptor"]["digest"])
-        platforms = [_spec_platform(platform) for platform in distribution.get("Platforms") or ()]
-    except (AttributeError, KeyError, TypeError):
-        digest = ""
-        platforms = []
+        distribution = decode(answer.body, Distribution)
+    except UnreadableReply:
+        distribution = Distribution(ManifestDescriptor())
+    digest = distribution.descriptor.digest
     if not _DIGEST.fullmatch(digest):
         return UnresolvedImage(tag, "the engine's answer has no digest")
-    source = distribution.get("Source")
+    platforms = [_spec_platform(platform) for platform in distribution.platforms or ()]
+    source = distribution.source
     pinned = PinnedImage(
         f"{tag}@{digest}" if tag else name,
         platforms,
@@ -142,22 +160,22 @@ def _read_digest(lookup: Lookup, answer: Answer) -> DigestResult:
         is_kept=source == "stack",
     )
     if source == "cache":
-        return UnresolvedImage(tag, distribution["RegistryError"], pinned)
+        return UnresolvedImage(tag, distribution.registry_error, pinned)
     return pinned
 
 
 def declared_volumes(
-    app: App, images: Mapping[str, RegistryHeaders], queries: Mapping[str, Mapping[str, str]] = {}
+    app: App, images: Mapping[str, RegistryHeaders], queries: Mapping[str, LookupQuery] = {}
 ) -> dict[str, list[str]]:
     """The ``VOLUME`` paths of those images that the cluster finds. See :func:`resolve_digests`."""
-    lookups = [_lookup(image, images[image], queries.get(image, {})) for image in images]
+    lookups = [_lookup(image, images[image], queries.get(image, LookupQuery())) for image in images]
     answers = zip(images, look_up(app, Question.VOLUMES, lookups), strict=True)
     found = {image: _read_volumes(answer).volumes for image, answer in answers}
     return {image: volumes for image, volumes in found.items() if volumes is not None}
 
 
 def volumes_with_time_to_pull(
-    app: App, image: str, headers: RegistryHeaders, query: Mapping[str, str]
+    app: App, image: str, headers: RegistryHeaders, query: LookupQuery
 ) -> VolumesAnswer:
     """Ask for one image's ``VOLUME`` paths, and wait for the ``pull`` that the query may allow."""
     with (
@@ -168,14 +186,14 @@ def volumes_with_time_to_pull(
 
 
 def _read_volumes(answer: Answer) -> VolumesAnswer:
-    body = answer.body
     if answer.status != 200:
         # An older manager, or an image that the deployment will refuse.
         is_no_failure = answer.status < 500 or answer.status == 501
-        return VolumesAnswer(None, "" if is_no_failure else body["message"])
-    if body["Volumes"] is None:
-        return VolumesAnswer(None, body.get("Reason") or "no registry and no node has answered")
-    return VolumesAnswer(body["Volumes"])
+        return VolumesAnswer(None, "" if is_no_failure else answer.body["message"])
+    body = decode(answer.body, DeclaredVolumes)
+    if body.volumes is None:
+        return VolumesAnswer(None, body.reason or "no registry and no node has answered")
+    return VolumesAnswer(body.volumes)
 
 
 def require_no_release(
@@ -187,8 +205,8 @@ def require_no_release(
     """
     is_latest = answer.image.endswith(":latest")
     if pinned is not None:
-        tag = app.client.find(f"/swarmlet/services/{quote_segment(pinned.id)}/image-tag")
-        is_risky = is_latest if tag is None else tag["CarriesReleases"]
+        tag = find(app.client, SHOW_TAG_USE, id=pinned.id)
+        is_risky = is_latest if tag is None else tag.carries_releases
     else:
         is_risky = is_latest and (answer.is_in_registry or answer.cached is not None)
     if is_risky:
@@ -213,8 +231,8 @@ def require_accepted_login(answer: UnresolvedImage, *, option: str = "") -> None
         )
 
 
-def _spec_platform(platform: Json) -> Json:
-    return {"Architecture": platform.get("architecture", ""), "OS": platform.get("os", "")}
+def _spec_platform(platform: ManifestPlatform) -> Json:
+    return {"Architecture": platform.architecture, "OS": platform.os}
 
 
 def pin_image(spec: Json, answer: DigestResult | None) -> None:
@@ -301,22 +319,22 @@ def node_platforms(app: App, spec: Json) -> list[str]:
 
 # --- copies in the cluster ----------------------------------------------------------------------
 
-_MIRRORED: Final = "/swarmlet/images/mirrored"
 
-
-def wait_for_copies(app: App, selection: Mapping[str, str], timeout: float | None) -> None:
+def wait_for_copies(
+    app: App, timeout: float | None, *, stack: str | None = None, service: str | None = None
+) -> None:
     """Wait until the images of a ``stack`` or a ``service`` need no registry; warn if they do.
 
     The services run already, so nothing here makes their deployment fail.
     """
-    query = {**selection, "wait": "1", "retry": "1"}
+    query = MirrorQuery(stack=stack, service=service, wait=True, retry=True)
     reason = "they are still being made"
     try:
         with app.note_if_slow("copying the images into the cluster's store"):
             for progress in poll(app, lambda: _ask_for_copies(app, query), timeout):
-                query.pop("retry", None)
-                if not progress["Pending"]:
-                    _warn_of_copies(app, progress["Problems"])
+                query = replace(query, retry=False)
+                if not progress.pending:
+                    _warn_of_copies(app, progress.problems)
                     return
     except SwarmletError as error:
         reason = error.message
@@ -326,18 +344,18 @@ def wait_for_copies(app: App, selection: Mapping[str, str], timeout: float | Non
 def warn_of_missing_copies(app: App) -> None:
     """Warn of each service whose image could not be copied into the cluster."""
     with suppress(RemoteError):
-        _warn_of_copies(app, _ask_for_copies(app, {})["Problems"])
+        _warn_of_copies(app, _ask_for_copies(app, MirrorQuery()).problems)
 
 
-def _ask_for_copies(app: App, query: Mapping[str, str]) -> Json:
-    return app.client.find(_MIRRORED, query) or {"Pending": False, "Problems": []}
+def _ask_for_copies(app: App, query: MirrorQuery) -> MirrorReport:
+    return find(app.client, CHECK_MIRRORED, query) or MirrorReport()
 
 
-def _warn_of_copies(app: App, problems: Json) -> None:
+def _warn_of_copies(app: App, problems: Sequence[MissingCopies]) -> None:
     for problem in problems:
         app.warn(
-            f"service {problem['Service']}: the cluster lacks copies of its image, so a drain or a "
-            f"lost node may need the registry ({problem['Reason']}); deploy it again with "
+            f"service {problem.service}: the cluster lacks copies of its image, so a drain or a "
+            f"lost node may need the registry ({problem.reason}); deploy it again with "
             "--with-registry-auth (compose up also needs --pull always), "
             "or do without copies: swarmlet update --image-mirror false"
         )

@@ -15,11 +15,12 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import packing, secrets
 from swarmlet.cli.stacks.absolute_paths import local_names
 from swarmlet.client.api import encode_filters
-from swarmlet.client.typed import find
+from swarmlet.client.typed import ask, find
 from swarmlet.model.access import grants, stack_patterns
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.grants import LIST as LIST_GRANTS
 from swarmlet.model.api.grants import GrantsQuery
+from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
@@ -176,9 +177,9 @@ def remembered_paths(app: App, stack: str) -> dict[str, PathRecord]:
 
 
 def _with_volumes(app: App, facts: ComposeFacts) -> ComposeFacts:
-    listing = app.client.get("/swarmlet/volumes")
-    names = frozenset(volume["Name"] for volume in listing["Volumes"])
-    return replace(facts, volumes=names, silent_nodes=listing.get("SilentNodes", ()))
+    listing = ask(app.client, LIST_VOLUMES, VolumeListQuery())
+    names = frozenset(volume.name for volume in listing.volumes)
+    return replace(facts, volumes=names, silent_nodes=listing.silent_nodes)
 
 
 def _never_started(app: App, services: Mapping[str, EditableService]) -> set[str]:

@@ -258,7 +258,7 @@ def _conclude(
     settled = [status for status in outcome.statuses if status not in outcome.unsettled]
     print_results(app, settled, only_warnings=options.is_brief)
     time_left = options.timeout and max(0.0, options.timeout - (app.monotonic() - start))
-    registry.wait_for_copies(app, {"stack": name}, time_left)
+    registry.wait_for_copies(app, time_left, stack=name)
     count = count_of(len(outcome.statuses), "service")
     has_written = any(each.needs_write for each in change.desired.values())
     has_removed = options.prune and bool(change.obsolete)

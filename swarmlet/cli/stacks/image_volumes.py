@@ -15,6 +15,7 @@ from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.image_lookups import LookupQuery
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.specs import ServiceSpec
@@ -99,9 +100,8 @@ def _find_out(
         name = service.spec.name
         if image not in answers:
             is_never_pulled = name in options.known_images and options.known_images[name] is None
-            query = {} if is_never_pulled else {"pull": "1"}
-            if service.existing:
-                query["service"] = service.existing.details.id  # for its stored login
+            service_id = service.existing.details.id if service.existing else ""
+            query = LookupQuery(service=service_id, pull=not is_never_pulled)
             answers[image] = registry.volumes_with_time_to_pull(app, image, service.headers, query)
         volumes, reason = answers[image]
         if volumes is not None:

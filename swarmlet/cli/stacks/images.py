@@ -10,6 +10,7 @@ from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.model.api.docker.services import EditableService
+from swarmlet.model.api.image_lookups import LookupQuery
 from swarmlet.model.specs import ServiceSpec
 
 
@@ -72,10 +73,10 @@ def _image(spec: ServiceSpec) -> str:
 
 def _query(
     image: str, services: Collection[DesiredService], loaded: LoadedStack, stack: str
-) -> dict[str, str]:
-    query = {"builtFor": stack} if registry.full_name(image) in loaded.unbuilt else {}
+) -> LookupQuery:
+    built_for = stack if registry.full_name(image) in loaded.unbuilt else ""
     existing = [service.existing.details.id for service in services if service.existing]
-    return query | {"service": existing[0]} if existing else query
+    return LookupQuery(built_for=built_for, service=existing[0] if existing else "")
 
 
 def _is_pushed(answer: registry.DigestResult) -> bool:

@@ -10,10 +10,11 @@ from swarmlet.cli.errors import DidNotConverge, PartialFailure
 from swarmlet.cli.stacks import idempotent, networks, secrets
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.client.api import quote_segment
-from swarmlet.client.typed import decode
+from swarmlet.client.typed import ask
 from swarmlet.model.api.docker.base import ApiObject
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.stacks import DELETE_HISTORY
+from swarmlet.model.api.volumes import REMOVE_STACK_VOLUME, REMOVE_STACK_VOLUMES, StackVolumesQuery
 from swarmlet.model.stack_plans import Cleanup
 from swarmlet.model.volumes.reports import VOLUME_REMOVAL_TIMEOUT, VolumeRemoval, describe_left
 
@@ -71,14 +72,16 @@ def _remove_volumes(
 ) -> None:
     """Remove a stack's volumes, or ``only`` one, on all nodes. Raises PartialFailure."""
     client = app.client_with_timeout(timeout=VOLUME_REMOVAL_TIMEOUT)
-    path = f"/swarmlet/stacks/{quote_segment(stack)}/volumes"
-    if only:
-        path += f"/{quote_segment(only)}"
-    query = {"restored": ",".join(restored)} if restored else None
+
+    def try_once() -> list[VolumeRemoval]:
+        if only:
+            return ask(client, REMOVE_STACK_VOLUME, name=stack, volume=only)
+        return ask(client, REMOVE_STACK_VOLUMES, StackVolumesQuery(",".join(restored)), name=stack)
+
     deadline = app.monotonic() + (VOLUME_REMOVAL_TIMEOUT if limit is None else limit)
     while True:
         failed = []
-        for outcome in decode(client.delete(path, query), list[VolumeRemoval]):
+        for outcome in try_once():
             if outcome.error:
                 failed.append(outcome)
             else:

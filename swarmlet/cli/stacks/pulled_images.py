@@ -5,7 +5,7 @@ is that memory. One config of the stack has the rest: digests that were pulled a
 and those of services that ``down`` has removed.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 from itertools import pairwise
 
@@ -20,7 +20,9 @@ from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks import changes, idempotent, secrets
 from swarmlet.cli.stacks.history import read_history
 from swarmlet.client.api import quote_segment
+from swarmlet.client.typed import find
 from swarmlet.model.api.docker.services import EditableService
+from swarmlet.model.api.images import LIST_IMAGES
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.stacks import DeploymentState
@@ -99,13 +101,8 @@ def as_pulled(
 
 def pushed_tags(app: App) -> set[str]:
     """The tags that were built or pushed for the cluster. They count at once, without a pull."""
-    listed: Sequence[Json] = app.client.find("/swarmlet/images") or ()
-    return {
-        registry.full_name(f"{image['Repository']}:{tag}")
-        for image in listed
-        if not image["Cached"]
-        for tag in image["Tags"]
-    }
+    pushed = (image for image in find(app.client, LIST_IMAGES) or () if not image.cached)
+    return {registry.full_name(name) for image in pushed for name in image.tagged_names}
 
 
 # --- the config ---------------------------------------------------------------------------------

@@ -12,10 +12,11 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common import archives
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import checksum, files_in
-from swarmlet.cli.volume_backups import volume_route
 from swarmlet.client.api import RemoteError, if_route_is_unknown
 from swarmlet.client.duplex import CHUNK
+from swarmlet.client.typed import download
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.volume_operations import EXPORT, VolumeExportQuery
 
 #: The search for a clash ends after so many entries of the top folder, or so many bytes of one.
 _MAX_ENTRIES: Final = 20
@@ -29,7 +30,7 @@ def export(app: App, volume: str, entry: str = "") -> Generator[bytes]:
         advice="upgrade it, or copy them out of a running service with swarmlet compose cp",
     )
     with if_route_is_unknown(too_old):
-        yield from app.client.stream(f"{volume_route(volume)}/export", {"entry": entry})
+        yield from download(app.client, EXPORT, VolumeExportQuery(entry), name=volume)
 
 
 def files_if_all_here(app: App, volume: str, path: str) -> set[Path] | None:

@@ -21,7 +21,9 @@ from swarmlet.cli.swarm_import.survey import (
     read_cluster,
     read_swarm,
 )
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError
+from swarmlet.client.typed import find
+from swarmlet.model.api.volumes import SHOW_VOLUME
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.system_paths import is_system_path
@@ -66,11 +68,11 @@ class DataWayBack(Generic[SidesT]):
 
     def _plan_copy(self, transfer: DataTransfer) -> DataPlace:
         """Plan the copy back; return where the data is now: a pinned volume may have moved."""
-        place, path = transfer.target, f"/swarmlet/volumes/{quote_segment(transfer.target.name)}"
-        volume = self._app.client.find(path) if transfer.pins else None
-        for location in (volume or {}).get("Locations", ()):
-            if location["Role"] == "primary":
-                place = DataPlace(location["NodeID"], place.name, place.file)
+        place = transfer.target
+        volume = find(self._app.client, SHOW_VOLUME, name=place.name) if transfer.pins else None
+        for location in volume.locations if volume else ():
+            if location.role == "primary":
+                place = DataPlace(location.node_id, place.name, place.file)
         if not transfer.copies and place == transfer.target:
             return place
         target, is_begun = self._folder(transfer.source), transfer.source.key in self._record.asides

@@ -7,7 +7,9 @@ from swarmlet.cli.app import App
 from swarmlet.cli.images.archive import ImageArchive
 from swarmlet.cli.images.upload import ImageUpload, parse_target, temporary_file
 from swarmlet.cli.service.registry import PinnedImage
-from swarmlet.client.api import Client, quote_segment
+from swarmlet.client.api import Client
+from swarmlet.client.typed import ask
+from swarmlet.model.api.images import LIST_IMAGES, REMOVE_IMAGE
 from swarmlet.model.constraints import normalize_architecture
 from swarmlet.model.json_types import Json
 from swarmlet.playground.images import build_archive
@@ -57,6 +59,11 @@ def empty_images(app: App, client: Client) -> list[str]:
     """The API paths of the empty images, in the cluster or in an engine."""
     if client is not app.client:
         return [f"/images/{_EMPTY}"]
-    stored = (image for image in client.get("/swarmlet/images") if image["Repository"] == _EMPTY)
-    names = (f"{_EMPTY}:{tag}" for image in stored for tag in image["Tags"])
-    return [f"/swarmlet/images/{quote_segment(name)}" for name in names]
+    stored = (image for image in ask(client, LIST_IMAGES) if image.repository == _EMPTY)
+    return [REMOVE_IMAGE.target(name=name) for image in stored for name in image.tagged_names]
+
+
+def pushed_tags(client: Client) -> frozenset[str]:
+    """The names, with their tags, of the images that were pushed to the cluster."""
+    pushed = (image for image in ask(client, LIST_IMAGES) if not image.cached)
+    return frozenset(name for image in pushed for name in image.tagged_names)

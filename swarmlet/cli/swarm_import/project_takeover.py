@@ -303,7 +303,7 @@ class ProjectTakeover:
         print_results(app, takeover.wait_for_start(self._sides, awaited))
         self._record.done = set(self._record.started)
         self._store.save()
-        registry.wait_for_copies(app, {"stack": name}, self._sides.limit)
+        registry.wait_for_copies(app, self._sides.limit, stack=name)
 
     def conclude(self) -> None:
         app, sides = self._app, self._sides

@@ -23,8 +23,11 @@ from swarmlet.cli.swarm_import.core.facts import (
 from swarmlet.cli.swarm_import.core.plan import is_everywhere
 from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmService, SwarmState, is_usable
 from swarmlet.cli.swarm_import.helpers import MachineSession
+from swarmlet.cli.swarm_import.images import pushed_tags
 from swarmlet.client.api import Client, RemoteError, encode_filters
+from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.command_records import IMPORT_PREFIX, STOPPED_LABEL
 from swarmlet.model.compose_projects import COPYING_LABEL
 from swarmlet.model.json_types import Json
@@ -68,10 +71,9 @@ def read_cluster(client: Client) -> ClusterState:
         for kind in ("services", "networks", "secrets", "configs")
     )
     users = defaultdict[str, set[str]](set)
-    for volume in client.get("/swarmlet/volumes")["Volumes"]:
-        users[volume["Name"]].update(services.keys() & volume["Services"])
-    stored = (image for image in client.get("/swarmlet/images") if not image["Cached"])
-    tags = frozenset(f"{image['Repository']}:{tag}" for image in stored for tag in image["Tags"])
+    for volume in ask(client, LIST_VOLUMES, VolumeListQuery()).volumes:
+        users[volume.name].update(services.keys() & volume.services)
+    tags = pushed_tags(client)
     nodes = {node["ID"]: node for node in client.get("/nodes")}
     cluster = client.get("/swarm") | {"JoinTokens": None}
     return ClusterState(cluster, nodes, services, networks, secrets, configs, users, tags)

@@ -21,10 +21,11 @@ from swarmlet.cli.swarm_import.core.facts import (
 from swarmlet.cli.swarm_import.core.plan import ImportPlan, image_tag, with_former_ports
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, hostname, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides, MachineSides, read_cluster
-from swarmlet.client.api import RemoteError, quote_segment
-from swarmlet.client.typed import ask_with
+from swarmlet.client.api import RemoteError
+from swarmlet.client.typed import ask, ask_with
 from swarmlet.model import older_texts
 from swarmlet.model.api.service_checks import CHECK_SERVICE, PlatformQuery, SpecWarnings
+from swarmlet.model.api.volume_operations import MOVE, VolumeMoveRequest
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice
@@ -180,8 +181,8 @@ class Takeover:
 
 def pin_volume(app: App, place: DataPlace) -> None:
     """Record the volume's node in the cluster's state, which no deployment changes."""
-    body = {"Node": place.node_id, "Source": place.node_id, "KeepOthers": True}
-    app.client.post(f"/swarmlet/volumes/{quote_segment(place.name)}/move", body)
+    body = VolumeMoveRequest(node=place.node_id, source=place.node_id, keep_others=True)
+    ask(app.client, MOVE, body, name=place.name)
 
 
 def wait_for_start(sides: MachineSides, idents: list[str]) -> list[ServiceProgress]:

@@ -17,11 +17,12 @@ from swarmlet.cli.cluster.membership import ADVERTISE, DATA_PATH, FORMING, LISTE
 from swarmlet.cli.common.options import FILE, FORMAT, YES
 from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import BadValue, NotConfirmed
-from swarmlet.client.api import quote_segment
 from swarmlet.client.system import get_swarm
 from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.cluster_state import RESTORE_STATE, SAVE_STATE, RestoreRequest
+from swarmlet.model.api.volume_operations import MOVE, VolumeMoveRequest
+from swarmlet.model.api.volumes import SHOW_VOLUME
 from swarmlet.runtime import console
 from swarmlet.runtime.clock import utc_now
 from swarmlet.runtime.plain_text import file_text, one_line
@@ -128,13 +129,13 @@ def restore(app: App, /, file: str, secret: str | None, **rest: Unpack[_RestoreO
 def _keep_volume(app: App, volume: str, node_id: str) -> None:
     """Let a volume's services go on with the data that this machine has from the old cluster."""
     client = app.client_with_timeout(timeout=FORMING)
-    path = f"/swarmlet/volumes/{quote_segment(volume)}"
     try:
         # It may have moved away since the backup. A copy that is left may be older than a backup.
-        if not any(place["Role"] == "local" for place in client.get(path)["Locations"]):
+        places = ask(client, SHOW_VOLUME, name=volume).locations
+        if not any(place.role == "local" for place in places):
             app.warn(f"volume {volume} is no longer on this machine; see swarmlet status")
             return
-        client.post(f"{path}/move", {"Node": node_id, "Source": node_id})
+        ask(client, MOVE, VolumeMoveRequest(node=node_id, source=node_id), name=volume)
     except SwarmletError as error:
         app.warn(f"volume {volume} is not in use yet: {error.message}; see swarmlet status")
     else:

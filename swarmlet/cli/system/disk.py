@@ -20,9 +20,31 @@ from swarmlet.cli.system.disk_owners import note_largest_owners, print_owners
 from swarmlet.client.api import Client, RemoteError, quote_segment
 from swarmlet.client.objects import list_objects
 from swarmlet.client.system import get_info
+from swarmlet.client.typed import ask, decode
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
 from swarmlet.model.api.docker.services import SERVICES
+from swarmlet.model.api.docker.storage import (
+    DockerImage,
+    DockerImages,
+    DockerVolume,
+    DockerVolumes,
+    ImagePruneReport,
+    ImagePruneRequest,
+    VolumePruneReport,
+    VolumeUsageData,
+)
+from swarmlet.model.api.images import (
+    LIST_IMAGES,
+    PRUNE_STORE,
+    STORE_USAGE,
+    SWEEP_STORE,
+    ListedImage,
+    StorePruneQuery,
+    StoreSweep,
+    StoreUsage,
+)
+from swarmlet.model.api_routes import Nothing, Reply, TypedRoute, body_of
 from swarmlet.model.compose_projects import CREATED_LABEL, PROJECT_LABEL
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.images.store import STORE_ADDRESSES
@@ -75,6 +97,14 @@ class PruneOptions(NamedTuple):
     keep: frozenset[str] = frozenset()
 
 
+class NodeDisk(NamedTuple):
+    """A node's ``/system/df``, and the images and the bytes of its part of the cluster's store."""
+
+    engine: Json
+    store_images: Sequence[ListedImage] = ()
+    store_size: int = 0
+
+
 def sum_usage(usages: Iterable[DiskUsage]) -> DiskUsage:
     combined = DiskUsage()
     for usage in usages:
@@ -82,23 +112,27 @@ def sum_usage(usages: Iterable[DiskUsage]) -> DiskUsage:
     return combined
 
 
-def used_space(disk: Json) -> DiskUsage:
+def used_space(disk: NodeDisk) -> DiskUsage:
     """Compute a node's disk usage from ``/system/df``. Shared layers count once."""
-    images = disk.get("Images") or ()
+    images = decode(disk.engine, DockerImages).images or ()
     return DiskUsage(
-        containers=_sum(container.get("SizeRw") for container in disk.get("Containers") or ()),
-        images=DiskAmount(len(images), int(disk.get("LayersSize") or 0)),
-        volumes=_sum(_volume(volume)[1] for volume in disk.get("Volumes") or ()),
+        containers=_sum(
+            container.get("SizeRw") for container in disk.engine.get("Containers") or ()
+        ),
+        images=DiskAmount(len(images), int(disk.engine.get("LayersSize") or 0)),
+        volumes=_sum(
+            _volume(volume)[1] for volume in decode(disk.engine, DockerVolumes).volumes or ()
+        ),
         cache=_sum(0 if record.get("Shared") else record.get("Size") for record in _cache(disk)),
-        store=DiskAmount(len(disk.get("StoreImages", ())), disk.get("StoreSize", 0)),
+        store=DiskAmount(len(disk.store_images), disk.store_size),
     )
 
 
-def reclaimable_space(disk: Json, live: Collection[str], options: PruneOptions) -> DiskUsage:
+def reclaimable_space(disk: NodeDisk, live: Collection[str], options: PruneOptions) -> DiskUsage:
     """Compute what a prune would remove. Containers of the ``live`` task IDs are kept."""
     prunable = [
         container
-        for container in disk.get("Containers") or ()
+        for container in disk.engine.get("Containers") or ()
         if _is_prunable_container(container, live)
     ]
     # Images and volumes that only these containers use become unused too.
@@ -106,17 +140,21 @@ def reclaimable_space(disk: Json, live: Collection[str], options: PruneOptions) 
     released.update(
         str(m.get("Name")) for container in prunable for m in container.get("Mounts") or ()
     )
-    images = (image for image in disk.get("Images") or () if _is_free(image, released, options))
+    images = (
+        image
+        for image in decode(disk.engine, DockerImages).images or ()
+        if _is_free(image, released, options)
+    )
     volumes = (
         volume
-        for volume in disk.get("Volumes") or ()
+        for volume in decode(disk.engine, DockerVolumes).volumes or ()
         if options.volumes and _is_prunable_volume(volume, released)
     )
-    own = _sum(image["Size"] - max(image.get("SharedSize") or 0, 0) for image in images)
+    own = _sum(image.own_size for image in images)
     return DiskUsage(
         containers=_sum(container.get("SizeRw") for container in prunable),
         # The containerd store counts compressed layers for each image, but not in its total.
-        images=own._replace(size=min(own.size, int(disk.get("LayersSize") or own.size))),
+        images=own._replace(size=min(own.size, int(disk.engine.get("LayersSize") or own.size))),
         volumes=_sum(_volume(volume)[1] for volume in volumes),
         cache=_sum(
             record.get("Size")
@@ -124,9 +162,9 @@ def reclaimable_space(disk: Json, live: Collection[str], options: PruneOptions) 
             if not (record.get("InUse") or record.get("Shared"))
         ),
         store=_sum(
-            image["UniqueSize"]
-            for image in disk.get("StoreImages", ())
-            if not image["Services"] and (options.all_images or not image["Tags"])
+            image.unique_size
+            for image in disk.store_images
+            if not image.services and (options.all_images or not image.tags)
         ),
     )
 
@@ -143,31 +181,31 @@ def _is_prunable_container(container: Json, live: Collection[str]) -> bool:
     return container["State"] in _STOPPED and _labels(container).get(_TASK) not in live
 
 
-def _is_free(image: Json, released: Mapping[str, int], options: PruneOptions) -> bool:
-    if (image.get("Containers") or 0) > released.get(str(image.get("Id")), 0):
+def _is_free(image: DockerImage, released: Mapping[str, int], options: PruneOptions) -> bool:
+    if image.containers > released.get(image.id, 0):
         return False
-    names = [name for name in image.get("RepoTags") or () if name != "<none>:<none>"]
+    names = [name for name in image.repo_tags or () if name != "<none>:<none>"]
     if names and not options.all_images:
         return False
-    return options.keep.isdisjoint([*names, *(image.get("RepoDigests") or ())])
+    return options.keep.isdisjoint([*names, *(image.repo_digests or ())])
 
 
-def _is_prunable_volume(volume: Json, released: Mapping[str, int]) -> bool:
+def _is_prunable_volume(volume: DockerVolume, released: Mapping[str, int]) -> bool:
     """Whether a volume is anonymous, and unused once the prunable containers are gone."""
     users, _ = _volume(volume)
-    name = str(volume["Name"])
-    is_nameless = _ANONYMOUS in _labels(volume) or bool(ENGINE_ID.fullmatch(name))
+    name = volume.name
+    is_nameless = _ANONYMOUS in (volume.labels or {}) or bool(ENGINE_ID.fullmatch(name))
     return is_nameless and users == released.get(name, 0)
 
 
-def _volume(volume: Json) -> tuple[int, int]:
+def _volume(volume: DockerVolume) -> tuple[int, int]:
     """Return the number of containers that use a volume, and its size."""
-    usage = volume.get("UsageData") or {}
-    return int(usage.get("RefCount", -1)), int(usage.get("Size", 0))
+    usage = volume.usage_data or VolumeUsageData(ref_count=-1)
+    return usage.ref_count, usage.size
 
 
-def _cache(disk: Json) -> Iterable[Json]:
-    return disk.get("BuildCache") or ()
+def _cache(disk: NodeDisk) -> Iterable[Json]:
+    return disk.engine.get("BuildCache") or ()
 
 
 def _labels(obj: Json) -> Mapping[str, str]:
@@ -258,8 +296,8 @@ def prune(app: App, *, every: bool, volumes: bool, yes: bool) -> None:
     if not yes:
         _preview(app, options)
     if _stored_images(app):
-        report = app.client.post("/swarmlet/images/prune", query={"all": str(every)})
-        for image in report["ImagesDeleted"]:
+        report = ask(app.client, PRUNE_STORE, StorePruneQuery(all=every))
+        for image in report.images_deleted:
             app.note(f"image {image}  removed from the cluster's store")
     reclaimed, missing = _query_nodes(
         app, lambda client, prefix: _prune(client, prefix, options), "pruned"
@@ -284,18 +322,18 @@ def _preview(app: App, options: PruneOptions) -> None:
 
 
 def _query_nodes(
-    app: App, ask: Callable[[Client, str], T], done: str
+    app: App, request: Callable[[Client, str], T], done: str
 ) -> tuple[dict[str, T], dict[str, QueryFailure]]:
-    """Run the request ``ask`` against every node; return replies and failures by node name."""
+    """Run a request against every node; return replies and failures by node name."""
     info = get_info(app.client)
     client = app.client_with_timeout(timeout=DISK_TIMEOUT)
     if not info.swarm.control_available:
-        return {info.name: ask(client, "")}, {}
+        return {info.name: request(client, "")}, {}
     nodes = sorted(list_check_targets(app), key=lambda node: (node.name, node.id))
     replies, failures = query_nodes(
         app,
         [node for node in nodes if node.up],
-        lambda node: ask(client, f"/swarmlet/nodes/{quote_segment(node.id)}"),
+        lambda node: request(client, f"/swarmlet/nodes/{quote_segment(node.id)}"),
         done=done,
     )
     failures |= {node.id: QueryFailure("it is down", "") for node in nodes if not node.up}
@@ -315,28 +353,28 @@ def _names(nodes: Sequence[CheckTarget]) -> Mapping[str, str]:
     }
 
 
-def _measure(app: App) -> tuple[dict[str, Json], dict[str, QueryFailure]]:
+def _measure(app: App) -> tuple[dict[str, NodeDisk], dict[str, QueryFailure]]:
     """Fetch each node's ``/system/df``, plus its disk usage for the cluster's image store."""
     stored = _stored_images(app)
 
-    def measure(client: Client, prefix: str) -> Json:
-        held = [i for i in stored if any(prefix.endswith(node["ID"]) for node in i["Nodes"])]
-        size = _ask_store(client, "GET", f"{prefix}/swarmlet/images/usage").get("Size", 0)
-        return client.get(f"{prefix}/system/df") | {"StoreImages": held, "StoreSize": size}
+    def measure(client: Client, prefix: str) -> NodeDisk:
+        held = [i for i in stored if any(prefix.endswith(node.id) for node in i.nodes)]
+        usage = _ask_store(client, STORE_USAGE, prefix) or StoreUsage(0)
+        return NodeDisk(client.get(f"{prefix}/system/df"), held, usage.size)
 
     return _query_nodes(app, measure, "measured")
 
 
-def _stored_images(app: App) -> list[Json]:
-    return list(_ask_store(app.client, "GET", "/swarmlet/images"))
+def _stored_images(app: App) -> list[ListedImage]:
+    return _ask_store(app.client, LIST_IMAGES) or []
 
 
-def _ask_store(client: Client, method: str, path: str) -> Json:
-    """Call the image store's API; {} if the daemon refuses, as an old one or a worker may."""
+def _ask_store(client: Client, route: TypedRoute[Nothing, Reply], prefix: str = "") -> Reply | None:
+    """Call the image store's API; None if the daemon refuses, as an old one or a worker may."""
     try:
-        return client.call(method, path) or {}
+        return decode(client.call(route.method, prefix + route.path), route.reply)
     except RemoteError:
-        return {}
+        return None
 
 
 def _images(app: App) -> frozenset[str]:
@@ -351,10 +389,8 @@ def _images(app: App) -> frozenset[str]:
             if digest:
                 images.add(f"{familiar_image_name(name).rpartition(':')[0]}@{digest}")
     for stored in _stored_images(app):
-        if stored["Services"]:
-            images.update(
-                f"{at}/{stored['Repository']}@{stored['Digest']}" for at in STORE_ADDRESSES
-            )
+        if stored.services:
+            images.update(f"{at}/{stored.repository}@{stored.digest}" for at in STORE_ADDRESSES)
     return frozenset(images)
 
 
@@ -375,23 +411,25 @@ def _prune(client: Client, prefix: str, options: PruneOptions) -> dict[str, str]
     # A stopped Compose project would lose its anonymous volumes, and an import its way back.
     containers = remove("containers", **{"label!": CREATED_LABEL})
     networks = remove("networks", **{"label!": PROJECT_LABEL})
-    volumes = remove("volumes") if options.volumes else {}
-    keep = {"Keep": sorted(options.keep)} if options.keep else None
-    images = remove("images", keep, dangling="false" if options.all_images else "true")
+    volumes = decode(remove("volumes") if options.volumes else {}, VolumePruneReport)
+    keep = body_of(ImagePruneRequest(tuple(sorted(options.keep)))) if options.keep else None
+    dangling = "false" if options.all_images else "true"
+    images = decode(remove("images", keep, dangling=dangling), ImagePruneReport)
     try:
         cache = remove("build")
     except RemoteError as error:
         if error.status != 404:  # Podman has no such route
             raise
         cache = {}
-    store = _ask_store(client, "POST", f"{prefix}/swarmlet/images/sweep")
-    reports = (containers, networks, volumes, images, cache, store)
+    store = _ask_store(client, SWEEP_STORE, prefix) or StoreSweep(0)
+    freed = volumes.space_reclaimed + images.space_reclaimed + store.space_reclaimed
+    freed += sum(report.get("SpaceReclaimed") or 0 for report in (containers, networks, cache))
     return {
         "Containers": str(len(containers.get("ContainersDeleted") or ())),
         "Networks": str(len(networks.get("NetworksDeleted") or ())),
-        "Volumes": str(len(volumes.get("VolumesDeleted") or ())),
-        "Images": str(sum(bool(e.get("Deleted")) for e in images.get("ImagesDeleted") or ())),
-        "Freed": format_bytes(sum(report.get("SpaceReclaimed") or 0 for report in reports)),
+        "Volumes": str(len(volumes.volumes_deleted or ())),
+        "Images": str(sum(bool(e.deleted) for e in images.images_deleted or ())),
+        "Freed": format_bytes(freed),
     }
 
 

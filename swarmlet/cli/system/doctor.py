@@ -56,6 +56,7 @@ from swarmlet.model.api import notifications
 from swarmlet.model.api.host_facts import HOST_FACTS, HostFacts
 from swarmlet.model.api.network_checks import NetworkReport
 from swarmlet.model.api.risks import LIST_RISKS
+from swarmlet.model.api.volumes import LIST_PROTECTION
 from swarmlet.model.api_routes import Nothing, Reply, TypedRoute
 from swarmlet.model.json_types import Json
 from swarmlet.model.problems import ProblemKind
@@ -359,10 +360,10 @@ def _risk_findings(app: App) -> Iterator[CheckResult]:
 
 def _volume_findings(app: App) -> Iterator[CheckResult]:
     """Report the protected volumes. The others are on the list of problems."""
-    for group in _fetch_optional(app, "/swarmlet/volume-protection") or ():
-        if group["Node"] and not group["Problems"]:
-            detail = f"{' + '.join(group['Names'])}: {group['AtRisk']}"
-            yield CheckResult(group["Node"], _VOLUMES, OK, detail)
+    for group in _ask_optional(app, LIST_PROTECTION) or ():
+        if group.node and not group.problems:
+            detail = f"{' + '.join(group.names)}: {group.at_risk}"
+            yield CheckResult(group.node, _VOLUMES, OK, detail)
 
 
 def _query_node(

@@ -12,6 +12,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple, TypedDict, Unpack
 
 import click
+from msgspec.structs import replace
 
 from swarmlet.cli import volume_backups
 from swarmlet.cli.app import App, example, pass_app
@@ -22,6 +23,7 @@ from swarmlet.cli.errors import CliError, NoSuchObject, UsageError
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.client.duplex import CHUNK
 from swarmlet.model.api.docker.tasks import ApiTask
+from swarmlet.model.api.volume_operations import RepositoryQuery
 from swarmlet.runtime import console
 
 #: In place of a local path: a tar archive on stdin or stdout.
@@ -236,11 +238,11 @@ def _copy_from_backup(
     _require_no_terminal(app, destination)
     volume, path = volume_backups.locate(app, owner, typed)
     name = "" if _means_contents(typed) else posixpath.basename(_absolute(typed)) or volume
-    place = {"repository": where["repository"], "secret": where["secret"], "node": where["node"]}
-    place["backup"] = volume_backups.find_backup(app, volume, backup, place)
+    place = RepositoryQuery(**where)
+    place = replace(place, backup=volume_backups.find_backup(app, volume, backup, place))
     is_named = bool(name) and path != "/"
     inner = volume_backups.VolumePath(volume, path if is_named else posixpath.join(path, "."))
-    chunks = volume_backups.download(app, inner, place)
+    chunks = volume_backups.download_files(app, inner, place)
     if destination == STREAM:
         for chunk in chunks:
             console.write_raw(chunk)

@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import notes
+from swarmlet.model.api.volume_operations import CANCEL
 from swarmlet.model.api.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.model.volumes.records import (
     OperationKind,
@@ -31,7 +32,7 @@ def volume_work(view: StoreView, group: VolumeGroup) -> Iterator[Work]:
         if reason := _why_it_goes_on(group, op):
             yield replace(work, why_it_goes_on=reason)
         else:
-            path = f"/swarmlet/volumes/{group.id}/cancel"
+            path = CANCEL.target(name=group.id)
             yield replace(work, cancellation=Cancellation(path, "the volume stays as it is"))
     retried = {op.request_id for op in operations if op.request_id}
     for result in filter(_is_listed, group.outcomes):

@@ -3,36 +3,17 @@
 from collections.abc import Sequence
 from typing import Final
 
-import msgspec
-
 from swarmlet.display.amounts import short_bytes
 from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.reads import ApiRead
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column, numeric_column
 from swarmlet.display.times import from_stamp
+from swarmlet.model.api.images import LIST_IMAGES, ListedImage
 from swarmlet.model.dashboard import MARK_LENGTH, BoardRow
+from swarmlet.runtime.clock import Instant
 
-
-class ListedHolder(msgspec.Struct, frozen=True, rename="pascal"):
-    hostname: str
-    up: bool
-
-
-class ListedImage(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """An entry of ``/swarmlet/images``."""
-
-    repository: str
-    digest: str
-    tags: tuple[str, ...] = ()
-    size: int = 0
-    pushed_at: str = ""
-    wanted_copies: int = 0
-    nodes: tuple[ListedHolder, ...] = ()
-    services: tuple[str, ...] = ()
-
-
-IMAGES: Final = ApiRead("/swarmlet/images", list[ListedImage])
+IMAGES: Final = ApiRead.of(LIST_IMAGES)
 
 
 class ImageRow(BoardRow, frozen=True):
@@ -44,9 +25,9 @@ class ImageRow(BoardRow, frozen=True):
 
 def image_rows(cluster: ClusterModel, _: ListScope) -> Sequence[ImageRow]:
     rows: list[ImageRow] = []
-    for image in cluster.answer(IMAGES) or ():
-        names = [f"{image.repository}:{tag}" for tag in image.tags]
-        names = names or [f"{image.repository}@{image.digest}"]
+    images: Sequence[ListedImage] = cluster.answer(IMAGES) or ()
+    for image in images:
+        names = image.tagged_names or [f"{image.repository}@{image.digest}"]
         rows += (ImageRow(id=name, name=name, image=image) for name in names)
     return sorted(rows, key=lambda row: row.name)
 
@@ -79,20 +60,32 @@ def _users_cell(_: ClusterModel, row: ImageRow) -> Span:
     return Span(" ".join(row.image.services)) if row.image.services else NO_VALUE
 
 
+def _size(row: ImageRow) -> int:
+    return row.image.size
+
+
+def _pushed_at(row: ImageRow) -> Instant:
+    return from_stamp(row.image.pushed_at)
+
+
+def _words(_: ClusterModel, row: ImageRow) -> str:
+    return f"{row.name} {' '.join(row.image.services)}"
+
+
 TABLE: Final[TableSpec] = TableSpec(
     name="images",
     columns=(
         ColumnSpec("IMAGE", _name_cell, 16, 70, end=True),
         numeric_column(
-            "SIZE", lambda _, r: Span(short_bytes(r.image.size)), lambda _, r: r.image.size, rank=1
+            "SIZE", lambda _, r: Span(short_bytes(_size(r))), lambda _, r: _size(r), rank=1
         ),
         numeric_column("COPIES", _copies_cell, lambda _, r: _copy_count(r), min_width=6, rank=1),
-        age_column("AGE", lambda r: from_stamp(r.image.pushed_at), 2),
+        age_column("AGE", _pushed_at, 2),
         ColumnSpec("USED BY", _users_cell, 16, 60, 3),
         ColumnSpec("NODES", _nodes_cell, 20, 60, 4),
     ),
     rows=image_rows,
-    words=lambda _, r: f"{r.name} {' '.join(r.image.services)}",
+    words=_words,
     severity=_severity,
     note=lambda _, r: "" if _copy_count(r) else "no node that has it is up",
     empty="the cluster stores no images: swarmlet image push IMAGE",

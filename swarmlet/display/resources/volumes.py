@@ -1,11 +1,8 @@
 """The dashboard's tables of volumes with their copies, and of a volume's backups. Pure."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
-from urllib.parse import quote
-
-import msgspec
 
 from swarmlet.display import amounts
 from swarmlet.display.cells import NO_VALUE, Span
@@ -14,44 +11,17 @@ from swarmlet.display.reads import ONCE, ApiRead
 from swarmlet.display.resources.problems import mark_of
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column
 from swarmlet.display.times import from_stamp, local_time
+from swarmlet.model.api.volume_operations import LIST_BACKUPS, VolumeBackup, VolumeBackups
+from swarmlet.model.api.volumes import LIST_VOLUMES, ListedVolume, VolumeListing, VolumeProtection
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.problems import ProblemKind
+from swarmlet.runtime.clock import Instant
 
 # --- volumes ------------------------------------------------------------------------------------
 
 
-class ListedRisk(msgspec.Struct, frozen=True, rename="pascal"):
-    message: str
-    advice: str = ""
-
-
-class ListedProtection(msgspec.Struct, frozen=True, rename="pascal"):
-    copied_at: str = ""
-    backed_up_at: str = ""
-    verified_at: str = ""
-    problems: tuple[ListedRisk, ...] = ()
-
-
-class ListedVolume(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """An entry of ``/swarmlet/volumes``: a volume, or its copy, on one node."""
-
-    name: str
-    node: str = ""
-    node_id: str = msgspec.field(default="", name="NodeID")
-    role: str = ""
-    status: str = ""
-    services: tuple[str, ...] = ()
-    updated_at: str = ""
-    protection: ListedProtection | None = None
-
-
-class VolumeListing(msgspec.Struct, frozen=True, rename="pascal"):
-    volumes: tuple[ListedVolume, ...] = ()
-    warnings: tuple[str, ...] = ()
-
-
 #: Without sizes, for which each engine would walk through all its volumes.
-VOLUMES: Final = ApiRead("/swarmlet/volumes", VolumeListing)
+VOLUMES: Final = ApiRead.of(LIST_VOLUMES)
 
 
 class VolumeRow(BoardRow, frozen=True):
@@ -62,7 +32,8 @@ class VolumeRow(BoardRow, frozen=True):
 
 def volume_rows(cluster: ClusterModel, _: ListScope) -> Sequence[VolumeRow]:
     """A row for each volume on each node. A copy is a part of its primary's row, if it has one."""
-    listed = (cluster.answer(VOLUMES) or VolumeListing()).volumes
+    listing: VolumeListing = cluster.answer(VOLUMES) or VolumeListing()
+    listed = listing.volumes
     primaries = {volume.name for volume in listed if volume.role == "primary"}
     copies = defaultdict[str, list[ListedVolume]](list)
     others = []
@@ -91,7 +62,7 @@ def volume_severity(cluster: ClusterModel, volume: ListedVolume) -> str:
 
 def _is_at_risk(cluster: ClusterModel, volume: ListedVolume) -> bool:
     is_listed = problems_of(cluster, ProblemKind.VOLUME_UNPROTECTED, volume.name)
-    return bool(is_listed or (volume.protection and volume.protection.problems))
+    return bool(is_listed or volume.problems)
 
 
 def volume_protection(cluster: ClusterModel, volume: ListedVolume) -> Span:
@@ -108,15 +79,14 @@ def volume_protection(cluster: ClusterModel, volume: ListedVolume) -> Span:
 
 
 def volume_note(_: ClusterModel, row: VolumeRow) -> str:
-    risks = row.volume.protection.problems if row.volume.protection else ()
-    texts = ("; ".join(filter(None, (risk.message, risk.advice))) for risk in risks)
+    texts = (problem.line for problem in row.volume.problems)
     return " · ".join(filter(None, (row.volume.status, *texts)))
 
 
 def _state_cell(cluster: ClusterModel, row: VolumeRow) -> Span:
     """The protection in one word, since other columns have the copies and the backup."""
     cell = volume_protection(cluster, row.volume)
-    protection = row.volume.protection or ListedProtection()
+    protection = row.volume.protection or VolumeProtection()
     if (protection.copied_at or protection.backed_up_at) and not _is_at_risk(cluster, row.volume):
         return Span("protected", cell.style)
     return cell
@@ -128,11 +98,13 @@ def _copies_cell(cluster: ClusterModel, row: VolumeRow) -> Span:
     return Span(", ".join(texts)) if texts else NO_VALUE
 
 
-def _protection_column(title: str, field: str, rank: int) -> ColumnSpec:
+def _protection_column(
+    title: str, time_of: Callable[[VolumeProtection], str], rank: int
+) -> ColumnSpec:
     """A column with the age of a volume's last backup or verification."""
 
     def stamp_of(row: VolumeRow) -> str:
-        return str(getattr(row.volume.protection or ListedProtection(), field))
+        return time_of(row.volume.protection or VolumeProtection())
 
     def cell(cluster: ClusterModel, row: VolumeRow) -> Span:
         if row.volume.protection is None:
@@ -142,19 +114,31 @@ def _protection_column(title: str, field: str, rank: int) -> ColumnSpec:
     return age_column(title, lambda row: from_stamp(stamp_of(row)), rank)._replace(cell=cell)
 
 
+def _node_cell(_: ClusterModel, row: VolumeRow) -> Span:
+    return Span(row.volume.node)
+
+
+def _services_cell(_: ClusterModel, row: VolumeRow) -> Span:
+    return Span(" ".join(row.volume.services), "dim")
+
+
+def _volume_words(_: ClusterModel, row: VolumeRow) -> str:
+    return " ".join((row.name, row.volume.node, row.volume.role, *row.volume.services))
+
+
 TABLE: Final[TableSpec] = TableSpec(
     name="volumes",
     columns=(
         ColumnSpec("VOLUME", lambda _, r: Span(r.name, "bold"), 18, 64, grows_first=True),
-        ColumnSpec("NODE", lambda _, r: Span(r.volume.node), 6, 24, 1),
+        ColumnSpec("NODE", _node_cell, 6, 24, 1),
         ColumnSpec("PROTECTION", _state_cell, 10, 10, 3),
         ColumnSpec("COPIES", _copies_cell, 22, 60, 2),
-        _protection_column("BACKUP", "backed_up_at", 2),
-        _protection_column("VERIFIED", "verified_at", 4),
-        ColumnSpec("SERVICES", lambda _, r: Span(" ".join(r.volume.services), "dim"), 12, 60, 5),
+        _protection_column("BACKUP", lambda protection: protection.backed_up_at, 2),
+        _protection_column("VERIFIED", lambda protection: protection.verified_at, 4),
+        ColumnSpec("SERVICES", _services_cell, 12, 60, 5),
     ),
     rows=volume_rows,
-    words=lambda _, r: " ".join((r.name, r.volume.node, r.volume.role, *r.volume.services)),
+    words=_volume_words,
     severity=lambda c, r: volume_severity(c, r.volume),
     note=volume_note,
     empty="no volumes",
@@ -164,30 +148,31 @@ TABLE: Final[TableSpec] = TableSpec(
 # --- backups ------------------------------------------------------------------------------------
 
 
-class ListedSnapshot(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    id: str = msgspec.field(name="ID")
-    created_at: str
-    volumes: tuple[str, ...] = ()
-    verified_at: str = ""
-
-
-class BackupListing(msgspec.Struct, frozen=True, rename="pascal"):
-    backups: tuple[ListedSnapshot, ...] = ()
-
-
 class BackupRow(BoardRow, frozen=True):
-    backup: ListedSnapshot
+    backup: VolumeBackup
 
 
 def _backups_of(scope: ListScope) -> ApiRead:
     # Each answer reads the repository, whose provider may charge for that.
-    return ApiRead(f"/swarmlet/volumes/{quote(scope.id, safe='')}/backups", BackupListing, ONCE)
+    return ApiRead.of(LIST_BACKUPS, name=scope.id).after(ONCE)
 
 
 def _backup_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[BackupRow]:
     """The backups of the volume named in ``scope``, the newest first."""
-    listing = cluster.answer(_backups_of(scope)) or BackupListing()
+    listing: VolumeBackups = cluster.answer(_backups_of(scope)) or VolumeBackups()
     return [BackupRow(id=backup.id, backup=backup) for backup in reversed(listing.backups)]
+
+
+def _created_at(row: BackupRow) -> Instant:
+    return from_stamp(row.backup.created_at)
+
+
+def _verified_at(row: BackupRow) -> Instant:
+    return from_stamp(row.backup.verified_at)
+
+
+def _saved_volumes(row: BackupRow) -> str:
+    return " ".join(row.backup.volumes)
 
 
 BACKUPS: Final[TableSpec] = TableSpec(
@@ -196,17 +181,17 @@ BACKUPS: Final[TableSpec] = TableSpec(
         ColumnSpec("BACKUP", lambda _, r: Span(r.id[:8], "bold"), 8),
         ColumnSpec(
             "TIME",
-            lambda c, r: Span(local_time(c, from_stamp(r.backup.created_at))),
+            lambda c, r: Span(local_time(c, _created_at(r))),
             8,
             20,
-            key=lambda _, r: r.backup.created_at,
+            key=lambda _, r: _created_at(r),
         ),
-        age_column("AGE", lambda r: from_stamp(r.backup.created_at), 1),
-        age_column("VERIFIED", lambda r: from_stamp(r.backup.verified_at), 1),
-        ColumnSpec("VOLUMES", lambda _, r: Span(" ".join(r.backup.volumes)), 12, 80, 2),
+        age_column("AGE", _created_at, 1),
+        age_column("VERIFIED", _verified_at, 1),
+        ColumnSpec("VOLUMES", lambda _, r: Span(_saved_volumes(r)), 12, 80, 2),
     ),
     rows=_backup_rows,
-    words=lambda _, r: f"{r.id} {' '.join(r.backup.volumes)}",
+    words=lambda _, r: f"{r.id} {_saved_volumes(r)}",
     severity=lambda *_: "",
     empty="no backups",
     source=_backups_of,

@@ -18,18 +18,42 @@ from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import nodes
-from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes, typed_route
+from swarmlet.api.routing import (
+    ADMIN,
+    DEPLOY,
+    OPERATE,
+    routes,
+    typed_reply,
+    typed_route,
+)
 from swarmlet.control.images import holders as image_holders
 from swarmlet.control.images import store as decisions
 from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.images import lookups, messages, pruning
 from swarmlet.features.images.node import NodeImages
+from swarmlet.model.api.image_lookups import DECLARED_VOLUMES, LOOK_UP
+from swarmlet.model.api.images import (
+    CHECK_MIRRORED,
+    CONNECT_TO_STORE,
+    LIST_IMAGES,
+    PRUNE_STORE,
+    REMOVE_IMAGE,
+    SHOW_TAG_USE,
+    STORE_LOGIN,
+    STORE_USAGE,
+    SWEEP_STORE,
+    ImageHolder,
+    ImageRemoval,
+    ListedImage,
+    PrunedImages,
+    StoreLogin,
+    StoreSweep,
+    StoreUsage,
+)
 from swarmlet.model.api.nodes import IMAGE_COPIES, IMAGE_LOSSES
 from swarmlet.model.api_routes import Nothing
-from swarmlet.model.image_lookups import LOOK_UP
 from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
-from swarmlet.model.json_types import Json
 from swarmlet.model.node_reports import ImageCopies, ImageLoss
 from swarmlet.model.objects import Node, StoredImage
 from swarmlet.model.specs import Role
@@ -77,21 +101,19 @@ async def add_store_login(call: ApiCall) -> None:
 # --- this node's store --------------------------------------------------------------------------
 
 
-async def get_login(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/images/login``: start this node's store, and return its credentials."""
+async def get_login(call: ApiCall, _: Nothing) -> StoreLogin:
+    """Start this node's store, and return its credentials."""
     service = await _store(call)
-    return ApiResponse(
-        {
-            "Address": service.address,
-            "Username": STORE_USER,
-            "Password": service.password,
-            "EngineSocket": str(service.engine.socket_path),
-        }
+    return StoreLogin(
+        address=service.address,
+        username=STORE_USER,
+        password=service.password,
+        engine_socket=str(service.engine.socket_path),
     )
 
 
-async def connect(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/images/connect``: turn this connection into one to the image store."""
+async def connect(call: ApiCall, _: Nothing) -> ApiResponse:
+    """Turn this connection into one to the image store."""
     service = await _store(call)
     if not call.exchange.request.upgrade:
         raise InvalidInput("this route needs the headers Connection: Upgrade and Upgrade: tcp")
@@ -137,26 +159,26 @@ def _is_open_to_caller(call: ApiCall, image: StoredImage) -> bool:
     return not image.open_to or any(map(call.caller.has_stack, image.open_to))
 
 
-async def get_usage(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/images/usage``: the size of this node's store, in bytes."""
+async def get_usage(call: ApiCall, _: Nothing) -> StoreUsage:
+    """The size of this node's store, in bytes."""
     service = _running_store(call)
-    return ApiResponse({"Size": await service.disk_usage() if service else 0})
+    return StoreUsage(size=await service.disk_usage() if service else 0)
 
 
-async def sweep(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/images/sweep``: delete the blobs that this node need not keep."""
+async def sweep(call: ApiCall, _: Nothing) -> StoreSweep:
+    """Delete the blobs that this node need not keep."""
     if (service := _running_store(call)) is None:
-        return ApiResponse({"SpaceReclaimed": 0})
+        return StoreSweep(space_reclaimed=0)
     before = await service.disk_usage()
     await service.sweep(lease_life=ABANDONED_AFTER)
-    return ApiResponse({"SpaceReclaimed": max(before - await service.disk_usage(), 0)})
+    return StoreSweep(space_reclaimed=max(before - await service.disk_usage(), 0))
 
 
 # --- the catalog --------------------------------------------------------------------------------
 
 
-async def list_images(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/images``: the visible images; a multi-platform image is listed once."""
+async def list_images(call: ApiCall, _: Nothing) -> ApiResponse:
+    """The visible images; a multi-platform image is listed once."""
     view = await fresh_view(call)
     users: dict[str, set[str]] = {}
     for image_id, service in await run_steps(decisions.image_users(view)):
@@ -169,52 +191,51 @@ async def list_images(call: ApiCall) -> ApiResponse:
         own = policy.own_repositories(call, {image.repository for image in listed})
         listed = [image for image in listed if image.id in users or image.repository in own]
         listed = [image for image in listed if _is_open_to_caller(call, image)]
-    entries = (
-        _image_to_json(view, image)
-        | {
-            "Services": sorted(users.get(image.id, ())),
-            "UniqueSize": sum(size for digest, size in image.blobs.items() if uses[digest] == 1),
-        }
-        for image in listed
-    )
+    entries = (_listed_image(view, image, users.get(image.id, set()), uses) for image in listed)
     return await streaming.respond_json(call, json_stream.json_array(entries))
 
 
-def _image_to_json(view: StoreView, image: StoredImage) -> Json:
+def _listed_image(
+    view: StoreView, image: StoredImage, services: set[str], uses: Counter[str]
+) -> ListedImage:
+    """``uses`` counts the images that have each blob."""
     live = decisions.live_holders(view, image)
-    return {
-        "Repository": image.repository,
-        "Digest": image.digest,
-        "Tags": image.tags,
-        "Size": sum(image.blobs.values()),
-        "Platforms": [f"{platform.os}/{platform.architecture}" for platform in image.platforms],
-        "PushedAt": rfc3339(image.updated_at),
-        "Cached": image.cached,
-        "WantedCopies": decisions.wanted_copies(view),
-        "Nodes": [
-            {"ID": node.id, "Hostname": node.hostname, "Up": node.id in live}
+    return ListedImage(
+        repository=image.repository,
+        digest=image.digest,
+        tags=image.tags,
+        size=sum(image.blobs.values()),
+        platforms=tuple(f"{platform.os}/{platform.architecture}" for platform in image.platforms),
+        pushed_at=rfc3339(image.updated_at),
+        cached=image.cached,
+        wanted_copies=decisions.wanted_copies(view),
+        nodes=tuple(
+            ImageHolder(id=node.id, hostname=node.hostname, up=node.id in live)
             for node in map(view.node, image.holders)
             if node
-        ],
-    }
+        ),
+        services=tuple(sorted(services)),
+        unique_size=sum(size for digest, size in image.blobs.items() if uses[digest] == 1),
+    )
 
 
-async def remove_image(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/images/{name}``: remove an image, unless services (``KeptFor``) use it."""
+async def remove_image(call: ApiCall, _: Nothing) -> ImageRemoval | ApiResponse:
+    """Remove an image, unless services (``KeptFor``) use it."""
     await fresh_view(call)
     reference = ImageReference.parse(call.params["name"])
     catalog = (await _store(call)).catalog()
     users = await catalog.remove(reference.repository, reference.digest or reference.tag)
-    return ApiResponse({"KeptFor": users}) if users else ApiResponse(status=204)
+    return ImageRemoval(kept_for=tuple(users)) if users else ApiResponse(status=204)
 
 
-async def prune_images(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/images/prune``: remove unused images; tagged ones only with ``all``."""
+async def prune_images(call: ApiCall) -> PrunedImages:
+    """Remove unused images; tagged ones only with ``all``."""
     deleted: list[str] = []
     if call.backend.view().images:
         catalog = (await _store(call)).catalog()
+        # Read strictly: a mistyped value must not remove the tagged images.
         deleted = await catalog.prune(tagged=call.checked_flag("all"))
-    return ApiResponse({"ImagesDeleted": deleted})
+    return PrunedImages(images_deleted=tuple(deleted))
 
 
 # --- drain and removal of nodes -----------------------------------------------------------------
@@ -267,18 +288,18 @@ async def _hand_over(call: ApiCall, node: Node) -> list[str]:
 
 ROUTES: Final = routes(
     ("GET", "/distribution/{name}/json", DEPLOY, lookups.inspect_distribution),
-    ("GET", "/swarmlet/services/{id}/image-tag", VIEW, lookups.inspect_tag),
-    ("GET", "/swarmlet/images/volumes", DEPLOY, lookups.list_declared_volumes),
-    ("GET", "/swarmlet/images/mirrored", VIEW, lookups.check_mirrored),
+    typed_route(SHOW_TAG_USE, lookups.inspect_tag),
+    typed_route(DECLARED_VOLUMES, lookups.list_declared_volumes),
+    typed_route(CHECK_MIRRORED, lookups.check_mirrored),
     typed_route(IMAGE_COPIES, await_hand_over),
     typed_route(IMAGE_LOSSES, list_losses),
-    ("GET", "/swarmlet/images", VIEW, list_images),
-    ("GET", "/swarmlet/images/usage", VIEW_ALL, get_usage),
-    ("POST", "/swarmlet/images/login", ADMIN, get_login),
-    ("POST", "/swarmlet/images/connect", DEPLOY, connect),
-    ("POST", "/swarmlet/images/prune", ADMIN, prune_images),
-    ("POST", "/swarmlet/images/sweep", ADMIN, sweep),
-    ("DELETE", "/swarmlet/images/{name}", ADMIN, remove_image),
+    typed_route(LIST_IMAGES, list_images),
+    typed_route(STORE_USAGE, get_usage),
+    typed_route(STORE_LOGIN, get_login),
+    typed_route(CONNECT_TO_STORE, connect),
+    typed_reply(PRUNE_STORE, prune_images),
+    typed_route(SWEEP_STORE, sweep),
+    typed_route(REMOVE_IMAGE, remove_image),
     ("POST", "/images/prune", ADMIN, pruning.prune_images),
     ("POST", "/images/create", ADMIN, add_store_login),
     ("POST", "/images/{name}/push", ADMIN, add_store_login),

@@ -11,20 +11,29 @@ import trio
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, error_response, fresh_view
 from swarmlet.api.routes.images import REGISTRY_PATIENCE, ask_registry, stored_login
+from swarmlet.api.routing import read_query
 from swarmlet.control.images import mirror, tags
 from swarmlet.control.images import store as decisions
 from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.features.images.messages import CheckMirrored, MirrorProgress
 from swarmlet.features.images.node import NodeImages
 from swarmlet.model.access.roles import ClientRole
-from swarmlet.model.image_lookups import (
+from swarmlet.model.api.image_lookups import (
     DIGEST_TIMEOUT,
     Answer,
+    DeclaredVolumes,
+    DeclaredVolumesQuery,
+    Distribution,
     Lookup,
+    LookupQuery,
     LookupReply,
     LookupRequest,
+    ManifestDescriptor,
+    ManifestPlatform,
     Question,
 )
+from swarmlet.model.api.images import MirrorQuery, MirrorReport, MissingCopies, TagUse
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import StoredImage
@@ -48,17 +57,20 @@ async def inspect_distribution(call: ApiCall) -> ApiResponse:
     a ``service``, whose stored login is then used.
     """
     name, deadline = call.params["name"], trio.current_time() + REGISTRY_PATIENCE
+    query = read_query(call, LookupQuery)
     try:
         await fresh_view(call)
     except Unavailable:
         stored = None
     else:
-        stored = await _inspect_stored(call, name)
-    return ApiResponse(stored or await _inspect_in_registry(call, name, deadline))
+        stored = await _inspect_stored(call, name, query)
+    return ApiResponse(stored or await _inspect_in_registry(call, name, query, deadline))
 
 
-async def _inspect_in_registry(call: ApiCall, name: str, deadline: float) -> Json:
-    login = call.registry_auth or _login_of_service(call, name)
+async def _inspect_in_registry(
+    call: ApiCall, name: str, query: LookupQuery, deadline: float
+) -> Json:
+    login = call.registry_auth or _login_of_service(call, name, query)
     # An admin's stock client waits for as long as the engine does.
     patience = math.inf if call.caller.is_admin else REGISTRY_PATIENCE
     answer = await ask_registry(call, name, login=login, patience=patience)
@@ -66,41 +78,41 @@ async def _inspect_in_registry(call: ApiCall, name: str, deadline: float) -> Jso
         return await _with_platform(call, name, answer, login)
 
 
-def _login_of_service(call: ApiCall, name: str) -> str:
-    service = (
-        call.backend.view().service(call.query["service"]) if "service" in call.query else None
-    )
+def _login_of_service(call: ApiCall, name: str, query: LookupQuery) -> str:
+    service = call.backend.view().service(query.service) if query.service else None
     if service is None:
         return ""
     policy.require_changeable(call, service)
     return stored_login(service, name)
 
 
-async def _inspect_stored(call: ApiCall, name: str) -> Json:
+async def _inspect_stored(call: ApiCall, name: str, query: LookupQuery) -> Json:
     view = call.backend.view()
     policy.require_image(call, name)
-    if (stack := call.query.get("builtFor")) and (kept := tags.kept_image(view, name, stack)):
-        return _describe(kept) | {"Source": "stack"}
+    if query.built_for and (kept := tags.kept_image(view, name, query.built_for)):
+        return _describe(kept, "stack")
     image = view.images.resolve(name)
     if image is None or decisions.image_source(view, _pinned(name, image)) is None:
         return None
     if not image.cached or "@" in name:
-        return _describe(image) | {"Source": "store"}
+        return _describe(image, "store")
     is_cached = ImageReference.parse(name).registry in decisions.settings(view).cache
-    if not (is_cached and call.flag("cached")):
+    if not (is_cached and query.cached):
         return None
     try:
         return await ask_registry(call, name)
     except SwarmletError as exc:
-        return _describe(image) | {"Source": "cache", "RegistryError": exc.message}
+        return _describe(image, "cache", exc.message)
 
 
-def _describe(image: StoredImage) -> Json:
+def _describe(image: StoredImage, source: str, registry_error: str = "") -> Distribution:
     size = image.blobs[image.digest]
-    return {
-        "Descriptor": {"mediaType": image.media_type, "digest": image.digest, "size": size},
-        "Platforms": [{"architecture": p.architecture, "os": p.os} for p in image.platforms],
-    }
+    return Distribution(
+        descriptor=ManifestDescriptor(media_type=image.media_type, digest=image.digest, size=size),
+        platforms=[ManifestPlatform(p.architecture, p.os) for p in image.platforms],
+        source=source,
+        registry_error=registry_error,
+    )
 
 
 def _pinned(name: str, image: StoredImage) -> str:
@@ -124,25 +136,25 @@ async def _with_platform(call: ApiCall, name: str, answer: Json, login: str) -> 
     return answer
 
 
-async def list_declared_volumes(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/images/volumes``: the paths that an ``image`` declares with ``VOLUME``.
+async def list_declared_volumes(call: ApiCall, query: DeclaredVolumesQuery) -> DeclaredVolumes:
+    """The paths that an ``image`` declares with ``VOLUME``.
 
     ``Volumes`` is null if neither the store, its registry nor a node's engine shows the image,
     and ``Reason`` then says why. With ``pull``, this node's engine pulls it as a last resort.
     ``builtFor`` and ``service`` are those of the route that resolves a tag.
     """
     await fresh_view(call)
-    return await _declared_volumes(call, call.query.get("image", ""))
+    return await _declared_volumes(call, query.image, query)
 
 
-async def _declared_volumes(call: ApiCall, name: str) -> ApiResponse:
+async def _declared_volumes(call: ApiCall, name: str, query: LookupQuery) -> DeclaredVolumes:
     reference = ImageReference.parse(name)
     if not reference.is_valid:
         raise InvalidInput("this route needs the name of an image")
     view = call.backend.view()
     policy.require_image(call, name)
-    login = call.registry_auth or _login_of_service(call, name)
-    stack = call.query.get("builtFor")
+    login = call.registry_auth or _login_of_service(call, name, query)
+    stack = query.built_for
     stored = (tags.kept_image(view, name, stack) if stack else None) or view.images.resolve(name)
     images = call.backend.part(NodeImages)
     reason = f"no answer within {_CONFIG_PATIENCE:g} s"
@@ -151,29 +163,29 @@ async def _declared_volumes(call: ApiCall, name: str) -> ApiResponse:
             service = await images.service()
             # As for a task: a copy under a mere tag may be outdated.
             if stored and (reference.digest or not stored.cached):
-                return ApiResponse({"Volumes": await service.volumes_in_store(stored)})
-            return ApiResponse({"Volumes": await service.volumes_in_registry(reference, login)})
+                return DeclaredVolumes(volumes=await service.volumes_in_store(stored))
+            return DeclaredVolumes(volumes=await service.volumes_in_registry(reference, login))
         except SwarmletError as exc:
             reason = exc.message
     if (volumes := await _volumes_in_engines(call, name)) is not None:
-        return ApiResponse({"Volumes": volumes})
+        return DeclaredVolumes(volumes=volumes)
     # A registry's image with the name of a pushed one would be a stranger's.
     is_pushed = stored is not None and not stored.cached
-    if call.flag("pull") and not is_pushed:
-        return ApiResponse(await _volumes_after_pull(images, name, login))
-    return ApiResponse({"Volumes": None, "Reason": reason})
+    if query.pull and not is_pushed:
+        return await _volumes_after_pull(images, name, login)
+    return DeclaredVolumes(volumes=None, reason=reason)
 
 
-async def _volumes_after_pull(images: NodeImages, name: str, login: str) -> Json:
+async def _volumes_after_pull(images: NodeImages, name: str, login: str) -> DeclaredVolumes:
     """The engine may reach a registry that this daemon does not, as through a proxy of its own."""
     reason = f"the pull has not ended within {_PULL_PATIENCE:g} s"
     with trio.move_on_after(_PULL_PATIENCE):
         try:
             config = (await images.puller.describe(name, login)).get("Config") or {}
-            return {"Volumes": sorted(config.get("Volumes") or ())}
+            return DeclaredVolumes(volumes=sorted(config.get("Volumes") or ()))
         except SwarmletError as exc:
             reason = exc.message
-    return {"Volumes": None, "Reason": reason}
+    return DeclaredVolumes(volumes=None, reason=reason)
 
 
 async def _volumes_in_engines(call: ApiCall, name: str) -> list[str] | None:
@@ -200,10 +212,10 @@ async def look_up_several(call: ApiCall, request: LookupRequest) -> LookupReply:
     answers: dict[int, Answer] = {}
 
     async def answer(number: int, lookup: Lookup) -> None:
-        part = call.for_part(None, lookup.query, lookup.login)
+        part = call.for_part(None, {}, lookup.login)
         find = _digest_in_time if request.question is Question.DIGEST else _declared_volumes
         try:
-            response = await find(part, lookup.image)
+            response = ApiResponse(await find(part, lookup.image, lookup.query))
         except SwarmletError as error:
             response = error_response(error)
         answers[number] = Answer(response.status, response.body)
@@ -214,42 +226,41 @@ async def look_up_several(call: ApiCall, request: LookupRequest) -> LookupReply:
     return LookupReply(tuple(answers[number] for number in sorted(answers)))
 
 
-async def _digest_in_time(call: ApiCall, name: str) -> ApiResponse:
+async def _digest_in_time(call: ApiCall, name: str, query: LookupQuery) -> Json:
     """A silent registry must not hold back the answers of the others."""
     deadline = trio.current_time() + REGISTRY_PATIENCE
     with trio.move_on_after(DIGEST_TIMEOUT):
-        stored = await _inspect_stored(call, name)
-        return ApiResponse(stored or await _inspect_in_registry(call, name, deadline))
+        stored = await _inspect_stored(call, name, query)
+        return stored or await _inspect_in_registry(call, name, query, deadline)
     raise Unavailable(f"no answer within {DIGEST_TIMEOUT:g} s")
 
 
-async def inspect_tag(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/services/{id}/image-tag``: whether new releases come under the same tag."""
+async def inspect_tag(call: ApiCall, _: Nothing) -> TagUse:
+    """Whether new releases come under the same tag."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
-    return ApiResponse({"CarriesReleases": tags.carries_releases(view, service)})
+    return TagUse(carries_releases=tags.carries_releases(view, service))
 
 
-async def check_mirrored(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/images/mirrored``: the services whose images lack copies in the store.
+async def check_mirrored(call: ApiCall, query: MirrorQuery) -> MirrorReport:
+    """The services whose images lack copies in the store.
 
     ``stack`` or ``service`` (an ID) selects services. ``wait`` makes it a long poll, and ``retry``
     first repeats the downloads that have failed.
     """
     view = await fresh_view(call)
-    stack, service_id = call.query.get("stack"), call.query.get("service")
     services = [
         service
         for service in view.services()
-        if stack in {None, stack_of(service.spec)} and service_id in {None, service.id}
+        if query.stack in {None, stack_of(service.spec)} and query.service in {None, service.id}
     ]
     names = {s.id: s.spec.name for s in services if mirror.is_mirrored(view, s)}
     reasons = {s.spec.name: mirror.NO_DIGEST for s in services if mirror.lacks_digest(view, s)}
     progress = MirrorProgress()
     if names:
-        retries = call.flag("retry") and call.caller.role is not ClientRole.VIEWER
-        request = CheckMirrored(tuple(names), waits=call.flag("wait"), retries=retries)
+        retries = query.retry and call.caller.role is not ClientRole.VIEWER
+        request = CheckMirrored(tuple(names), waits=query.wait, retries=retries)
         progress = await call.backend.part(NodeImages).check_mirrored(request)
     reasons |= {names[ident]: reason for ident, reason in progress.problems.items()}
-    problems = [{"Service": name, "Reason": reason} for name, reason in reasons.items()]
-    return ApiResponse({"Pending": progress.pending, "Problems": problems})
+    problems = tuple(MissingCopies(name, reason) for name, reason in reasons.items())
+    return MirrorReport(progress.pending, problems)

@@ -11,20 +11,20 @@ from swarmlet.api.routes.pruning import Pruner, list_engine_objects
 from swarmlet.errors import Unavailable
 from swarmlet.features.images.cleaning import EngineImage
 from swarmlet.features.images.node import NodeImages
+from swarmlet.model.api.docker.storage import (
+    DockerImages,
+    ImageDeletion,
+    ImagePruneReport,
+    ImagePruneRequest,
+)
 from swarmlet.model.json_types import JsonObject
 from swarmlet.runtime.clock import SECOND
-
-
-class _PruneExclusions(msgspec.Struct, rename="pascal"):
-    """The body that swarmlet's command line adds to a prune: names of images to keep."""
-
-    keep: frozenset[str] = frozenset()
 
 
 async def prune_images(call: ApiCall) -> ApiResponse | None:
     """Prune one image after the other if some must be spared; else let the engine do it."""
     raw = await call.raw_body()
-    keep = bodies.decode_body(raw, _PruneExclusions).keep if raw else frozenset()
+    keep = frozenset(bodies.decode_body(raw, ImagePruneRequest).keep if raw else ())
     is_member = call.backend.local_state().state != "inactive"
     if is_member:
         keep |= await _needed_without_container(call)
@@ -67,7 +67,7 @@ async def _prune_images_except(call: ApiCall, keep: frozenset[str]) -> ApiRespon
     pruner = Pruner(call, filters.PRUNE_FILTERS | {"dangling"})
     takes_tagged = not {"false", "0"}.isdisjoint(pruner.filters.get("dangling", ()))
     own_sizes = await _own_sizes(call)
-    deleted: list[JsonObject] = []
+    deleted: list[ImageDeletion] = []
     reclaimed = 0
     for entry in await _images_without_container(call):
         image = EngineImage.of(entry)
@@ -80,9 +80,9 @@ async def _prune_images_except(call: ApiCall, keep: frozenset[str]) -> ApiRespon
         ]
         # Some engines remove all of an image's digests with the first.
         if all(outcomes) or (any(outcomes) and not image.tags):
-            deleted.append({"Deleted": image.id})
+            deleted.append(ImageDeletion(deleted=image.id))
             reclaimed += own_sizes.get(_bare(image.id), 0)
-    return ApiResponse({"ImagesDeleted": deleted or None, "SpaceReclaimed": reclaimed})
+    return ApiResponse(ImagePruneReport(deleted or None, reclaimed))
 
 
 async def _images_without_container(call: ApiCall) -> list[JsonObject]:
@@ -100,8 +100,8 @@ async def _own_sizes(call: ApiCall) -> dict[str, int]:
     # Newer versions may leave the list of images out.
     listing = replace(call, version=min(call.version, (1, 51)))
     response = await listing.request_engine("GET", "/system/df")
-    images = msgspec.json.decode(response.body, type=JsonObject).get("Images") or ()
-    return {_bare(i["Id"]): i.get("Size", 0) - max(i.get("SharedSize", 0), 0) for i in images}
+    images = msgspec.json.decode(response.body, type=DockerImages).images or ()
+    return {_bare(image.id): image.own_size for image in images}
 
 
 def _bare(image_id: str) -> str:

@@ -21,6 +21,7 @@ from swarmlet.errors import (
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.access.roles import Caller
+from swarmlet.model.api.docker.storage import DockerVolume, DockerVolumes
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState
@@ -165,23 +166,6 @@ class StackVolumes(NamedTuple):
     confirm: Confirm | None = None
 
 
-class _Usage(msgspec.Struct, rename="pascal"):
-    size: int = 0
-    ref_count: int = 0
-
-
-class _Volume(msgspec.Struct, rename="pascal"):
-    name: str
-    labels: dict[str, str] | None = None
-    driver: str = "local"
-    options: dict[str, str] | None = None
-    usage_data: _Usage | None = None
-
-
-class EngineVolumes(msgspec.Struct, rename="pascal"):
-    volumes: list[_Volume] | None = None
-
-
 def require_own(view: StoreView, caller: Caller, volume: str, label: str) -> None:
     """Refuse a deployer's removal of a volume that another stack owns, uses or may use."""
     if not caller.is_admin:
@@ -206,10 +190,10 @@ async def _volumes_to_remove(
 ) -> dict[str, str]:
     """The names of a stack's volumes on one engine, each with the stack in its label, if any."""
 
-    async def listed(**filters: list[str]) -> list[_Volume]:
+    async def listed(**filters: list[str]) -> list[DockerVolume]:
         query = urlencode({"filters": msgspec.json.encode(filters)})
         answer = await engine.request("GET", f"/volumes?{query}", seconds=_ENGINE_TIMEOUT)
-        return msgspec.json.decode(answer.body, type=EngineVolumes).volumes or []
+        return msgspec.json.decode(answer.body, type=DockerVolumes).volumes or []
 
     found = {volume.name: stack for volume in await listed(label=[f"{STACK_LABEL}={stack}"])}
     for volume in await listed() if restored else ():

@@ -17,6 +17,7 @@ from swarmlet.display.resources import (
     services,
     stacks,
     tasks,
+    volumes,
     work,
 )
 from swarmlet.display.table import ListScope
@@ -55,7 +56,7 @@ class PageRenderer:
         )
         vars(self._environment)["globals"].update(
             amounts=amounts, changes=changes, charts=charts, facts=facts, nodes=nodes,
-            events=events, problems=problems, problems_of=problems_of,
+            events=events, problems=problems, problems_of=problems_of, volumes=volumes,
             shown_text=shown_text, format_mode=format_mode, times=times, disks=disks,
             routes=routes, services=services, stacks=stacks, tasks=tasks, work=work, link=link,
             scope=ListScope, image_version=image_version, shell=shlex.join, periods=LOG_PERIODS,

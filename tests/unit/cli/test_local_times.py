@@ -19,7 +19,7 @@ def _new_york():
 
 
 def test_warnings_and_errors_have_local_times(cli, api):
-    api.on("GET /swarmlet/volumes/data", {"Warnings": [f"the copy is of {IN_UTC}"]})
+    api.on("GET /swarmlet/volumes/data", {"Name": "data", "Warnings": [f"the copy is of {IN_UTC}"]})
     api.refuse("GET /swarmlet/volumes/other", 409, f"not before {IN_UTC}")
     assert cli("volume", "inspect", "data", "other").err.count(IN_NEW_YORK) == 2
 

@@ -27,6 +27,12 @@ from swarmlet.features.volumes.routes.operations import (
     secret_for_node,
     volume_to_read,
 )
+from swarmlet.model.api.volume_operations import (
+    BackupFilesQuery,
+    UploadedVolumes,
+    VolumeExportQuery,
+    VolumeUploadQuery,
+)
 from swarmlet.model.quantities import quote_input
 from swarmlet.rpc.channel import ConnectionLost, OlderPeer
 from swarmlet.rpc.nodes import NodeMethod, closed_on_error
@@ -39,18 +45,17 @@ _Request = TypeVar("_Request")
 _PIECE_TIMEOUT: Final = 120.0
 
 
-async def read_files(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volumes/{name}/archive``: the file or folder ``path`` of a backup."""
-    name, backup, node_id = await backup_to_read(call, unpacks=True)
-    text = call.query.get("path", "")
-    path = _inner_path(text)
+async def read_files(call: ApiCall, query: BackupFilesQuery) -> ApiResponse:
+    """The file or folder ``path`` of a backup."""
+    name, backup, node_id = await backup_to_read(call, query, unpacks=True)
+    path = _inner_path(query.path)
     group = call.backend.view().volumes.get(name)
     request = ReadFiles(
         name=name,
         backup=backup,
         secret=secret_for_node(call, backup),
         path=path,
-        contents=not path or text.endswith("/."),
+        contents=not path or query.path.endswith("/."),
         refuted=(group.failed_id,) if group and group.failed_id else (),
         takes_damage_report=True,
     )
@@ -66,10 +71,10 @@ async def read_files(call: ApiCall) -> ApiResponse:
     return _relayed(call, connection, stream, first)
 
 
-async def export(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volumes/{name}/export``: the present files, or one ``entry`` of the top."""
+async def export(call: ApiCall, query: VolumeExportQuery) -> ApiResponse:
+    """The present files, or one ``entry`` of the top."""
     group = await volume_to_read(call)
-    entry = _inner_path(call.query.get("entry", ""))
+    entry = _inner_path(query.entry)
     if "/" in entry:
         raise InvalidInput(f"{quote_input(entry)} is no entry of a volume's top folder")
     request = ExportVolume(name=call.params["name"], entry=entry, stamp=group.stamp)
@@ -94,13 +99,13 @@ def _relayed(
     return ApiResponse(headers=[(b"Content-Type", b"application/x-tar")], stream=relay)
 
 
-async def upload(call: ApiCall) -> ApiResponse:
-    """``PUT /swarmlet/volumes/{name}/upload``: unpack a tar archive into temporary volumes.
+async def upload(call: ApiCall, query: VolumeUploadQuery) -> UploadedVolumes:
+    """Unpack a tar archive into temporary volumes.
 
     A copy that breaks off must not count as the volume's data, so a restore from them comes next.
     """
-    subpath = _inner_path(call.query["subpath"]) if "subpath" in call.query else None
-    group, node_id = await plan_upload(call)
+    subpath = None if query.subpath is None else _inner_path(query.subpath)
+    group, node_id = await plan_upload(call, query.node)
     name = call.params["name"]
     request = TakeUpload(
         name=name,
@@ -110,12 +115,11 @@ async def upload(call: ApiCall) -> ApiResponse:
     )
     async with await _open(call, node_id, TAKE_UPLOAD, request) as connection:
         stream = ArchiveStream(connection, _title(call, node_id))
-        send, receive = trio.open_memory_channel[ApiResponse](1)
+        send, receive = trio.open_memory_channel[UploadedVolumes](1)
 
         async def await_report() -> None:
             report = await stream.receive_report()
-            body = {"NodeID": node_id, "Volumes": report.volumes, "Warnings": report.warnings}
-            send.send_nowait(ApiResponse(body))
+            send.send_nowait(UploadedVolumes(node_id, report.volumes, report.warnings))
 
         # The node's refusal ends the upload at once, not after gigabytes.
         async with in_background(await_report):

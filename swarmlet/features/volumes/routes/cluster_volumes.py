@@ -4,11 +4,11 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from swarmlet.api.access import ownership
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.control.access.ownership import Owners
 from swarmlet.control.volumes import (
     default_policy,
@@ -25,9 +25,19 @@ from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.features.volumes.removal import LIST_WITHIN, remove_from, remove_managed
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.api.nodes import MovingQuery
+from swarmlet.model.api.volumes import (
+    GroupProtection,
+    ListedVolume,
+    ProtectionProblem,
+    ReplacementSource,
+    VolumeDetails,
+    VolumeListing,
+    VolumeListQuery,
+    VolumeProtection,
+    VolumeRemovalQuery,
+)
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.compose_projects import IMPORTED_SUFFIX
-from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import labels
@@ -125,9 +135,9 @@ async def _survey_with_view(
     return survey, view
 
 
-async def list_volumes(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volumes``: an entry for each volume or copy on each node."""
-    survey, view = await _survey_with_view(call, sizes=call.flag("size"))
+async def list_volumes(call: ApiCall, query: VolumeListQuery) -> VolumeListing:
+    """An entry for each volume or copy on each node."""
+    survey, view = await _survey_with_view(call, sizes=query.size)
     unasked = {*view.down_nodes(), *survey.errors}
     stored = [
         name
@@ -138,13 +148,15 @@ async def list_volumes(call: ApiCall) -> ApiResponse:
     ]
     entries = await run_steps(_listing_entries(view, survey, stored, call.backend.now()))
     silent = sorted(node_name(view, node_id) for node_id in survey.errors)
-    return ApiResponse(
-        {"Volumes": entries, "SilentNodes": silent, "Warnings": _unasked_nodes(view, survey)}
+    return VolumeListing(
+        volumes=tuple(entries),
+        silent_nodes=tuple(silent),
+        warnings=tuple(_unasked_nodes(view, survey)),
     )
 
 
-async def inspect_volume(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volumes/{name}``: a volume with its copies on all nodes."""
+async def inspect_volume(call: ApiCall, _: Nothing) -> VolumeDetails:
+    """A volume with its copies on all nodes."""
     name = await volume_name(call, reaches_data=False)
     survey, view = await _survey_with_view(call, name, sizes=True)
     now = call.backend.now()
@@ -154,28 +166,26 @@ async def inspect_volume(call: ApiCall) -> ApiResponse:
     entries = list(_listing_entries(view, survey, [name], now))
     if not entries and group is None:
         raise no_such_volume(name)
-    return ApiResponse(
-        {
-            "Name": name,
-            "Node": node_name(view, group.primary) if group else "",
-            "Group": group.names if group else (),
-            "Status": list(_status_lines(view, group, survey, now)) if group else [],
-            "Sources": _source_entries(view, group) if group else [],
-            "Locations": entries,
-            "Warnings": _unasked_nodes(view, survey),
-        }
+    return VolumeDetails(
+        name=name,
+        node=node_name(view, group.primary) if group else "",
+        group=group.names if group else (),
+        status=tuple(_status_lines(view, group, survey, now)) if group else (),
+        sources=tuple(_source_entries(view, group)) if group else (),
+        locations=tuple(entries),
+        warnings=tuple(_unasked_nodes(view, survey)),
     )
 
 
-def _source_entries(view: StoreView, group: VolumeGroup) -> list[Json]:
+def _source_entries(view: StoreView, group: VolumeGroup) -> list[ReplacementSource]:
     """The data that could replace a lost primary's, the newest first."""
     return [
-        {
-            "Kind": source.kind,
-            "Node": node_name(view, source.node_id) if source.node_id else "",
-            "DataAt": rfc3339(source.data_at) if source.data_at else "",
-            "Command": sources.command_for(view, group, source),
-        }
+        ReplacementSource(
+            kind=source.kind,
+            node=node_name(view, source.node_id) if source.node_id else "",
+            data_at=_time_if_any(source.data_at),
+            command=sources.command_for(view, group, source),
+        )
         for source in sources.newest_first(view, group)
         if sources.is_sought(view, group)
     ]
@@ -214,7 +224,7 @@ def _unasked_nodes(view: StoreView, survey: VolumeSurvey) -> list[str]:
 
 def _listing_entries(
     view: StoreView, survey: VolumeSurvey, stored: list[str], now: Instant
-) -> Iterator[Json]:
+) -> Iterator[ListedVolume]:
     """The volumes that nodes list, then those that exist only in the cluster's state."""
     seen: set[tuple[str, str, bool]] = set()
     for node_id, volumes in survey.listings.items():
@@ -236,7 +246,7 @@ def _listing_entries(
                 stamp = UNKNOWN_STAMP  # data counts as lost only if its node has said so
                 status = "node is away"
             volume = NodeVolume(name=name, is_snapshot=is_snapshot, stamp=stamp)
-            yield _listing_entry(view, survey, node_id, volume, now) | {"Status": status}
+            yield replace(_listing_entry(view, survey, node_id, volume, now), status=status)
 
 
 def _snapshot_role(
@@ -290,7 +300,7 @@ def _status_beside_primary(
 
 def _listing_entry(
     view: StoreView, survey: VolumeSurvey, node_id: str, volume: NodeVolume, now: Instant
-) -> Json:
+) -> ListedVolume:
     """A row of ``volume ls``: one volume, or its snapshots, on one node."""
     group = view.volumes.get(volume.name)
     if volume.is_snapshot:
@@ -309,20 +319,20 @@ def _listing_entry(
     # Only on the primary's row. Until a primary is chosen, any row may become that one.
     if group and not volume.is_snapshot and group.primary in {"", node_id}:
         protection_report = _protection_report(view, group, now, survey)
-    return {
-        "Name": volume.name,
-        "Node": node_name(view, node_id),
-        "NodeID": node_id,
-        "Role": role,
-        "Driver": volume.driver,
-        "Labels": volume.labels,
-        "Services": sorted(services),
-        "Size": volume.size,
-        "CreatedAt": rfc3339(volume.created_at) if volume.created_at else "",
-        "UpdatedAt": rfc3339(data_at) if data_at else "",
-        "Status": status,
-        "Protection": protection_report,
-    }
+    return ListedVolume(
+        name=volume.name,
+        node=node_name(view, node_id),
+        node_id=node_id,
+        role=role,
+        driver=volume.driver,
+        labels=volume.labels,
+        services=tuple(sorted(services)),
+        size=volume.size,
+        created_at=_time_if_any(volume.created_at),
+        updated_at=_time_if_any(data_at),
+        status=status,
+        protection=protection_report,
+    )
 
 
 def _mounting_services(view: StoreView, node_id: str, name: str) -> set[str]:
@@ -338,39 +348,43 @@ def _mounting_services(view: StoreView, node_id: str, name: str) -> set[str]:
 
 def _protection_report(
     view: StoreView, group: VolumeGroup, now: Instant, survey: VolumeSurvey
-) -> Json:
+) -> VolumeProtection:
     copies = protection.complete_copies(group)
-    times = {
-        "CopiedAt": copies[0].data_at if copies else Instant(0),
-        "BackedUpAt": group.backed_up_at,
-        "VerifiedAt": group.verified_at,
-    }
     problems = [*protection.all_problems(view, group, now), *_plain_writers(view, group, survey)]
-    return {
-        **{key: rfc3339(time) if time else "" for key, time in times.items()},
-        "AtRisk": protection.writes_at_risk(group, now),
-        "Problems": [{"Message": p.message, "Advice": p.advice} for p in problems],
-    }
+    return VolumeProtection(
+        copied_at=_time_if_any(copies[0].data_at) if copies else "",
+        backed_up_at=_time_if_any(group.backed_up_at),
+        verified_at=_time_if_any(group.verified_at),
+        at_risk=protection.writes_at_risk(group, now),
+        problems=tuple(ProtectionProblem(problem.message, problem.advice) for problem in problems),
+    )
 
 
-async def list_protection(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volume-protection``: the copies, backups and problems of managed volumes."""
+def _time_if_any(time: Instant) -> str:
+    return rfc3339(time) if time else ""
+
+
+async def list_protection(call: ApiCall, _: Nothing) -> list[GroupProtection]:
+    """The copies, backups and problems of managed volumes."""
     survey = VolumeSurvey({}, {})
     if (await fresh_view(call)).volumes:
         survey = await VolumeClient(call.backend.nodes()).survey(seconds=LIST_WITHIN)
     view = call.backend.view()
     now = call.backend.now()
     entries = (
-        {"Names": group.names, "Node": node_name(view, group.primary)}
-        | _protection_report(view, group, now, survey)
+        GroupProtection(
+            group.names,
+            node_name(view, group.primary),
+            **asdict(_protection_report(view, group, now, survey)),
+        )
         for group in view.volumes.ordered()
     )
-    return ApiResponse(await run_steps(entries))
+    return await run_steps(entries)
 
 
-async def list_services_at_risk(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/services-at-risk``: those that the default volume policy would protect."""
-    return ApiResponse(default_policy.services_at_risk(await fresh_view(call)))
+async def list_services_at_risk(call: ApiCall, _: Nothing) -> list[str]:
+    """The services that the default volume policy would protect."""
+    return default_policy.services_at_risk(await fresh_view(call))
 
 
 async def list_losses(call: ApiCall, _: Nothing) -> list[VolumeLoss]:
@@ -400,13 +414,13 @@ async def list_moving(call: ApiCall, query: MovingQuery) -> list[DrainWait | str
 # --- removal ------------------------------------------------------------------------------------
 
 
-async def remove_volume(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/volumes/{name}``: remove a volume; ``node`` selects one of several."""
+async def remove_volume(call: ApiCall, query: VolumeRemovalQuery) -> Nothing:
+    """Remove a volume; ``node`` selects one of several."""
     name = await volume_name(call)
     view = await fresh_view(call)
     if not call.caller.is_admin:
         ownership.require_unshared(call.unfiltered.view(), call.caller, VOLUME, name)
-    chosen = find_node(view, call.query["node"]).id if call.query.get("node") else ""
+    chosen = find_node(view, query.node).id if query.node else ""
     group = view.volumes.get(name)
     if group and group.primary and chosen in {"", group.primary}:
         if chosen and group.copies:
@@ -415,8 +429,8 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
                 f"the copies of volume {name} on other nodes would be removed too",
                 advice="leave out --node if you want that; swarmlet volume move keeps the data",
             )
-        await remove_managed(call.backend, group, name, force=call.flag("force"))
-        return ApiResponse(status=204)
+        await remove_managed(call.backend, group, name, force=query.force)
+        return Nothing()
     holder = await _only_holder(call, name, chosen)
     # The cluster would go on counting a copy that is gone.
     user_requests.require_unrelated(call.backend.view(), name, holder)
@@ -427,7 +441,7 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
     elif group and holder == group.found_on:
         # Else the advice would go on naming data that is gone.
         await call.backend.propose(operations.write(replace(group, found_on="")))
-    return ApiResponse(status=204)
+    return Nothing()
 
 
 async def _only_holder(call: ApiCall, name: str, chosen: str) -> str:

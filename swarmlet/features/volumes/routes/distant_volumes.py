@@ -7,6 +7,7 @@ from contextlib import suppress
 from urllib.parse import quote, urlencode
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmlet.api.core import filters
 from swarmlet.api.core.compose_containers import name_filter
@@ -15,8 +16,8 @@ from swarmlet.api.local_user import local_client
 from swarmlet.errors import Concealed, Unavailable
 from swarmlet.features.volumes.locator import locate
 from swarmlet.features.volumes.routes.cluster_volumes import survey_volumes
+from swarmlet.model.api.docker.storage import DockerVolume
 from swarmlet.model.compose_projects import PROJECT_LABEL
-from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.requests import ASIDE_LABEL
@@ -32,16 +33,16 @@ async def other_node_of(call: ApiCall, name: str) -> str:
     return ""
 
 
-def describe(name: str, stack: str = "") -> Json:
+def describe(name: str, stack: str = "") -> DockerVolume:
     labels = {PROJECT_LABEL: stack, "com.docker.compose.volume": name.removeprefix(f"{stack}_")}
-    return {
-        "Name": name,
-        "Driver": "local",
-        "Scope": "local",
-        "Labels": {STACK_LABEL: stack, **labels} if stack else {},
+    return DockerVolume(
+        name=name,
+        driver="local",
+        scope="local",
+        labels={STACK_LABEL: stack, **labels} if stack else {},
         # Nothing can be read or created below this path, so a backup by the path fails.
-        "Mountpoint": f"/dev/null/on-another-machine/{name}",
-    }
+        mountpoint=f"/dev/null/on-another-machine/{name}",
+    )
 
 
 async def inspect_volume(call: ApiCall) -> ApiResponse | None:
@@ -51,11 +52,11 @@ async def inspect_volume(call: ApiCall) -> ApiResponse | None:
         raise Concealed("only an admin sees the volumes of a node's engine")
     name = call.params["name"]
     if node := await other_node_of(call, name):
-        return ApiResponse(describe(name) | {"Status": {"Node": node}})
+        return ApiResponse(replace(describe(name), status={"Node": node}))
     if call.exchange.is_from_script and not local_client(call.exchange.connection):
         # On a laptop, the node's path would lead to a volume of the laptop's own engine.
         answer = await call.request_engine("GET", f"/volumes/{quote(name, safe='')}")
-        unreachable = {"Mountpoint": describe(name)["Mountpoint"]}
+        unreachable = {"Mountpoint": describe(name).mountpoint}
         return ApiResponse(msgspec.json.decode(answer.body) | unreachable)
     return None
 
@@ -78,6 +79,6 @@ async def list_volumes(call: ApiCall) -> ApiResponse | None:
     listed = {entry["Name"]: entry for entry in msgspec.json.decode(answer.body)["Volumes"] or ()}
     for name, stack in stacks.items():
         entry = describe(name, stack)
-        if has_name(name) and filters.matches_engine_labels(criteria, entry["Labels"]):
+        if has_name(name) and filters.matches_engine_labels(criteria, entry.labels or {}):
             listed[name] = entry
     return ApiResponse({"Volumes": [v for name, v in listed.items() if not is_anchor(name)]})

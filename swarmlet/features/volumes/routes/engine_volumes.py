@@ -30,7 +30,11 @@ from swarmlet.errors import (
 from swarmlet.features.volumes import removal
 from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.features.volumes.routes import cluster_volumes, distant_volumes
+from swarmlet.model.api.docker.storage import DockerVolume, DockerVolumes, VolumePruneReport
+from swarmlet.model.api.volumes import StackVolumesQuery
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import ENGINE_ID
+from swarmlet.model.volumes.reports import StackData, VolumeRemoval
 from swarmlet.model.volumes.requests import ASIDE_LABEL
 
 #: From this API version on, a prune spares named volumes unless the filter ``all`` is set.
@@ -84,7 +88,7 @@ async def _is_protected(call: ApiCall, name: str, protected: Collection[str]) ->
         answer = await call.request_engine("GET", f"/volumes/{quote(name, safe='')}")
     except NotFound:
         return False
-    folder = msgspec.json.decode(answer.body).get("Mountpoint")
+    folder = msgspec.json.decode(answer.body, type=DockerVolume).mountpoint
     return bool(folder) and await may_have_stamp(Path(folder))
 
 
@@ -123,7 +127,7 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
     answer = await call.request_engine("GET", "/system/df")
     removed = []
     reclaimed = 0
-    for volume in msgspec.json.decode(answer.body, type=removal.EngineVolumes).volumes or ():
+    for volume in msgspec.json.decode(answer.body, type=DockerVolumes).volumes or ():
         is_anonymous = ENGINE_ID.fullmatch(volume.name)
         if not (includes_named or is_anonymous):
             continue
@@ -136,43 +140,42 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
         if volume.driver != "local" or volume.options:
             continue  # its data may be on other machines; the engine's own prune spares it too
         usage = volume.usage_data
-        if usage is None or usage.ref_count != 0:
+        if not usage or usage.ref_count != 0:
             continue
         if await pruner.try_remove(f"/volumes/{quote(volume.name, safe='')}", volume.labels):
             removed.append(volume.name)
             reclaimed += max(usage.size, 0)  # the engine reports an unknown size as -1
-    return ApiResponse({"VolumesDeleted": removed, "SpaceReclaimed": reclaimed})
+    return ApiResponse(VolumePruneReport(removed, reclaimed))
 
 
 # --- volumes of a stack -------------------------------------------------------------------------
 
 
-async def list_stack_data(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/stacks/{name}/volumes``: a stack's volumes, copies, folders and backups."""
+async def list_stack_data(call: ApiCall, _: Nothing) -> list[StackData]:
+    """A stack's volumes, copies, folders and backups."""
     await fresh_view(call)
     survey = await cluster_volumes.survey_volumes(call)
-    found = stack_data(call.unfiltered.view(), call.params["name"], survey.listings)
-    return ApiResponse(msgspec.to_builtins(found))
+    return stack_data(call.unfiltered.view(), call.params["name"], survey.listings)
 
 
-async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/stacks/{name}/volumes``: remove a stack's volumes on all nodes.
+async def remove_stack_volumes(call: ApiCall, query: StackVolumesQuery) -> list[VolumeRemoval]:
+    """Remove a stack's volumes on all nodes.
 
     Those that a restore has made lack its label, and go only if ``restored`` names them.
     """
-    restored = set(filter(None, call.query.get("restored", "").split(",")))
+    restored = set(filter(None, query.restored.split(",")))
     return await _remove_on_all_nodes(call, call.params["name"], restored, takes_all=True)
 
 
-async def remove_of_stack(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/stacks/{name}/volumes/{volume}``: remove one of them on all nodes."""
+async def remove_of_stack(call: ApiCall, _: Nothing) -> list[VolumeRemoval]:
+    """Remove one of a stack's volumes on all nodes."""
     name = call.params["volume"]
     return await _remove_on_all_nodes(call, call.params["name"], [name], takes_all=False)
 
 
 async def _remove_on_all_nodes(
     call: ApiCall, stack: str, names: Collection[str], *, takes_all: bool
-) -> ApiResponse:
+) -> list[VolumeRemoval]:
     async def engine_of(node_id: str) -> EngineHttpClient:
         is_local = node_id == call.backend.local_state().node_id
         return call.engine if is_local else await call.backend.engine_of(node_id)
@@ -197,4 +200,4 @@ async def _remove_on_all_nodes(
     for outcome in outcomes:
         if not outcome.error:
             call.record_step("volume.remove", outcome.name)
-    return ApiResponse(msgspec.to_builtins(outcomes))
+    return outcomes

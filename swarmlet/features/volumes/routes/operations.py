@@ -5,14 +5,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-import msgspec
 import trio
 from msgspec.structs import replace
 
 from swarmlet.api.access import policy
 from swarmlet.api.access.permissions import require_permission
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routing import OPERATE
 from swarmlet.control.access import volumes as volume_policy
 from swarmlet.control.access.confinement import avoids_managers, is_manager
@@ -46,6 +45,17 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
     volume_name,
 )
 from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.api.volume_operations import (
+    AcceptedRequest,
+    RepositoryQuery,
+    RequestProgress,
+    RestorableSpan,
+    VolumeBackup,
+    VolumeBackupRequest,
+    VolumeBackups,
+    VolumeMoveRequest,
+)
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import choice, labels, places
 from swarmlet.model.volumes.checks import Damage
@@ -73,33 +83,8 @@ _LIST_TIMEOUT: Final = 120.0
 _PREVIEW_TIMEOUT: Final = 20.0
 
 
-class _MoveBody(msgspec.Struct, rename="pascal"):
-    node: str = ""
-    source: str = ""
-    force: bool = False
-    #: With ``source``: volumes of this name on other nodes stay as they are.
-    keep_others: bool = False
-
-
-class _BackupBody(msgspec.Struct, rename="pascal"):
-    repository: str = ""
-    secret: str = ""
-    command: str | None = None
-    pause: bool | None = None
-    new_repository: bool = False
-    backup: str = ""
-    node: str = ""
-    #: Restore into a new volume with this name.
-    name: str = ""
-    #: That volume may exist. Its data is then set aside, or with ``discard`` deleted.
-    replace: bool = False
-    discard: bool = False
-    #: Restore a database to this moment, in seconds since 1970.
-    until: float = 0
-
-
-async def inspect_request(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volumes/{name}/requests/{id}``: whether a request runs, is done or failed."""
+async def inspect_request(call: ApiCall, _: Nothing) -> RequestProgress:
+    """Whether a request runs, is done or failed."""
     view = await fresh_view(call)
     ident = call.params["id"]
     name = await volume_name(call, reaches_data=False)
@@ -116,9 +101,7 @@ async def inspect_request(call: ApiCall) -> ApiResponse:
     else:
         state = "failed"
         message = "the request was cancelled or replaced"
-    return ApiResponse(
-        {"State": state, "Message": message, "Output": result.output if result else ""}
-    )
+    return RequestProgress(state=state, message=message, output=result.output if result else "")
 
 
 def _open_request(group: VolumeGroup, ident: str) -> VolumeOperation | None:
@@ -132,7 +115,7 @@ async def _submit(
     change: Callable[[StoreView, VolumeGroup, str], VolumeGroup],
     *,
     creates: bool = False,
-) -> ApiResponse:
+) -> AcceptedRequest:
     """Commit a request such as a move or a backup. The reply's ``ID`` is "" if it is a no-op."""
     backend = call.backend
     ident = backend.new_id()
@@ -161,11 +144,15 @@ async def _submit(
         warnings += risk_warnings(backend.view(), tasks_of(backend.view(), *group.names))
     if op and op.kind is OperationKind.RESTORE and op.backup and not op.backup.sources:
         warnings += filter(None, [newer_than_backups(backend.view(), group)])
-    return ApiResponse({"ID": ident if op else "", "Warnings": warnings})
+    return AcceptedRequest(id=ident if op else "", warnings=tuple(warnings))
 
 
 def _require_allowed(
-    call: ApiCall, name: str, *, body: _BackupBody | None = None, op: VolumeOperation | None = None
+    call: ApiCall,
+    name: str,
+    *,
+    body: VolumeBackupRequest | None = None,
+    op: VolumeOperation | None = None,
 ) -> None:
     """Refuse a deployer's request that reaches beyond the volume's stack and its grants."""
     if call.caller.is_admin:
@@ -184,19 +171,17 @@ def _require_allowed(
     policy.refuse(call, f"do this with volume {name}", dict.fromkeys(denials))
 
 
-async def _backup_body(call: ApiCall) -> _BackupBody:
-    """The body of a request for a backup, after the verdict on its place and its secret."""
-    body = await call.body(_BackupBody)
+async def _check_backup_request(call: ApiCall, body: VolumeBackupRequest) -> None:
+    """Refuse a command, a place or a secret that the caller may not use, and a mistaken place."""
     if body.command:  # it runs in a task, or with the data of a backup
         require_permission(call.caller, OPERATE)
     name = await volume_name(call)
     await fresh_view(call)
     _require_allowed(call, name, body=body)
     await _require_right_place(call, name, body)
-    return body
 
 
-async def _require_right_place(call: ApiCall, name: str, body: _BackupBody) -> None:
+async def _require_right_place(call: ApiCall, name: str, body: VolumeBackupRequest) -> None:
     """Refuse a place that looks like a mistake, unless it has a repository."""
     flaw = _flaw_of(_named_place(body))
     if not flaw:
@@ -209,7 +194,7 @@ async def _require_right_place(call: ApiCall, name: str, body: _BackupBody) -> N
         raise InvalidInput(f"invalid place for backups: {flaw} ({exc.message})") from None
 
 
-def _named_place(body: _BackupBody) -> str:
+def _named_place(body: VolumeBackupRequest) -> str:
     """The place that a request names; "" if none. Raises InvalidInput."""
     if not body.repository:
         return ""
@@ -239,9 +224,8 @@ def _require_upgraded(view: StoreView, action: str) -> None:
         raise formats.older_manager(f"does not support {action}")
 
 
-async def move_volume(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/volumes/{name}/move``: request a volume's move to another node."""
-    body = await call.body(_MoveBody)
+async def move_volume(call: ApiCall, body: VolumeMoveRequest) -> AcceptedRequest:
+    """Request a volume's move to another node."""
     name = await volume_name(call)
     if body.source:  # the data of other nodes is given up
         require_permission(call.caller, OPERATE)
@@ -263,9 +247,9 @@ async def move_volume(call: ApiCall) -> ApiResponse:
     return await _submit(call, name, change)
 
 
-async def back_up_volume(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/volumes/{name}/backup``: request a backup of a volume."""
-    body = await _backup_body(call)
+async def back_up_volume(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRequest:
+    """Request a backup of a volume."""
+    await _check_backup_request(call, body)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
         backup = replace(_backup_spec(view, group, body), is_new=body.new_repository)
@@ -274,9 +258,9 @@ async def back_up_volume(call: ApiCall) -> ApiResponse:
     return await _submit(call, call.params["name"], change)
 
 
-async def verify_backup(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/volumes/{name}/verify``: request a trial start on a backup."""
-    body = await _backup_body(call)
+async def verify_backup(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRequest:
+    """Request a trial start on a backup."""
+    await _check_backup_request(call, body)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
         _require_upgraded(view, "volume verify")
@@ -289,14 +273,14 @@ async def verify_backup(call: ApiCall) -> ApiResponse:
     return await _submit(call, call.params["name"], change)
 
 
-async def cancel_request(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/volumes/{name}/cancel``: cancel the request that is under way."""
+async def cancel_request(call: ApiCall, _: Nothing) -> AcceptedRequest:
+    """Cancel the request that is under way."""
     name = await volume_name(call)
     now = call.backend.now()
     return await _submit(call, name, lambda _v, g, _i: user_requests.cancel(g, now))
 
 
-def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> BackupSpec:
+def _backup_spec(view: StoreView, group: VolumeGroup, body: VolumeBackupRequest) -> BackupSpec:
     if not re.fullmatch("([0-9a-f]{8,64})?", body.backup):
         raise InvalidInput(
             f"{quote_input(body.backup)} is no identifier of a backup",
@@ -314,7 +298,7 @@ def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> Back
     return replace(spec, backup_id=body.backup)
 
 
-def _restore_spec(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> BackupSpec:
+def _restore_spec(call: ApiCall, group: VolumeGroup, body: VolumeBackupRequest) -> BackupSpec:
     view = call.backend.view()
     spec = _backup_spec(view, group, body)
     if not body.until:
@@ -334,13 +318,15 @@ def _restore_spec(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> Backu
 # --- backups and restores -------------------------------------------------------------------------
 
 
-async def backup_to_read(call: ApiCall, *, unpacks: bool) -> tuple[str, BackupSpec, str]:
+async def backup_to_read(
+    call: ApiCall, query: RepositoryQuery, *, unpacks: bool
+) -> tuple[str, BackupSpec, str]:
     """The volume of a GET request, the backups that its query means, and the node to read them."""
     name = await volume_name(call)
     view = await fresh_view(call)
-    keys = ("repository", "secret", "backup", "node")
-    repository, secret, backup, node = (call.query.get(key, "") for key in keys)
-    body = _BackupBody(repository=repository, secret=secret, backup=backup, node=node)
+    body = VolumeBackupRequest(
+        repository=query.repository, secret=query.secret, backup=query.backup, node=query.node
+    )
     _require_allowed(call, name, body=body)
     group = view.volumes.get(name) or VolumeGroup(names=(name,))
     spec = _backup_spec(view, group, body)
@@ -366,9 +352,9 @@ async def volume_to_read(call: ApiCall) -> VolumeGroup:
     raise no_such_volume(name)
 
 
-async def list_backups(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volumes/{name}/backups``: the complete backups, the oldest first."""
-    name, backup, reader = await backup_to_read(call, unpacks=False)
+async def list_backups(call: ApiCall, query: RepositoryQuery) -> VolumeBackups:
+    """The complete backups, the oldest first."""
+    name, backup, reader = await backup_to_read(call, query, unpacks=False)
     group = call.backend.view().volumes.get(name) or VolumeGroup(names=(name,))
     reply = await _read_backups(call, reader, name, backup, _LIST_TIMEOUT, with_spans=True)
     backups = reply.backups
@@ -376,16 +362,16 @@ async def list_backups(call: ApiCall) -> ApiResponse:
     record = group.backup_record(backup.repository)
     check = check_of(call.backend.view(), backup.repository, record.repository_id if record else "")
     entries = [
-        {
-            "ID": listed.id,
-            "CreatedAt": rfc3339(listed.data_at),
-            "Volumes": listed.names,
-            "Size": listed.size,
-            "OfNewVolume": listed.is_of_new_volume,
-            "VerifiedAt": verified_at if listed.id == group.verified_id else "",
-            "Failure": listed.failure or "",
-            "Damaged": check.is_damaged(listed.id),
-        }
+        VolumeBackup(
+            id=listed.id,
+            created_at=rfc3339(listed.data_at),
+            volumes=listed.names,
+            size=listed.size,
+            of_new_volume=listed.is_of_new_volume,
+            verified_at=verified_at if listed.id == group.verified_id else "",
+            failure=listed.failure or "",
+            damaged=check.is_damaged(listed.id),
+        )
         for listed in choice.with_refuted(backups, [group.failed_id])
     ]
     usual = group.backup_record(settings.usual_place(call.backend.view(), group))
@@ -394,21 +380,19 @@ async def list_backups(call: ApiCall) -> ApiResponse:
         for other in group.backups
         if other not in (record, usual)
     ]
-    spans = [{"From": rfc3339(span.start), "To": rfc3339(span.end)} for span in reply.spans]
+    spans = [RestorableSpan(rfc3339(span.start), rfc3339(span.end)) for span in reply.spans]
     warnings = list(reply.warnings)
     if backups:
         warnings += checks.missing_latest(group, backup.repository, name, backups[-1])
     if record and not check.is_lost(record.backup_id):
         if not backups or checks.lacks_latest(record, name, backups[-1]):
             await report_damage(call, name, backup.repository, None)
-    return ApiResponse(
-        {
-            "Repository": backup.repository,
-            "Backups": entries,
-            "Spans": spans,
-            "Notes": notes,
-            "Warnings": warnings,
-        }
+    return VolumeBackups(
+        repository=backup.repository,
+        backups=tuple(entries),
+        spans=tuple(spans),
+        notes=tuple(notes),
+        warnings=tuple(warnings),
     )
 
 
@@ -424,7 +408,7 @@ async def report_damage(call: ApiCall, name: str, repository: str, damage: Damag
         await retry_on_conflict(record, tries=TRIES)
 
 
-def _reading_node(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:
+def _reading_node(call: ApiCall, group: VolumeGroup, body: VolumeBackupRequest) -> str:
     """The node that reads the backups: the requested one, the volume's, or else a spare one."""
     view = call.backend.view()
     if body.node:
@@ -490,7 +474,7 @@ def _likely_mistake(view: StoreView, repository: str) -> str:
 
 
 async def _volumes_in_backup(
-    call: ApiCall, group: VolumeGroup, backup: BackupSpec, body: _BackupBody, seconds: float
+    call: ApiCall, group: VolumeGroup, backup: BackupSpec, body: VolumeBackupRequest, seconds: float
 ) -> tuple[str, ...]:
     """The volumes in the backup that is to be restored; none if there is no such backup."""
     node_id = _reading_node(call, group, body)
@@ -502,9 +486,8 @@ async def _volumes_in_backup(
     return tuple(name for name in chosen[-1] if re.fullmatch(labels.VOLUME_NAME, name))
 
 
-async def restore_volume(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/volumes/{name}/restore``: request a restore (``Name``: into another one)."""
-    body = await call.body(_BackupBody)
+async def restore_volume(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRequest:
+    """Request a restore (``Name``: into another one)."""
     name = await volume_name(call)
     view = await fresh_view(call)
     if not body.name or body.replace:  # it replaces a volume's data
@@ -517,7 +500,7 @@ async def restore_volume(call: ApiCall) -> ApiResponse:
     if re.fullmatch(labels.VOLUME_NAME, body.repository) and not body.name:
         if body.until:
             raise InvalidInput(f"volume {body.repository} has no log, so it has no earlier moments")
-        _require_allowed(call, name, body=_BackupBody(name=body.repository))
+        _require_allowed(call, name, body=VolumeBackupRequest(name=body.repository))
         return await _restore_from_volume(call, stored, body.repository, node_id)
     _require_allowed(call, name, body=body)
     await _require_right_place(call, name, body)
@@ -554,8 +537,8 @@ def _restore_operation(
 
 
 async def _restore_as(
-    call: ApiCall, source: VolumeGroup, body: _BackupBody, node_id: str
-) -> ApiResponse:
+    call: ApiCall, source: VolumeGroup, body: VolumeBackupRequest, node_id: str
+) -> AcceptedRequest:
     """Restore under a new name, which also prefixes the names of the backup's other volumes."""
     view = call.backend.view()
     name = call.params["name"]
@@ -571,8 +554,8 @@ async def _restore_as(
 
 
 async def _restore_into(
-    call: ApiCall, source: VolumeGroup, body: _BackupBody, node_id: str
-) -> ApiResponse:
+    call: ApiCall, source: VolumeGroup, body: VolumeBackupRequest, node_id: str
+) -> AcceptedRequest:
     """Give another volume, and those that are mounted with it, the data of a backup."""
     name = call.params["name"]
     _require_valid_name(body.name)
@@ -592,7 +575,7 @@ async def _restore_into(
 
 
 async def _require_backup(
-    call: ApiCall, source: VolumeGroup, backup: BackupSpec, body: _BackupBody
+    call: ApiCall, source: VolumeGroup, backup: BackupSpec, body: VolumeBackupRequest
 ) -> tuple[str, ...]:
     """The volumes in the backup that is to be restored. Raises NotFound if there is none."""
     name = call.params["name"]
@@ -621,7 +604,9 @@ async def _require_vacant(call: ApiCall, name: str, *, advice: str) -> None:
         raise AlreadyExists(f"volume {name} exists already", advice=advice)
 
 
-async def _submit_renamed(call: ApiCall, name: str, target: str, backup: BackupSpec) -> ApiResponse:
+async def _submit_renamed(
+    call: ApiCall, name: str, target: str, backup: BackupSpec
+) -> AcceptedRequest:
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
         op = _restore_operation(target, list(backup.sources), backup, ident)
         return user_requests.restore(view, group, op)
@@ -639,7 +624,7 @@ def _receiving_node(call: ApiCall, group: VolumeGroup, preferred: str) -> str:
     return next(usable, preferred)
 
 
-async def plan_upload(call: ApiCall) -> tuple[VolumeGroup, str]:
+async def plan_upload(call: ApiCall, node: str) -> tuple[VolumeGroup, str]:
     """The group that an upload is for, and the node that gets it.
 
     Raises now what the restore would raise after the upload.
@@ -649,7 +634,7 @@ async def plan_upload(call: ApiCall) -> tuple[VolumeGroup, str]:
     _require_upgraded(await fresh_view(call), "volume restore --upload")
     group = call.backend.view().volumes.get(name) or await _locate(call, name)
     view = call.backend.view()
-    if node := call.query.get("node"):
+    if node:
         node_id = find_node(view, node).id
     else:
         node_id = _receiving_node(call, group, call.backend.local_state().node_id)
@@ -670,7 +655,7 @@ async def plan_upload(call: ApiCall) -> tuple[VolumeGroup, str]:
 
 async def _restore_from_volume(
     call: ApiCall, stored: VolumeGroup, source: str, node_id: str
-) -> ApiResponse:
+) -> AcceptedRequest:
     """Restore from another volume, and from the volumes that were created along with it."""
     name = call.params["name"]
     survey = await survey_volumes(call)

@@ -5,11 +5,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Any, Final, NamedTuple
 
-import msgspec
-
 from swarmlet.display.cells import ENDED, UPDATING, Span
 from swarmlet.display.cluster import ClusterModel, service_health
-from swarmlet.display.resources import nodes, services, tasks, volumes
+from swarmlet.display.resources import nodes, services, tasks
 from swarmlet.display.table import ListScope, TableSpec
 from swarmlet.display.times import split_at_times
 from swarmlet.features.web.core.places import PAGE_ROWS, PagePlace, link, log_span
@@ -176,11 +174,6 @@ def _tiles(cluster: ClusterModel, rows: list[TaskRow], *, is_merged: bool) -> li
         return [TaskTile(state, "", states.count(state)) for state in sorted(set(states))]
     names = (tasks.task_name(cluster, task) for task in rows)
     return [TaskTile(state, name, 1) for state, name in zip(states, names, strict=True)]
-
-
-def volume_protection(cluster: ClusterModel, volume: Mapping[str, Any]) -> Span:
-    """The protection status of a ``/swarmlet/volumes`` entry."""
-    return volumes.volume_protection(cluster, msgspec.convert(volume, volumes.ListedVolume))
 
 
 def disk_spaces(report: DiskReport | None) -> dict[str, list[DiskSpace]]:

@@ -14,6 +14,7 @@ from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.service_history import SERVICE_HISTORY
 from swarmlet.model.api.stacks import STACK_HISTORY
 from swarmlet.model.api.usage import DISKS, NodeQuery
+from swarmlet.model.api.volumes import LIST_VOLUMES
 from swarmlet.model.api.work import LIST_WORK
 from swarmlet.model.api_routes import Lines, read_reply
 
@@ -51,6 +52,6 @@ def reads_by_view(place: PagePlace) -> dict[str, ViewRead]:
         "node": ViewRead(ApiRead.of(DISKS, NodeQuery(name)).after(30.0)),
         # These call all nodes.
         "nodes": ViewRead(ApiRead.of(DISKS).after(30.0)),
-        "volumes": ViewRead(ApiRead("/swarmlet/volumes", object).after(5.0)),
+        "volumes": ViewRead(ApiRead.of(LIST_VOLUMES).after(5.0)),
         "audit": ViewRead(ApiRead.of(READ_AUDIT, audit).after(3.0)),
     }

@@ -6,6 +6,7 @@ import pytest
 from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.errors import EngineError, NotFound
 from swarmlet.features.images import feature, lookups
+from swarmlet.model.api.image_lookups import DeclaredVolumesQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.rpc.channel import ConnectionLost
 
@@ -44,8 +45,8 @@ class EmptyEngine:
     ("query", "volumes", "reason"),
     [
         ({"image": "db:1"}, None, "HTTP 429"),
-        ({"image": "db:1", "pull": "1"}, ["/data"], ""),
-        ({"image": "db:2", "pull": "1"}, None, "manifest unknown"),
+        ({"image": "db:1", "pull": True}, ["/data"], ""),
+        ({"image": "db:2", "pull": True}, None, "manifest unknown"),
     ],
 )
 async def test_the_engine_pulls_an_image_whose_registry_refuses_the_manager(
@@ -55,14 +56,14 @@ async def test_the_engine_pulls_an_image_whose_registry_refuses_the_manager(
     engine = EmptyEngine()
     puller = ImagePuller(engine)
     service = Mock(volumes_in_registry=AsyncMock(side_effect=ConnectionLost("HTTP 429")))
-    call = Mock(query=query, flag=query.__contains__)
+    call = Mock()
     call.registry_auth = "login"
     call.backend.part.return_value = Mock(service=AsyncMock(return_value=service), puller=puller)
     monkeypatch.setattr(lookups, "fresh_view", AsyncMock(return_value=view))
     monkeypatch.setattr(lookups, "_volumes_in_engines", AsyncMock(return_value=None))
-    answer = (await lookups.list_declared_volumes(call)).body
-    assert answer["Volumes"] == volumes
-    assert reason in answer.get("Reason", "")
+    answer = await lookups.list_declared_volumes(call, DeclaredVolumesQuery(**query))
+    assert answer.volumes == volumes
+    assert reason in answer.reason
     if volumes:
         assert engine.logins == ["login"]
         assert "sha256:1" in puller.pulled.images  # so it is removed once it is unused

@@ -1,0 +1,153 @@
+"""The routes that move, back up and restore a volume, and that carry its files."""
+
+from typing import Final
+
+from msgspec import UNSET, UnsetType
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import (
+    ApiBody,
+    ApiQuery,
+    Nothing,
+    TarArchive,
+    TypedRoute,
+    UploadQuery,
+)
+
+
+class VolumeMoveRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+    node: str = ""
+    #: The node whose copy, or own volume of this name, has the data to take.
+    source: str = ""
+    force: bool = False
+    #: With ``source``: volumes of this name on other nodes stay as they are.
+    keep_others: bool = False
+
+
+class VolumeBackupRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+    """Asks to make, verify or restore a backup. The volume's settings fill in the rest."""
+
+    repository: str = ""
+    secret: str = ""
+    command: str | None = None
+    pause: bool | None = None
+    new_repository: bool = False
+    #: The ID of the backup to verify or restore; "" for the latest.
+    backup: str = ""
+    node: str = ""
+    #: Restore into a new volume with this name.
+    name: str = ""
+    #: That volume may exist. Its data is then set aside, or with ``discard`` deleted.
+    replace: bool = False
+    discard: bool = False
+    #: Restore a database to this moment, in seconds since 1970.
+    until: float = 0
+
+
+class AcceptedRequest(ApiBody, frozen=True):
+    #: "" if there is nothing to wait for.
+    id: str
+    warnings: tuple[str, ...] = ()
+
+
+class RequestProgress(ApiBody, frozen=True):
+    #: "running", "done" or "failed".
+    state: str
+    message: str = ""
+    output: str = ""
+
+
+class RepositoryQuery(ApiQuery, frozen=True, kw_only=True):
+    """Where a volume's backups are, which of them is meant, and which node reads it."""
+
+    repository: str = ""
+    secret: str = ""
+    backup: str = ""
+    node: str = ""
+
+
+class VolumeBackup(ApiBody, frozen=True, kw_only=True):
+    id: str
+    created_at: str
+    volumes: tuple[str, ...] = ()
+    size: int | None = None
+    #: It is of a volume that has taken the name of an earlier one, and may be empty.
+    of_new_volume: bool = False
+    verified_at: str = ""
+    #: What has failed with this backup, such as its verification; "" if nothing has.
+    failure: str = ""
+    damaged: bool = False
+
+
+class RestorableSpan(ApiBody, frozen=True):
+    """A time in which a database can be restored to any second."""
+
+    from_: str
+    to: str
+
+
+class VolumeBackups(ApiBody, frozen=True, kw_only=True):
+    repository: str = ""
+    #: The oldest first.
+    backups: tuple[VolumeBackup, ...] = ()
+    #: Absent before 0.6.
+    spans: tuple[RestorableSpan, ...] | UnsetType = UNSET
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class BackupFilesQuery(RepositoryQuery, frozen=True, kw_only=True):
+    #: A file or a folder inside the volume. ``FOLDER/.`` means only the folder's contents.
+    path: str = ""
+
+
+class VolumeExportQuery(ApiQuery, frozen=True):
+    #: An entry of the volume's top folder; "" for all.
+    entry: str = ""
+
+
+class VolumeUploadQuery(UploadQuery, frozen=True):
+    node: str = ""
+    #: Take only this folder of the archive.
+    subpath: str | None = None
+
+
+class UploadedVolumes(ApiBody, frozen=True):
+    """The temporary volumes with the files of an upload. A restore names the first."""
+
+    node_id: str
+    volumes: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+
+
+_VOLUME: Final = "/swarmlet/volumes/{name}"
+_DEPLOY: Final = Permission.DEPLOY
+
+MOVE: Final = TypedRoute(
+    "POST", f"{_VOLUME}/move", _DEPLOY, VolumeMoveRequest, AcceptedRequest, "0.2"
+)
+BACK_UP: Final = TypedRoute(
+    "POST", f"{_VOLUME}/backup", _DEPLOY, VolumeBackupRequest, AcceptedRequest, "0.2"
+)
+RESTORE: Final = TypedRoute(
+    "POST", f"{_VOLUME}/restore", _DEPLOY, VolumeBackupRequest, AcceptedRequest, "0.2"
+)
+VERIFY: Final = TypedRoute(
+    "POST", f"{_VOLUME}/verify", _DEPLOY, VolumeBackupRequest, AcceptedRequest, "0.3"
+)
+CANCEL: Final = TypedRoute("POST", f"{_VOLUME}/cancel", _DEPLOY, Nothing, AcceptedRequest, "0.2")
+SHOW_REQUEST: Final = TypedRoute(
+    "GET", _VOLUME + "/requests/{id}", Permission.VIEW, Nothing, RequestProgress, "0.2"
+)
+LIST_BACKUPS: Final = TypedRoute(
+    "GET", f"{_VOLUME}/backups", _DEPLOY, RepositoryQuery, VolumeBackups, "0.3"
+)
+READ_BACKUP_FILES: Final = TypedRoute(
+    "GET", f"{_VOLUME}/archive", Permission.OPERATE, BackupFilesQuery, TarArchive, "0.5"
+)
+EXPORT: Final = TypedRoute(
+    "GET", f"{_VOLUME}/export", Permission.OPERATE, VolumeExportQuery, TarArchive, "0.6"
+)
+UPLOAD: Final = TypedRoute(
+    "PUT", f"{_VOLUME}/upload", Permission.ADMIN, VolumeUploadQuery, UploadedVolumes, "0.5"
+)
