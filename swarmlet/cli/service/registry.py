@@ -328,11 +328,17 @@ def wait_for_copies(
     The services run already, so nothing here makes their deployment fail.
     """
     query = MirrorQuery(stack=stack, service=service, wait=True, retry=True)
+
+    def read() -> MirrorReport:
+        nonlocal query
+        report = _ask_for_copies(app, query)
+        query = replace(query, retry=False)  # else a lasting failure would never be reported
+        return report
+
     reason = "they are still being made"
     try:
         with app.note_if_slow("copying the images into the cluster's store"):
-            for progress in poll(app, lambda: _ask_for_copies(app, query), timeout):
-                query = replace(query, retry=False)
+            for progress in poll(app, read, timeout):
                 if not progress.pending:
                     _warn_of_copies(app, progress.problems)
                     return

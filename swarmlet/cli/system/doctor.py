@@ -58,7 +58,6 @@ from swarmlet.model.api.network_checks import NetworkReport
 from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.api.volumes import LIST_PROTECTION
 from swarmlet.model.api_routes import Nothing, Reply, TypedRoute
-from swarmlet.model.json_types import Json
 from swarmlet.model.problems import ProblemKind
 from swarmlet.runtime import clock, systemd
 from swarmlet.runtime.plain_text import one_line
@@ -321,14 +320,6 @@ def _manager_findings(
         yield from _notification_findings(app)
     if _RISKS in wanted:
         yield from _risk_findings(app)
-
-
-def _fetch_optional(app: App, path: str) -> Json:
-    """GET a path; None on any error, as from an older daemon, a worker, or for a non-admin."""
-    client = app.client_with_timeout(timeout=ALIVE_WITHIN)
-    with suppress(SwarmletError), closing(client):
-        return client.get(path)
-    return None
 
 
 def _ask_optional(app: App, route: TypedRoute[Nothing, Reply]) -> Reply | None:

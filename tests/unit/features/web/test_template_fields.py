@@ -49,7 +49,11 @@ class FieldCheck:
                 kind = names.get(node.name)
             case nodes.Getattr():
                 kind = self._field(parts[0], node.attr)
-            case nodes.Getitem(arg=nodes.Slice()) | nodes.Filter(name="reverse") | nodes.BinExpr():
+            case (
+                nodes.Getitem(arg=nodes.Slice())
+                | nodes.Filter(name="reverse" | "sort")
+                | nodes.BinExpr()
+            ):
                 kind = parts[0]
             case nodes.Getitem():
                 kind = item_of(parts[0])
