@@ -15,7 +15,7 @@ from swarmlet.model.api_routes import (
 )
 
 
-class VolumeMoveRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+class VolumeMoveRequest(ApiBody, frozen=True, kw_only=True):
     node: str = ""
     #: The node whose copy, or own volume of this name, has the data to take.
     source: str = ""
@@ -24,7 +24,7 @@ class VolumeMoveRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     keep_others: bool = False
 
 
-class VolumeBackupRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+class VolumeBackupRequest(ApiBody, frozen=True, kw_only=True):
     """Asks to make, verify or restore a backup. The volume's settings fill in the rest."""
 
     repository: str = ""
