@@ -164,7 +164,7 @@ async def test_a_node_without_its_list_of_managed_volumes_does_not_prune_stamped
         backend.parts[VolumeServer] = SimpleNamespace(protected=VolumeLedger(path).protected)
     for name in ("data", "junk"):
         (tmp_path / name).mkdir()
-        script = answering({"Mountpoint": str(tmp_path / name / "_data")})
+        script = answering({"Name": name, "Mountpoint": str(tmp_path / name / "_data")})
         engine.scripts[f"/v1.41/volumes/{name}"] = engine.scripts[f"/volumes/{name}"] = script
     (tmp_path / "data" / stamps.FILE).write_text("7\n")
     engine.scripts["/v1.41/system/df"] = answering({"Volumes": [volume("data"), volume("junk")]})
