@@ -207,7 +207,7 @@ def restore_cluster(
 def _as_rehearsal(cluster: Cluster, rng: Rng) -> Cluster:
     """Mark a cluster as a rehearsal, and void the real cluster's join tokens and clients in it.
 
-    They share the CA, so a machine or a deployment with a wrong address would not notice.
+    Both share the CA, so a machine or a deployment with a wrong address would not notice.
     """
     # The clients keep their rights. No certificate has such a serial number.
     clients = (replace(c, serial=ids.new_id(rng), earlier=()) for c in cluster.api_clients)

@@ -328,9 +328,9 @@ class AttachmentManager:
             await self._records_changed.wait()
 
     async def _without_leftovers(self, entries: Sequence[Json]) -> list[Json]:
-        """Remove the one-off containers that have no client, and return all non-one-offs.
+        """Remove the one-offs that have no client, and return the entries of plain containers.
 
-        Such containers are left by a crash of the daemon, or by a boot.
+        Such one-offs are left by a crash of the daemon, or by a boot.
         """
         others = []
         for entry in entries:

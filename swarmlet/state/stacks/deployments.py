@@ -167,7 +167,7 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
 
 
 def _rollback_under_way(store: Store, stack: str) -> Deployment | None:
-    """The stack's rollback, if it may have steps left. Other writes do not end such a one."""
+    """The stack's rollback, if it may have steps left. Other writes do not end it."""
     version = current(store, stack)
     if version is None or not version.is_rollback or store.effective_format < formats.V0_6:
         return None
