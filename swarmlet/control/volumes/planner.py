@@ -503,7 +503,7 @@ class _Planner:
     # --- the next operation ---------------------------------------------------------------------
 
     def _start(self) -> ReplaceVolumeGroups | None:
-        """The command that begins the most urgent operation for which there is a place."""
+        """The command that begins the most urgent operation that can run now."""
         view = self._view
         group = self._group
         if group.operation:
