@@ -131,23 +131,33 @@ def _with_policy(view: StoreView, data: _Data, options: str) -> str:
 
 
 def _no_backup(view: StoreView, data: Sequence[_Data], *, is_admin: bool) -> Risk | None:
+    """One risk for all that has no regular backup: the cluster's state, and volumes."""
     if view.is_recovering:
         return None  # that is a problem, and backups wait for its end
     progress = progress_of(view)
-    lacks_state = is_admin and not (progress.saved_at or progress.failures)
+    # A backup of the state that fails is a problem, and would be listed twice.
+    was_tried = bool(progress.saved_at or progress.failures)
+    lacks_state = is_admin and not was_tried  # nobody else could follow the advice
     lacking = [each for each in data if _lacks_backups(view, each)]
-    costs = [_state_without_backup(view)] if lacks_state else []
-    if never := [each for each in lacking if not each.group.backed_up_at]:
-        costs.append(f"{_volumes(never, 'has', 'have')} no backup")
-    if by_hand := [each for each in lacking if each.group.backed_up_at]:
-        costs.append(f"{_volumes(by_hand, 'has', 'have')} no scheduled backup")
-    if not costs:
+    if not lacks_state and not lacking:
         return None
+
+    never_saved = [each for each in lacking if not each.group.backed_up_at]
+    saved_by_hand = [each for each in lacking if each.group.backed_up_at]
+    gaps = []
     if lacks_state:
+        gaps.append(_state_without_backup(view))
+    if never_saved:
+        gaps.append(f"{_volumes(never_saved, 'has', 'have')} no backup")
+    if saved_by_hand:
+        gaps.append(f"{_volumes(saved_by_hand, 'has', 'have')} no scheduled backup")
+
+    if lacks_state:  # the cluster's backup covers volumes too, so one command is enough
         advice = _BACK_UP_ALL if view.cluster_backups else _ENABLE_BACKUPS
     else:
-        advice = _backup_advice(view, [*never, *by_hand][0], is_admin=is_admin)
-    return Risk(kind=RiskKind.NO_BACKUP, title="; ".join(costs), advice=advice)
+        most_urgent = (never_saved or saved_by_hand)[0]
+        advice = _backup_advice(view, most_urgent, is_admin=is_admin)
+    return Risk(kind=RiskKind.NO_BACKUP, title="; ".join(gaps), advice=advice)
 
 
 def _lacks_backups(view: StoreView, data: _Data) -> bool:

@@ -132,13 +132,15 @@ def _ca_rotation(view: StoreView, cluster: Cluster) -> Iterator[Work]:
 
 
 def _backup(view: StoreView) -> Iterator[Work]:
+    """The last backup of the cluster that was requested: first its volumes, then its state."""
     progress = progress_of(view)
     if view.cluster_backups is None or not progress.requested:
         return
     work = cluster_outline("backup of the cluster", "backup")
     owing = [group for group in view.volumes.ordered() if group.owed_since]
     awaited = [group.id for group in owing if awaits_backup(view, group)]
-    if progress.requested > progress.answered:
+    is_under_way = progress.requested > progress.answered
+    if is_under_way:
         yield replace(
             work,
             details=f"volumes left: {name_first(awaited)}" if awaited else "saving the state",
@@ -148,6 +150,7 @@ def _backup(view: StoreView) -> Iterator[Work]:
         return
     work = replace(work, ended_at=max(progress.saved_at, progress.failed_at))
     reasons = [progress.error] if progress.error else []
+    # The state is saved even if a volume's backup has failed, which must not pass for a success.
     if missing := [group.id for group in owing if group.id not in awaited]:
         reasons.append(f"not backed up: volume {name_first(missing)}")
     if reasons:

@@ -1,6 +1,6 @@
 """The work on a stack: its plans, its rollbacks, and the deployments of other clients."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 from urllib.parse import quote
 
@@ -30,31 +30,46 @@ _MONITORING: Final = "checking that the tasks keep running"
 
 def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iterator[Work]:
     """The work that is open, has stopped halfway, or has ended after ``since``."""
-    plans = {plan.id: plan for plan in view.plans.get(stack, ())}
     history = () if is_removed(view, stack) else view.deployments.get(stack, ())
     # The cluster's own rollback is the end of a failed deployment, and must not pass for a success.
     versions = {each.id: each for each in history if each.id and each.author != THE_CLUSTER}
-    remainder = find_remainder(view, stack)
-    for ident, plan in plans.items():
+    ended_plans: dict[str, Plan] = {}
+    for plan in view.plans.get(stack, ()):
         if plan.is_open:
-            versions.pop(ident, None)
+            versions.pop(plan.id, None)  # or one deployment would be listed twice
             yield _open_plan(view, stack, plan, now)
-    ended = {ident: plan for ident, plan in plans.items() if not plan.is_open}
-    # Changes by hand may follow a rollback that goes on.
-    announced = [each for each in history if not each.inferred]
-    is_open = bool(announced) and announced[-1].state.is_open
-    newest = {each.id for each in (*history[-2:], *(announced[-2:] if is_open else ()))}
-    for ident, record in (versions | ended).items():
-        is_halfway = remainder is not None and remainder.id == ident
-        may_go_on = ident in newest
-        if record.ended_at < since and not (is_halfway or may_go_on):
+        else:
+            ended_plans[plan.id] = plan
+
+    remainder = find_remainder(view, stack)
+    # However old these are, they must not drop off the list while they go on or need mending.
+    always_listed = _may_go_on(history)
+    if remainder:
+        always_listed.add(remainder.id)
+    for ident, record in (versions | ended_plans).items():
+        if record.ended_at < since and ident not in always_listed:
             continue
         work = _outline(stack, record)
-        if ident in ended:
-            work = _with_plan_end(work, ended[ident])
-        if ident in versions and not _has_last_word(ended.get(ident), versions[ident]):
-            work = _with_version(view, work, versions[ident])
-        yield _with_remainder(work, remainder) if remainder and is_halfway else work
+        ended_plan = ended_plans.get(ident)
+        version = versions.get(ident)
+        if ended_plan:
+            work = _with_plan_end(work, ended_plan)
+        if version and not _has_last_word(ended_plan, version):
+            work = _with_version(view, work, version)
+        if remainder and remainder.id == ident:
+            work = _with_remainder(work, remainder)
+        yield work
+
+
+def _may_go_on(history: Sequence[Deployment]) -> set[str]:
+    """The IDs of the versions whose work may still be under way."""
+    # Two, since a failed atomic deployment lasts until the version after it has taken it back.
+    versions = list(history[-2:])
+    # Changes by hand may follow a rollback that goes on.
+    announced = [each for each in history if not each.inferred]
+    if announced and announced[-1].state.is_open:
+        versions += announced[-2:]
+    return {version.id for version in versions}
 
 
 def _has_last_word(plan: Plan | None, version: Deployment) -> bool:
@@ -166,7 +181,7 @@ def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
         # Its record stays open until somebody starts that service, which may be never.
         ended_at = version.written_at
         return replace(work, state=WorkState.SUCCEEDED, details=worst.reason, ended_at=ended_at)
-    if version.returns_to is not None:
+    if version.is_rollback:
         reason = "that would leave a mix of versions"
         advice = "wait for its end, or deploy the version that you want with --replace"
     elif is_written:
@@ -180,7 +195,7 @@ def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
     details = f"services changed so far: {len(version.changes)}"
     if is_written:
         details = worst.plain_reason or _MONITORING
-    elif version.returns_to is not None:
+    elif version.is_rollback:
         order = RollbackOrder(view, stack, version)
         details = order.describe_wait() or details
         if held := order.first_held_by_job():

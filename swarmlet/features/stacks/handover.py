@@ -177,7 +177,7 @@ async def _admit_spec(
 def _version_of(view: StoreView, request: PlanRequest, plan: Plan) -> Deployment | None:
     """A restart that made a version would end the watch over the one before it."""
     if plan.kind is PlanKind.DEPLOYMENT:
-        changes = (s.writes or s.starts or s.action is StepAction.REMOVE for s in plan.steps)
+        changes = (step.changes_service or step.starts for step in plan.steps)
         is_version = request.is_always_recorded or bool(request.obsolete) or any(changes)
     else:
         is_version = any(brings_version(view, step) for step in plan.steps)
