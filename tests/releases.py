@@ -53,8 +53,15 @@ def version_of(commit: str) -> str:
     return project["project"]["version"]
 
 
+def find_commit(name: str) -> str:
+    """The full hash of a commit, a branch or a tag; "" if this checkout lacks it."""
+    if shutil.which("git") is None:
+        return ""
+    return _git("rev-parse", "--verify", "--quiet", f"{name}^{{commit}}").stdout.decode().strip()
+
+
 def _require_history(commit: str) -> None:
-    if shutil.which("git") is None or _git("cat-file", "-e", f"{commit}^{{commit}}").returncode:
+    if not find_commit(commit):
         pytest.skip(
             f"needs the git history: this checkout lacks the release {commit[:7]}; "
             "git fetch --unshallow completes a shallow clone"

@@ -38,6 +38,7 @@ from scripts.benchmarks.lab import Lab, say
 from swarmlet.errors import SwarmletError
 
 EXAMPLE = """examples:
+  sudo scripts/bench compare                     (beside the last release; see its --help)
   sudo scripts/bench peers                       (beside Docker Swarm and Nomad; see its --help)
   sudo scripts/bench net                         (net, net-policies, net-services and net-plan)
   sudo scripts/bench lost-leader lost-worker

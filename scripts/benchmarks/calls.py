@@ -39,8 +39,12 @@ class Calls:
 
     def get(self, path: str) -> Any:
         """Send a GET request and return its decoded JSON body."""
+        return json.loads(self.read(path))
+
+    def read(self, path: str) -> bytes:
+        """Send a GET request and return its body."""
         head, _, body = self.send("GET", path).partition(b"\r\n\r\n")
-        return json.loads(_join_chunks(body) if b"chunked" in head.lower() else body)
+        return _join_chunks(body) if b"chunked" in head.lower() else body
 
 
 def _join_chunks(body: bytes) -> bytes:

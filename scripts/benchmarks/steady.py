@@ -1,5 +1,6 @@
 """Benchmarks of an idle autoscaler, and of Raft, the scheduler and forwarding in isolation."""
 
+import ctypes
 import json
 import os
 import subprocess
@@ -48,9 +49,11 @@ def _idle_percent(pid: int | None) -> float:
 
 
 def cpu_seconds(pid: int | None) -> float:
-    """Processor time of a process so far."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    """Processor time of a process so far. /proc has it only in steps of 10 ms."""
+    clock = ctypes.c_int()
+    if error := ctypes.CDLL(None).clock_getcpuclockid(ctypes.c_int(pid), ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock.value)
 
 
 def raft(trials: int) -> list[Figure]:
