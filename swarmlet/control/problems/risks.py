@@ -120,7 +120,7 @@ def _update(service: Service, options: str) -> str:
 
 
 def _with_policy(view: StoreView, data: _Data, options: str) -> str:
-    """Options for ``service update`` that leave the policy of a volume as it is."""
+    """Add a volume's present policy to suggested ``service update`` options, if it is implicit."""
     if labels.POLICY.name in data.labels:
         return options
     # Any setting ends the default policy, and the next drain would stop the service.
@@ -224,7 +224,10 @@ def _pause_advice(view: StoreView, data: _Data) -> str:
 
 
 def _nobody_told(view: StoreView, now: Instant) -> Risk | None:
-    """A heartbeat alone is enough: it stops during any problem."""
+    """The risk that nobody would be notified of a problem or of a dead cluster, if any.
+
+    A heartbeat alone is enough, since it stops during any problem.
+    """
     add_heartbeat = "swarmlet notify add --heartbeat URL"
     if not view.receivers:
         return Risk(
@@ -297,7 +300,11 @@ def _lacks_copies(view: StoreView, data: _Data) -> bool:
 
 
 def _copy_advice(view: StoreView, single: Sequence[_Data]) -> str:
-    """Copies are advised only where one could take over. Otherwise they would be a problem."""
+    """The advice for data that is on a single disk.
+
+    Copies are advised only where one could take over, since they would otherwise be listed as a
+    problem.
+    """
     for data in single[:_NAMED]:  # to try all volumes on all nodes would hold up the daemon
         if not data.group.anchor and any(_could_have_copy(view, data, n) for n in view.nodes()):
             return _set_copies(view, data, 2)
@@ -347,7 +354,10 @@ def _anonymous_data(view: StoreView, found: Sequence[AnonymousFiles]) -> Risk | 
 
 
 def _may_matter(service: Service) -> bool:
-    """Whether a service's data should last. What a job writes is usually a dump of other data."""
+    """Whether a service's data should be protected: it is no job, and has not opted out.
+
+    What a job writes is usually a dump of other data.
+    """
     spec = service.spec
     has_opted_out = labels.is_opted_out(spec.labels) or labels.wants_no_backup(spec.labels)
     return not (spec.is_job or has_opted_out)

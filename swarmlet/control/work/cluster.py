@@ -43,7 +43,10 @@ def cluster_work(view: StoreView, now: Instant) -> Iterator[Work]:
 
 
 def cluster_outline(kind: str, name: str, *key: object) -> Work:
-    """Running work on the whole cluster. ``key`` tells it from earlier work of this name."""
+    """Build the entry for running work on the whole cluster.
+
+    ``key`` makes its ID differ from that of earlier work with this name.
+    """
     subject = WorkSubject.CLUSTER
     return Work(id=work_id(subject, name, *key), kind=kind, subject=subject, name=name)
 

@@ -73,7 +73,10 @@ def _may_go_on(history: Sequence[Deployment]) -> set[str]:
 
 
 def _has_last_word(plan: Plan | None, version: Deployment) -> bool:
-    """A plan that has watched its services knows more than a version that nobody judged."""
+    """Whether to show a plan's own outcome in place of that of its superseded version.
+
+    A plan that has watched its services knows more than a version that nobody judged.
+    """
     has_watched = plan is not None and plan.goal is not Goal.WRITTEN
     return has_watched and version.state is DeploymentState.SUPERSEDED
 
@@ -156,7 +159,10 @@ def _failed(work: Work, reason: str, service: str = "") -> Work:
 
 
 def _with_version(view: StoreView, work: Work, version: Deployment) -> Work:
-    """Add what the history knows. It goes on judging a deployment whose plan has not waited."""
+    """Complete work with the outcome of its version in the stack's history.
+
+    The history goes on judging a deployment whose plan has not waited.
+    """
     if version.state is DeploymentState.FAILED:
         reason = version.plain_message or version.message
         work = _failed(replace(work, ended_at=version.ended_at), reason, version.failed_service)
@@ -214,7 +220,7 @@ def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
 
 
 def _with_undoing(view: StoreView, failed: Work, version: Deployment) -> Work:
-    """A failed atomic deployment lasts until the cluster has taken it back."""
+    """Add the rollback to a failed atomic deployment, which counts as running until that ends."""
     history = view.deployments[failed.name]
     undoing = undoing_of(history, version)
     if undoing is None and version.id != history[-1].id:

@@ -175,7 +175,10 @@ async def _admit_spec(
 
 
 def _version_of(view: StoreView, request: PlanRequest, plan: Plan) -> Deployment | None:
-    """A restart that made a version would end the watch over the one before it."""
+    """The version that a plan adds to its stack's history, if it adds one.
+
+    A plain restart adds none, because that would end the monitoring of the version before it.
+    """
     if plan.kind is PlanKind.DEPLOYMENT:
         changes = (step.changes_service or step.starts for step in plan.steps)
         is_version = request.is_always_recorded or bool(request.obsolete) or any(changes)
