@@ -243,7 +243,8 @@ class Api:
             call, without_values(call, details), task if location.node_id else None
         )
         if requested_task is not None:
-            details = shapes.task_to_json(requested_task, call.backend.view()) | details
+            shown = shapes.api_task(requested_task, call.backend.view())
+            details = msgspec.to_builtins(shown) | details
         if call.exchange.is_from_script:
             details = scripts.with_compose_names(call.backend.view(), details)
         return ApiResponse(details)

@@ -5,6 +5,8 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model.api.docker.base import Part, always
+
 #: An update that goes on after failures may end with only the old tasks.
 NOT_UPDATED: Final = "no task runs the new version"
 
@@ -113,26 +115,27 @@ class ServiceVerdict(msgspec.Struct, frozen=True, rename="pascal"):
     budget_wait: str = ""
 
 
-class HealthReport(msgspec.Struct, frozen=True, rename="pascal"):
-    """A decoded :class:`swarmlet.control.health.ServiceHealth`. Older managers omit some fields."""
+class HealthReport(Part, frozen=True):
+    """A :class:`swarmlet.control.health.ServiceHealth` as sent. Older managers omit some fields."""
 
     state: str = ""
-    converged: bool = False
-    running_tasks: int = 0
-    desired_tasks: int = 0
-    completed_tasks: int = 0
-    updated_tasks: int = 0
-    other_tasks: dict[str, int] = {}
-    reasons: tuple[SlotReport, ...] = ()
-    failing_checks: tuple[SlotReport, ...] = ()
-    rolled_back_by_itself: bool = False
+    running_tasks: int = always(0)
+    desired_tasks: int = always(0)
+    completed_tasks: int = always(0)
+    converged: bool = always(default=False)
+    updated_tasks: int = always(0)
+    ended_tasks: int = always(0)
+    other_tasks: dict[str, int] = always({})
+    reasons: tuple[SlotReport, ...] = always(())
+    rolled_back_by_itself: bool = always(default=False)
     #: Whether the last rollback ended a canary release; None from swarmlet 0.2.
     release_aborted: bool | None = None
-    since: str = ""
-    remarks: tuple[Remark, ...] = ()
-    #: The number of tasks that may still run on each node that is down, by host name.
-    unheard_nodes: dict[str, int] = {}
-    release: ReleaseReport | None = None
-    notes: tuple[Note, ...] = ()
+    since: str = always("")
+    remarks: tuple[Remark, ...] = always(())
     #: None up to swarmlet 0.4.
     verdict: ServiceVerdict | None = None
+    #: The number of tasks that may still run on each node that is down, by host name.
+    unheard_nodes: dict[str, int] = always({})
+    failing_checks: tuple[SlotReport, ...] = ()
+    release: ReleaseReport | None = None
+    notes: tuple[Note, ...] = ()

@@ -7,6 +7,13 @@ import msgspec
 import pytest
 from swarmlet.api.backend import LocalState, ManagerHealth
 from swarmlet.api.core import bodies, network_shapes, shapes
+from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.files import ApiFile
+from swarmlet.model.api.docker.networks import ApiNetwork
+from swarmlet.model.api.docker.nodes import ApiNode
+from swarmlet.model.api.docker.services import ServiceObject
+from swarmlet.model.api.docker.system import SwarmObject
+from swarmlet.model.api.docker.tasks import TaskObject
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
@@ -45,6 +52,7 @@ from swarmlet.model.specs import (
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import Store
 
+from tests.fakes.wire import wire
 from tests.golden.swarm import NAMES, conversation
 
 
@@ -63,11 +71,6 @@ def recorded(kind: str) -> Iterator[Json]:
 def recorded_with(kind: str, *keys: str) -> Json:
     """The first recorded object of a kind that has all these keys."""
     return next(o for o in recorded(kind) if all(k in o for k in keys))
-
-
-def wire(value: Json) -> Json:
-    """A value after a round trip through JSON, as a client reads it."""
-    return msgspec.json.decode(msgspec.json.encode(value))
 
 
 def form(value: Json) -> Json:
@@ -99,7 +102,7 @@ def test_every_recorded_service_spec_survives_a_round_trip_unchanged():
 def test_every_recorded_task_spec_survives_a_round_trip_unchanged():
     for spec in distinct(task["Spec"] for task in recorded("tasks")):
         decoded = bodies.decode_body(msgspec.json.encode(spec), TaskSpec)
-        task = shapes.task_to_json(a_task(spec=decoded), Store())
+        task = wire(shapes.api_task(a_task(spec=decoded), Store()))
         assert wire(task["Spec"]) == spec
 
 
@@ -126,13 +129,13 @@ def test_every_recorded_secret_and_config_survives_a_round_trip_unchanged():
     checked = 0
     for body in distinct(recorded("secrets")):
         spec = bodies.decode_body(msgspec.json.encode(body["Spec"]), SecretSpec)
-        shaped = wire(shapes.file_to_json(Secret(id=body["ID"], spec=spec, data=b"hidden")))
+        shaped = wire(shapes.api_file(Secret(id=body["ID"], spec=spec, data=b"hidden")))
         assert (shaped["Spec"], form(shaped)) == (body["Spec"], form(body))
         checked += 1
     for body in distinct(recorded("configs")):
         spec_of_config = bodies.decode_body(msgspec.json.encode(body["Spec"]), ConfigSpec)
         data = base64.b64decode(body["Spec"]["Data"])
-        shaped = wire(shapes.file_to_json(Config(id=body["ID"], spec=spec_of_config, data=data)))
+        shaped = wire(shapes.api_file(Config(id=body["ID"], spec=spec_of_config, data=data)))
         assert (shaped["Spec"], form(shaped)) == (body["Spec"], form(body))
         checked += 1
     assert checked > 2
@@ -172,7 +175,7 @@ def with_network() -> Store:
 
 def test_a_network_has_the_recorded_form():
     for real in (n for n in recorded("networks") if n["Name"] == "ov"):
-        shaped = network_shapes.network_to_json(a_network())
+        shaped = wire(network_shapes.api_network(a_network()))
         del real["Options"][VXLAN]
         real["Containers"] = None  # one recording is of a node with a task in it
         real.pop("Peers", None)
@@ -188,7 +191,7 @@ def test_a_task_has_the_recorded_form():
     spec = bodies.decode_body(msgspec.json.encode(real["Spec"]), TaskSpec)
     del real["NetworksAttachments"][0]["Network"]["DriverState"]["Options"][VXLAN]
     task = a_task(spec=spec, slot=1, node_id="n", attachments=(Attachment("n1", "10.80.0.8"),))
-    assert form(shapes.task_to_json(task, with_network())) == form(real)
+    assert form(shapes.api_task(task, with_network())) == form(real)
 
 
 def test_a_service_under_update_has_the_recorded_form():
@@ -206,9 +209,9 @@ def test_a_service_under_update_has_the_recorded_form():
             state=UpdateState.UPDATING, started_at=Instant(1), message="update in progress"
         ),
     )
-    assert form(shapes.service_to_json(service, with_network())) == form(real)
+    assert form(shapes.api_service(service, with_network())) == form(real)
     assert (
-        shapes.service_to_json(service, Store())["UpdateStatus"].keys()
+        wire(shapes.api_service(service, Store()))["UpdateStatus"].keys()
         == real["UpdateStatus"].keys()
     )
 
@@ -226,14 +229,16 @@ def test_a_job_and_its_tasks_have_the_recorded_form():
         ),
         job_status=JobStatus(began_at=Instant(1)),
     )
-    shown = shapes.service_to_json(job, Store())
+    shown = wire(shapes.api_service(job, Store()))
     service["Endpoint"] = shown["Endpoint"]  # recorded before it had one
     assert form(shown) == form(service)
     assert shown["JobStatus"]["JobIteration"] == {}
     spec = bodies.decode_body(msgspec.json.encode(task["Spec"]), TaskSpec)
     second, first = (
         wire(
-            shapes.task_to_json(a_task(spec=spec, slot=slot, node_id="n", job_iteration=0), Store())
+            wire(
+                shapes.api_task(a_task(spec=spec, slot=slot, node_id="n", job_iteration=0), Store())
+            )
         )
         for slot in (2, 1)
     )
@@ -256,7 +261,7 @@ def test_update_status_has_the_recorded_form_and_message_in_every_state():
             message=real["Message"],
         )
         service = Service(id="s", spec=ServiceSpec(), update_status=status)
-        shown = shapes.service_to_json(service, Store())
+        shown = wire(shapes.api_service(service, Store()))
         assert form(shown["UpdateStatus"]) == form(real)
         assert bool(ended) == (not status.state.in_progress)
         seen.add((real["State"], real["Message"]))
@@ -292,7 +297,7 @@ def a_cluster(real: Json) -> Cluster:
 
 def test_the_swarm_has_the_recorded_form_and_settings():
     real = recorded_with("swarm", "JoinTokens")
-    shown = shapes.swarm_to_json(a_cluster(real))
+    shown = wire(shapes.api_swarm(a_cluster(real)))
     assert form(shown) == form(real)
     assert shown["Spec"] == real["Spec"]
     assert shown["TLSInfo"] == real["TLSInfo"]
@@ -319,9 +324,9 @@ def test_a_manager_has_the_recorded_form():
     )
     cluster = a_cluster(recorded_with("swarm", "JoinTokens"))
     health = {"n": ManagerHealth(leader=True, reachable=True)}
-    assert form(shapes.node_to_json(node, cluster, health)) == form(real)
-    follower = shapes.node_to_json(
-        node, cluster, {"n": ManagerHealth(leader=False, reachable=False)}
+    assert form(shapes.api_node(node, cluster, health)) == form(real)
+    follower = wire(
+        shapes.api_node(node, cluster, {"n": ManagerHealth(leader=False, reachable=False)})
     )
     assert follower["ManagerStatus"] == {
         "Reachability": "unreachable",
@@ -337,9 +342,9 @@ def test_the_swarm_section_of_info_has_the_recorded_form():
     local = LocalState(
         state="active", node_id="n", node_addr="a", role=Role.MANAGER, managers=(("n", "a:1"),)
     )
-    assert form(shapes.swarm_info_to_json(local, store)) == form(real)
+    assert form(shapes.api_swarm_info(local, store)) == form(real)
     away = next(i["Swarm"] for i in recorded("info") if not i["Swarm"]["ControlAvailable"])
-    assert shapes.swarm_info_to_json(LocalState(state="inactive"), None) == away
+    assert wire(shapes.api_swarm_info(LocalState(state="inactive"), None)) == away
 
 
 @pytest.mark.parametrize(
@@ -353,3 +358,22 @@ def test_the_swarm_section_of_info_has_the_recorded_form():
 )
 def test_times_are_written_as_go_writes_them(at, text):
     assert shapes.rfc3339(Instant(at)) == text
+
+
+@pytest.mark.parametrize(
+    ("path", "declared"),
+    [
+        ("services", ServiceObject[Json]),
+        ("tasks", TaskObject[Json]),
+        ("swarm", SwarmObject[Json]),
+        ("nodes", ApiNode),
+        ("secrets", ApiFile),
+        ("configs", ApiFile),
+        ("networks", ApiNetwork),
+    ],
+)
+def test_the_declared_objects_keep_every_field_that_a_real_swarm_sends(path, declared):
+    answers = list(recorded(path))
+    assert answers
+    for answer in answers:
+        assert wire(decode(answer, declared)) == answer

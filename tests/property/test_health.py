@@ -22,6 +22,7 @@ from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 
 from tests.examples import given_few
+from tests.fakes.wire import wire
 from tests.fakes.world import World, a_job, a_node, a_service, result_of
 
 NODES = ("n0", "n1", "n2")
@@ -99,16 +100,16 @@ def legacy_health(world: World, shown: dict) -> dict:
     up_to_date = filter(TaskTemplate(store, world.found()).is_up_to_date, tasks)
     return health_of(
         shown,
-        [shapes.node_to_json(node, None, {}) for node in store.nodes()],
-        [shapes.task_to_json(task, store) for task in up_to_date],
-        [shapes.task_to_json(task, store) for task in tasks],
+        [wire(shapes.api_node(node, None, {})) for node in store.nodes()],
+        [wire(shapes.api_task(task, store)) for task in up_to_date],
+        [wire(shapes.api_task(task, store)) for task in tasks],
     )
 
 
 def compare(world: World) -> None:
     service = world.found()
-    shown = shapes.service_to_json(service, world.store)
-    shown["ServiceStatus"] = result_of(service_status.task_counts_to_json(service, world.store))
+    shown = wire(shapes.api_service(service, world.store))
+    shown["ServiceStatus"] = wire(result_of(service_status.task_counts(service, world.store)))
     document = service_status.health_to_json(service, world.store, detailed=False)
     shown["Health"] = msgspec.json.decode(join_fragments(document))
     details = decode(shown, ApiService)

@@ -46,6 +46,14 @@ def json_object(fields: Mapping[str, Json | Fragments]) -> Fragments:
     yield b"}"
 
 
+def json_struct(value: msgspec.Struct, **nested: Fragments | None) -> Fragments:
+    """Encode a struct in fragments, with ``nested`` documents in place of its large fields."""
+    keys = dict(zip(value.__struct_fields__, value.__struct_encode_fields__, strict=True))
+    fields = msgspec.to_builtins(value)
+    fields |= {keys[name]: document for name, document in nested.items() if document is not None}
+    return json_object({key: fields[key] for key in keys.values() if key in fields})
+
+
 def sort_incrementally(
     objects: Iterable[T], key: Callable[[T], Any] = attrgetter("id")
 ) -> Iterator[T | None]:

@@ -3,10 +3,28 @@
 from collections.abc import Iterator
 from typing import Final
 
-from swarmlet.api.core.json_stream import Fragments, json_array, json_object, sort_incrementally
-from swarmlet.api.core.shapes import ipam_config_to_json, rfc3339
+from msgspec.structs import replace
+
+from swarmlet.api.core.json_stream import (
+    Fragments,
+    json_array,
+    json_object,
+    json_struct,
+    sort_incrementally,
+)
+from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import forwarding
 from swarmlet.engine.core.networks import NETWORK_LABEL
+from swarmlet.model.api.docker.networks import (
+    ApiIpam,
+    ApiNetwork,
+    IpamStatus,
+    NetworkPeer,
+    NetworkService,
+    NetworkStatus,
+    NetworkTask,
+    SubnetUsage,
+)
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.objects import AttachedContainer, Network, NodeState, Service, Task
 from swarmlet.runtime.clock import Instant
@@ -15,48 +33,37 @@ from swarmlet.state.store import StoreView
 _OVERLAY: Final = {"Scope": "swarm", "Driver": "overlay"}
 
 
-def network_to_json(network: Network) -> JsonObject:
+def api_network(network: Network) -> ApiNetwork:
     spec = network.spec
-    return {
-        "Name": spec.name,
-        "Id": network.id,
-        "Created": rfc3339(network.created_at),
-        **_OVERLAY,
-        "EnableIPv6": False,
-        "IPAM": {"Driver": "default", "Options": None, "Config": [ipam_config_to_json(network)]},
-        "Internal": spec.internal,
-        "Attachable": spec.attachable,
-        "Ingress": spec.ingress,
-        "ConfigFrom": {"Network": ""},
-        "ConfigOnly": False,
-        "Containers": None,
-        "Options": spec.options,
-        "Labels": spec.labels,
-    }
+    addresses = replace(spec.addresses, subnet=network.subnet, gateway=network.gateway)
+    return ApiNetwork(
+        name=spec.name,
+        id=network.id,
+        created=rfc3339(network.created_at),
+        scope="swarm",
+        driver="overlay",
+        ipam=ApiIpam(config=(addresses,)),
+        internal=spec.internal,
+        attachable=spec.attachable,
+        ingress=spec.ingress,
+        options=spec.options,
+        labels=spec.labels,
+    )
 
 
-def node_local_to_json(name: str) -> JsonObject:
-    """The JSON of a predefined network, such as ``host``, with the scope ``swarm``.
+def predefined_network(name: str) -> ApiNetwork:
+    """A network that every engine has, such as ``host``, with the scope ``swarm``.
 
     Clients inspect such a network before they put it in a service's spec. It is never listed.
     """
-    return {
-        "Name": name,
-        "Id": name,
-        "Created": rfc3339(Instant(0)),
-        "Scope": "swarm",
-        "Driver": "null" if name == "none" else name,
-        "EnableIPv6": False,
-        "IPAM": {"Driver": "default", "Options": None, "Config": None},
-        "Internal": False,
-        "Attachable": False,
-        "Ingress": False,
-        "ConfigFrom": {"Network": ""},
-        "ConfigOnly": False,
-        "Containers": None,
-        "Options": None,
-        "Labels": {"com.docker.swarm.predefined": "true"},
-    }
+    return ApiNetwork(
+        name=name,
+        id=name,
+        created=rfc3339(Instant(0)),
+        scope="swarm",
+        driver="null" if name == "none" else name,
+        labels={"com.docker.swarm.predefined": "true"},
+    )
 
 
 def is_local_overlay(shape: JsonObject) -> bool:
@@ -100,17 +107,17 @@ def containers_to_json(copy: JsonObject) -> JsonObject:
     return {**copy["Containers"], f"lb-{copy['Name']}": endpoint}
 
 
-def ipam_status_to_json(network: Network, view: StoreView, now: Instant) -> JsonObject:
+def address_usage(network: Network, view: StoreView, now: Instant) -> NetworkStatus:
     """How many addresses of a network are in use, and how many can still be given.
 
     A subnet's first and last address are reserved, and count as in use.
     """
     reserved = {network.gateway, *network.spec.addresses.auxiliary_addresses.values()}
-    counts = {
-        "IPsInUse": view.allocated_addresses(network.id) + len(reserved) + 2,
-        "DynamicIPsAvailable": view.free_addresses(network.id, now),
-    }
-    return {"IPAM": {"Subnets": {network.subnet: counts}}}
+    usage = SubnetUsage(
+        ips_in_use=view.allocated_addresses(network.id) + len(reserved) + 2,
+        dynamic_ips_available=view.free_addresses(network.id, now),
+    )
+    return NetworkStatus(ipam=IpamStatus(subnets={network.subnet: usage}))
 
 
 def is_used(network: Network, view: StoreView) -> bool:
@@ -118,7 +125,7 @@ def is_used(network: Network, view: StoreView) -> bool:
     return any(view.services_in(network.id)) or view.allocated_addresses(network.id) > 0
 
 
-def peers_to_json(network: Network, view: StoreView) -> Iterator[JsonObject | None]:
+def peers(network: Network, view: StoreView) -> Iterator[NetworkPeer | None]:
     """Yield a network's ``Peers``: nodes with a task or container in it; None for other nodes.
 
     The peers of the ingress network are all nodes that are not down.
@@ -129,7 +136,7 @@ def peers_to_json(network: Network, view: StoreView) -> Iterator[JsonObject | No
             up if network.spec.ingress else network.id in forwarding.networks_on(view, node.id)
         )
         name = f"{node.hostname}-{node.id[:12]}"
-        yield {"Name": name, "IP": node.status.addr} if is_peer else None
+        yield NetworkPeer(name=name, ip=node.status.addr) if is_peer else None
 
 
 def network_services_to_json(network: Network, view: StoreView) -> Fragments:
@@ -142,22 +149,20 @@ def network_services_to_json(network: Network, view: StoreView) -> Fragments:
     attached = (c for node in view.nodes() for c in view.containers_on_node(node.id))
     standalone = sorted(attached, key=lambda c: (c.name, c.id))
     if tasks := [shape for c in standalone for shape in _endpoints(network, c, view)]:
-        entries[""] = {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": tasks}
+        entries[""] = NetworkService(tasks=tuple(tasks))
     yield from json_object(entries)
 
 
 def _service(network: Network, service: Service, view: StoreView) -> Fragments:
     ports = (p for p in service.ports if p.publish_mode != "host")
-    document = {
-        "VIP": next((a.address for a in service.attachments if a.network_id == network.id), ""),
-        "Ports": [f"Target: {p.target_port}, Publish: {p.published_port}" for p in ports],
-        "LocalLBIndex": 0,
-        "Tasks": json_array(_tasks(network, service, view)),
-    }
-    yield from json_object(document)
+    entry = NetworkService(
+        vip=next((a.address for a in service.attachments if a.network_id == network.id), ""),
+        ports=tuple(f"Target: {p.target_port}, Publish: {p.published_port}" for p in ports),
+    )
+    yield from json_struct(entry, tasks=json_array(_tasks(network, service, view)))
 
 
-def _tasks(network: Network, service: Service, view: StoreView) -> Iterator[JsonObject | None]:
+def _tasks(network: Network, service: Service, view: StoreView) -> Iterator[NetworkTask | None]:
     for task in sort_incrementally(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id)):
         yield None
         if task is not None and not task.status.state.ended:
@@ -166,11 +171,11 @@ def _tasks(network: Network, service: Service, view: StoreView) -> Iterator[Json
 
 def _endpoints(
     network: Network, owner: Task | AttachedContainer, view: StoreView
-) -> list[JsonObject]:
+) -> list[NetworkTask]:
     node = view.node(owner.node_id)
     info = {"Host IP": node.status.addr} if node else {}
     return [
-        {"Name": owner.name, "EndpointID": "", "EndpointIP": a.address, "Info": info}
+        NetworkTask(name=owner.name, endpoint_ip=a.address, info=info)
         for a in owner.attachments
         if a.network_id == network.id and a.address
     ]

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from swarmlet.api.core.json_stream import Fragments, json_array, json_object
+from swarmlet.api.core.json_stream import Fragments, json_array, json_struct
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import connectivity, health, serving
 from swarmlet.control.health import SlotProblem, unmet_requirements
@@ -11,9 +11,10 @@ from swarmlet.control.releases.status import awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import causes
-from swarmlet.model.json_types import JsonObject
+from swarmlet.model.api.docker.services import ApiTaskCounts
 from swarmlet.model.objects import Service, Task, TaskCause
 from swarmlet.model.service_health import (
+    HealthReport,
     Note,
     ReleaseReport,
     Remark,
@@ -26,14 +27,12 @@ from swarmlet.state.stopping import waits_for_job
 from swarmlet.state.store import StoreView
 
 
-def task_counts_to_json(service: Service, view: StoreView) -> health.Steps[JsonObject]:
-    """The running, desired and completed tasks of a service as JSON (``status=true``)."""
-    task_counts = yield from health.count_tasks(view, service)
-    return {
-        "RunningTasks": task_counts.running,
-        "DesiredTasks": task_counts.wanted,
-        "CompletedTasks": task_counts.completed,
-    }
+def task_counts(service: Service, view: StoreView) -> health.Steps[ApiTaskCounts]:
+    """The running, desired and completed tasks of a service (``status=true``)."""
+    counts = yield from health.count_tasks(view, service)
+    return ApiTaskCounts(
+        running_tasks=counts.running, desired_tasks=counts.wanted, completed_tasks=counts.completed
+    )
 
 
 def health_to_json(
@@ -50,35 +49,45 @@ def health_to_json(
     It reads the ``unfiltered`` view, because the reservations of all stacks count.
     """
     status = yield from health.evaluate_health(view, service)
-    fields = {
-        "State": status.state,
-        "RunningTasks": status.counts.running,
-        "DesiredTasks": status.counts.wanted,
-        "CompletedTasks": status.counts.completed,
-        "Converged": status.converged,
-        "UpdatedTasks": status.updated,
-        "EndedTasks": status.ended,
-        "OtherTasks": status.others,
-        "Reasons": json_array(_reasons(status.reasons, unfiltered or view, detailed=detailed)),
-        "RolledBackByItself": status.automatic,
-        "ReleaseAborted": bool(service.update_status and service.update_status.aborted),
-        "Since": rfc3339(status.since) if status.since else "",
-        "Remarks": json_array(_remarks(service, status, view, detailed=detailed)),
-        "Verdict": verdict_on(_findings(service, status), service.update_status),
-        "UnheardNodes": Counter(_host(task, view) for task in status.unreachable),
-    }
-    if status.failing_checks:
-        fields["FailingChecks"] = json_array(_reason(c, view) for c in status.failing_checks)
-    owner = release_owner(view, service)
-    if release := owner.release:
-        fields["Release"] = ReleaseReport(
-            release.step + 1, release.share, causes.is_blocked(release), awaits_promotion(owner)
-        )
-    if detailed and (notes := service_notes(view, service) + live_notes):
-        topics = [topic for topic, _ in notes]
-        grouped = sorted(notes, key=lambda note: topics.index(note[0]))
-        fields["Notes"] = [Note(topic, line) for topic, line in grouped]
-    yield from json_object(fields)
+    report = HealthReport(
+        state=status.state,
+        running_tasks=status.counts.running,
+        desired_tasks=status.counts.wanted,
+        completed_tasks=status.counts.completed,
+        converged=status.converged,
+        updated_tasks=status.updated,
+        ended_tasks=status.ended,
+        other_tasks=dict(status.others),
+        rolled_back_by_itself=status.automatic,
+        release_aborted=bool(service.update_status and service.update_status.aborted),
+        since=rfc3339(status.since) if status.since else "",
+        verdict=verdict_on(_findings(service, status), service.update_status),
+        unheard_nodes=Counter(_host(task, view) for task in status.unreachable),
+        release=_release(release_owner(view, service)),
+        notes=_grouped_by_topic(service_notes(view, service) + live_notes) if detailed else (),
+    )
+    checks = status.failing_checks
+    yield from json_struct(
+        report,
+        reasons=json_array(_reasons(status.reasons, unfiltered or view, detailed=detailed)),
+        remarks=json_array(_remarks(service, status, view, detailed=detailed)),
+        failing_checks=json_array(_reason(check, view) for check in checks) if checks else None,
+    )
+
+
+def _release(owner: Service) -> ReleaseReport | None:
+    release = owner.release
+    if release is None:
+        return None
+    return ReleaseReport(
+        release.step + 1, release.share, causes.is_blocked(release), awaits_promotion(owner)
+    )
+
+
+def _grouped_by_topic(notes: tuple[tuple[str, str], ...]) -> tuple[Note, ...]:
+    topics = [topic for topic, _ in notes]
+    grouped = sorted(notes, key=lambda note: topics.index(note[0]))
+    return tuple(Note(topic, line) for topic, line in grouped)
 
 
 def _findings(service: Service, status: health.ServiceHealth) -> Findings:

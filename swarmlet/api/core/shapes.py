@@ -1,9 +1,9 @@
-"""Converts model objects to the Engine API's JSON, omitting the empty fields that Docker omits."""
+"""Builds the objects of Docker's API (:mod:`swarmlet.model.api.docker`) from the stored ones."""
 
 import base64
 import datetime as dt
 import functools
-from typing import Final
+from typing import Final, TypedDict
 
 import msgspec
 from msgspec.structs import replace
@@ -12,6 +12,42 @@ from swarmlet.api.backend import LocalState, ManagerHealth
 from swarmlet.control import lost_nodes
 from swarmlet.control.autoscaling import edits as scaling_edits
 from swarmlet.model import causes, defaults
+from swarmlet.model.api.docker.base import JobIteration, ObjectVersion, TlsInfo
+from swarmlet.model.api.docker.events import Actor, ApiEvent
+from swarmlet.model.api.docker.files import ApiFile, ApiFileSpec
+from swarmlet.model.api.docker.nodes import (
+    NO_MANAGER,
+    ApiDescription,
+    ApiEngine,
+    ApiManagerStatus,
+    ApiNode,
+    ApiNodeSpec,
+    ApiNodeStatus,
+    ApiPlugin,
+)
+from swarmlet.model.api.docker.services import (
+    NO_UPDATE,
+    ApiEndpoint,
+    ApiJobStatus,
+    ApiRoute,
+    ApiUpdateStatus,
+    ServiceObject,
+    VirtualIp,
+)
+from swarmlet.model.api.docker.system import ApiJoinTokens, RemoteManager, SwarmObject, SwarmSection
+from swarmlet.model.api.docker.tasks import (
+    NO_CONTAINER,
+    AddressRange,
+    ApiAttachment,
+    ApiContainerStatus,
+    ApiTaskStatus,
+    DriverState,
+    IpamOptions,
+    PortStatus,
+    TaskNetwork,
+    TaskNetworkSpec,
+    TaskObject,
+)
 from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.https.routes import RouteRecord
@@ -22,6 +58,7 @@ from swarmlet.model.objects import (
     ADDRESS_PLUGIN,
     Cluster,
     Config,
+    ContainerStatus,
     Credentials,
     Network,
     Node,
@@ -33,10 +70,10 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
     UpdateCause,
-    UpdateStatus,
 )
 from swarmlet.model.specs import (
     ClusterSpec,
+    Driver,
     EndpointSpec,
     PortConfig,
     Role,
@@ -94,12 +131,19 @@ def _go_number(value: float) -> float:
     return int(value) if value == int(value) else value
 
 
-def _common_fields(stored: StoreObject) -> JsonObject:
+class _CommonFields(TypedDict):
+    id: str
+    version: ObjectVersion
+    created_at: str
+    updated_at: str
+
+
+def _common_fields(stored: StoreObject, version: int = 0) -> _CommonFields:
     return {
-        "ID": stored.id,
-        "Version": {"Index": stored.version},
-        "CreatedAt": rfc3339(stored.created_at),
-        "UpdatedAt": rfc3339(stored.updated_at),
+        "id": stored.id,
+        "version": ObjectVersion(version or stored.version),
+        "created_at": rfc3339(stored.created_at),
+        "updated_at": rfc3339(stored.updated_at),
     }
 
 
@@ -107,21 +151,20 @@ def _common_fields(stored: StoreObject) -> JsonObject:
 
 
 @functools.lru_cache(maxsize=8)  # the root and, while it is replaced, its successor
-def _tls_info(trusted: str, issuer: str) -> JsonObject:
+def _tls_info(trusted: str, issuer: str) -> TlsInfo:
     """The ``TLSInfo`` for a trusted root certificate and the certificate of the issuing CA."""
-    document = {"TrustRoot": trusted} if trusted else {}
     try:
         subject, key = issuer_info(issuer)
     except ValueError:
-        return document
-    return {
-        **document,
-        "CertIssuerSubject": base64.b64encode(subject).decode(),
-        "CertIssuerPublicKey": base64.b64encode(key).decode(),
-    }
+        return TlsInfo(trust_root=trusted)
+    return TlsInfo(
+        trust_root=trusted,
+        cert_issuer_subject=base64.b64encode(subject).decode(),
+        cert_issuer_public_key=base64.b64encode(key).decode(),
+    )
 
 
-def _tls_of(description: NodeDescription, cluster: Cluster) -> JsonObject:
+def _tls_of(description: NodeDescription, cluster: Cluster) -> TlsInfo:
     """A node's ``TLSInfo``, from the credentials that it reports. A retired root is not shown.
 
     A node that has left is shown as up to date, or Docker's client would wait for it for ever.
@@ -141,90 +184,82 @@ def _tls_of(description: NodeDescription, cluster: Cluster) -> JsonObject:
 # --- node ---------------------------------------------------------------------------------------
 
 
-def node_to_json(
-    node: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]
-) -> JsonObject:
-    status = {"State": node.status.state.value}
-    status |= {"Message": node.status.message} if node.status.message else {}
-    if node.status.cause:
-        status["Cause"] = node.status.cause.value
-    status |= {"Addr": node.status.addr} if node.status.addr else {}
-    document = {
+def api_node(node: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]) -> ApiNode:
+    spec, status = node.spec, node.status
+    return ApiNode(
         **_common_fields(node),
-        "Spec": _spec(node.spec),
-        "Description": _description_to_json(node.description, cluster),
-        "Status": status,
-    }
-    if node.role is Role.MANAGER:
-        document["ManagerStatus"] = _manager_status(node, health.get(node.id))
-    return document
+        spec=ApiNodeSpec(
+            name=spec.name,
+            labels=spec.labels,
+            role=spec.role.value,
+            availability=spec.availability.value,
+        ),
+        description=_description(node.description, cluster),
+        status=ApiNodeStatus(
+            state=status.state.value,
+            message=status.message,
+            cause=status.cause.value if status.cause else "",
+            addr=status.addr,
+        ),
+        manager_status=_manager_status(node, health.get(node.id)),
+    )
 
 
-def _description_to_json(
-    description: NodeDescription | None, cluster: Cluster | None
-) -> JsonObject:
+def _description(description: NodeDescription | None, cluster: Cluster | None) -> ApiDescription:
     if description is None:
-        return {"Platform": {}, "Resources": {}, "Engine": {}, "TLSInfo": {}}
-    engine: JsonObject = {"EngineVersion": description.engine_version}
-    engine |= {"Labels": description.engine_labels} if description.engine_labels else {}
+        return ApiDescription()
     plugins = (plugin for plugin in description.plugins if plugin.type != ADDRESS_PLUGIN)
-    engine |= {"Plugins": [{"Type": p.type, "Name": p.name} for p in plugins]}
-    return {
-        "Hostname": description.hostname,
-        "Platform": _spec(description.platform),
-        "Resources": _spec(description.resources),
-        "Engine": engine,
-        "TLSInfo": _tls_of(description, cluster) if cluster else {},
-    }
+    return ApiDescription(
+        hostname=description.hostname,
+        platform=description.platform,
+        resources=description.resources,
+        engine=ApiEngine(
+            engine_version=description.engine_version,
+            labels=description.engine_labels,
+            plugins=tuple(ApiPlugin(type=plugin.type, name=plugin.name) for plugin in plugins),
+        ),
+        tls_info=_tls_of(description, cluster) if cluster else TlsInfo(),
+    )
 
 
-def _manager_status(node: Node, health: ManagerHealth | None) -> JsonObject:
-    reachability = "unknown"
-    if health is not None:
-        reachability = "reachable" if health.reachable else "unreachable"
-    leader = {"Leader": True} if health is not None and health.leader else {}
-    return {**leader, "Reachability": reachability, "Addr": node.manager_addr}
+def _manager_status(node: Node, health: ManagerHealth | None) -> ApiManagerStatus:
+    if node.role is not Role.MANAGER:
+        return NO_MANAGER
+    if health is None:
+        return ApiManagerStatus(reachability="unknown", addr=node.manager_addr)
+    reachability = "reachable" if health.reachable else "unreachable"
+    return ApiManagerStatus(leader=health.leader, reachability=reachability, addr=node.manager_addr)
 
 
 # --- service ------------------------------------------------------------------------------------
 
 
-def service_to_json(
+def api_service(
     service: Service, view: StoreView, *, with_defaults: bool = False
-) -> JsonObject:
+) -> ServiceObject[JsonObject]:
     """A service in the Engine API's form. ``with_defaults`` is Docker's ``insertDefaults``."""
-    document = {
-        **_common_fields(service),
-        "Spec": service_spec_to_json(
-            scaling_edits.shown_spec(service.spec), with_defaults=with_defaults
-        ),
-    }
-    document["Version"] = {"Index": service.written or service.version}
-    if service.previous_spec is not None:
-        document["PreviousSpec"] = service_spec_to_json(service.previous_spec)
-    document["Endpoint"] = _endpoint_to_json(service, view)
-    # At the sight of a completed update, Docker's client would not wait for the later change.
-    status = service.update_status
-    if status is not None and status.cause is not UpdateCause.OUTDATED:
-        document["UpdateStatus"] = _update_status(status)
-    if is_stopped(view, service):
-        document["Stopped"] = True
-        if waits_for_job(view, service):
-            document["WaitsForJob"] = True
-        if not service.is_paused:
-            # After a change, Docker's client would wait for ever for the tasks of the spec.
-            document["UpdateStatus"] = {"State": "completed", "Message": "the service is stopped"}
-    if service.job_status is not None:
-        document["JobStatus"] = {
-            "JobIteration": _index_to_json(service.job_status.iteration),
-            "LastExecution": rfc3339(service.job_status.began_at),
-            **({"Stopped": True} if service.is_stopped else {}),
-        }
-    return document
+    spec, previous = scaling_edits.shown_spec(service.spec), service.previous_spec
+    stopped = is_stopped(view, service)
+    return ServiceObject(
+        **_common_fields(service, service.written),
+        spec=service_spec_to_json(spec, with_defaults=with_defaults),
+        previous_spec=service_spec_to_json(previous) if previous else None,
+        endpoint=_endpoint(service, view),
+        update_status=_update_status(service, stopped=stopped),
+        stopped=stopped,
+        waits_for_job=stopped and waits_for_job(view, service),
+        job_status=_job_status(service),
+    )
 
 
-def _index_to_json(number: int) -> JsonObject:
-    return {"Index": number} if number else {}
+def _job_status(service: Service) -> ApiJobStatus | None:
+    if service.job_status is None:
+        return None
+    return ApiJobStatus(
+        job_iteration=JobIteration(service.job_status.iteration),
+        last_execution=rfc3339(service.job_status.began_at),
+        stopped=service.is_stopped,
+    )
 
 
 def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> JsonObject:
@@ -341,38 +376,32 @@ def _full_update(update: UpdateConfig | None) -> JsonObject:
     }
 
 
-def _endpoint_to_json(service: Service, view: StoreView) -> JsonObject:
+def _endpoint(service: Service, view: StoreView) -> ApiEndpoint:
     """A service's ``Endpoint``: its requested and allocated ports, virtual IPs and routes."""
     spec = service.spec.endpoint_spec or EndpointSpec()
     if not service.attachments and spec in {EndpointSpec(), EndpointSpec(mode="vip")}:
-        return {"Spec": {}}
-    requested, allocated = (
-        [_spec(p) for p in ports] for ports in (spec.ports, service.ports or spec.ports)
+        return ApiEndpoint()
+    return ApiEndpoint(
+        spec=EndpointSpec(mode=spec.mode or "vip", ports=spec.ports),
+        ports=service.ports or spec.ports,
+        virtual_ips=tuple(
+            VirtualIp(network_id=attachment.network_id, addr=_with_length(attachment, view))
+            for attachment in service.attachments
+            if attachment.address
+        ),
+        routes=tuple(map(_route, view.routes.of(service.id))),
     )
-    addresses = [
-        {"NetworkID": a.network_id, "Addr": _with_length(a, view)}
-        for a in service.attachments
-        if a.address
-    ]
-    routes = [_route_to_json(route) for route in view.routes.of(service.id)]
-    return {
-        "Spec": {"Mode": spec.mode or "vip", **({"Ports": requested} if requested else {})},
-        **({"Ports": allocated} if allocated else {}),
-        **({"VirtualIPs": addresses} if addresses else {}),
-        **({"Routes": routes} if routes else {}),
-    }
 
 
-def _route_to_json(route: RouteRecord) -> JsonObject:
-    """An HTTP route that is in effect, an extension of Docker's API."""
-    return {
-        "URLs": [route.url(host) for host in route.hosts],
-        "Hosts": route.hosts,
-        "RedirectFrom": route.redirect_from,
-        "Path": route.path,
-        "Port": route.port,
-        "TLS": route.tls,
-    }
+def _route(route: RouteRecord) -> ApiRoute:
+    return ApiRoute(
+        urls=tuple(map(route.url, route.hosts)),
+        hosts=route.hosts,
+        redirect_from=route.redirect_from,
+        path=route.path,
+        port=route.port,
+        tls=route.tls,
+    )
 
 
 def _with_length(attachment: Attachment, view: StoreView) -> str:
@@ -389,56 +418,62 @@ def _with_length(attachment: Attachment, view: StoreView) -> str:
     )
 
 
-def _update_status(status: UpdateStatus) -> JsonObject:
-    document = {"State": status.state.value, "StartedAt": rfc3339(status.started_at)}
-    document |= {"CompletedAt": rfc3339(status.completed_at)} if status.completed_at else {}
-    document["Message"] = status.message
+def _update_status(service: Service, *, stopped: bool) -> ApiUpdateStatus:
+    # After a change, Docker's client would wait for ever for the tasks of the spec.
+    if stopped and not service.is_paused:
+        return ApiUpdateStatus(state="completed", message="the service is stopped")
+    status = service.update_status
+    # At the sight of a completed update, Docker's client would not wait for the later change.
+    if status is None or status.cause is UpdateCause.OUTDATED:
+        return NO_UPDATE
+    shown = ApiUpdateStatus(
+        state=status.state.value,
+        started_at=rfc3339(status.started_at),
+        completed_at=rfc3339(status.completed_at) if status.completed_at else "",
+        message=status.message,
+    )
     if status.cause is None:  # an older release has stored only the message
-        return document
-    document["Cause"] = status.cause.value
-    if status.cause.is_failure:
-        document["Reason"] = causes.update_reason(status)
-    if status.failed_task:
-        document["FailedTask"] = status.failed_task
-    if status.wait:
-        document["WaitCause"] = status.wait.cause.value
-        document["WaitsFor"] = status.wait.subject
-    return document
+        return shown
+    return replace(
+        shown,
+        cause=status.cause.value,
+        reason=causes.update_reason(status) if status.cause.is_failure else None,
+        failed_task=status.failed_task,
+        wait_cause=status.wait.cause.value if status.wait else "",
+        waits_for=status.wait.subject if status.wait else None,
+    )
 
 
 # --- task ---------------------------------------------------------------------------------------
 
 
-def task_to_json(task: Task, view: StoreView) -> JsonObject:
-    return TaskSerializer(view).to_json(task)
+def api_task(task: Task, view: StoreView) -> TaskObject[JsonObject]:
+    return TaskSerializer(view).api_task(task)
 
 
 class TaskSerializer:
-    """Converts the tasks of one list to JSON, and caches the specs and networks that they share."""
+    """Converts the tasks of one list, and caches the specs and networks that they share."""
 
     def __init__(self, view: StoreView) -> None:
         self._view = view
         self._specs: dict[tuple[str, int], JsonObject] = {}
-        self._networks: dict[str, JsonObject] = {}
+        self._networks: dict[str, TaskNetwork] = {}
 
-    def to_json(self, task: Task) -> JsonObject:
+    def api_task(self, task: Task) -> TaskObject[JsonObject]:
         task = lost_nodes.displayed_task(self._view, task)
-        resources = [_spec(resource) for resource in task.generic_resources]
-        document = {
+        return TaskObject(
             **_common_fields(task),
-            "Labels": {},
-            "Spec": self._spec(task),
-            "ServiceID": task.service_id,
-            **({"Slot": task.number} if task.number else {}),
-            **({"NodeID": task.node_id} if task.node_id else {}),
-            **({"AssignedGenericResources": resources} if resources else {}),
-            "Status": _task_status(task.status, task.ports),
-            "DesiredState": task.api_desired_state.api_name,
-        }
-        if task.job_iteration is not None:
-            document["JobIteration"] = _index_to_json(task.job_iteration)
-        attachments = [self._attachment_to_json(a) for a in task.attachments if a.address]
-        return document | ({"NetworksAttachments": attachments} if attachments else {})
+            labels={},
+            spec=self._spec(task),
+            service_id=task.service_id,
+            slot=task.number,
+            node_id=task.node_id,
+            assigned_generic_resources=task.generic_resources,
+            status=_task_status(task.status, task.ports),
+            desired_state=task.api_desired_state.api_name,
+            job_iteration=None if task.job_iteration is None else JobIteration(task.job_iteration),
+            networks_attachments=tuple(self._attachment(a) for a in task.attachments if a.address),
+        )
 
     def _spec(self, task: Task) -> JsonObject:
         key = task.service_id, task.spec_version
@@ -446,98 +481,90 @@ class TaskSerializer:
             self._specs[key] = _task_spec(task.spec)
         return self._specs[key]
 
-    def _attachment_to_json(self, attachment: Attachment) -> JsonObject:
+    def _attachment(self, attachment: Attachment) -> ApiAttachment:
         ident = attachment.network_id
         if ident not in self._networks:
             network = self._view.network(ident)
-            self._networks[ident] = _swarm_network(network) if network else {"ID": ident}
-        return {
-            "Network": self._networks[ident],
-            "Addresses": [_with_length(attachment, self._view)],
-        }
+            self._networks[ident] = _task_network(network) if network else TaskNetwork(id=ident)
+        address = _with_length(attachment, self._view)
+        return ApiAttachment(network=self._networks[ident], addresses=(address,))
 
 
-def _swarm_network(network: Network) -> JsonObject:
-    """The JSON of a network inside a task, which has swarmkit's field names."""
+def _task_network(network: Network) -> TaskNetwork:
     spec = network.spec
-    # The field names differ from the Engine API's, and there are fewer.
-    config = {
-        "Subnet": network.subnet,
-        "Range": spec.addresses.ip_range,
-        "Gateway": network.gateway,
-    }
-    set_fields = {name: value for name, value in config.items() if value}
-    addresses = {"Driver": {"Name": "default"}, "Configs": [set_fields]}
-    flags = {"Internal": spec.internal, "Attachable": spec.attachable, "Ingress": spec.ingress}
-    options = {"Options": spec.options} if spec.options else {}
-    return {
+    config = AddressRange(
+        subnet=network.subnet, range=spec.addresses.ip_range, gateway=network.gateway
+    )
+    addresses = IpamOptions(driver=Driver(name="default"), configs=(config,))
+    return TaskNetwork(
         **_common_fields(network),
-        "Spec": {
-            "Name": spec.name,
-            "Labels": spec.labels,
-            "DriverConfiguration": {"Name": "overlay", **options},
-            **{name: True for name, holds in flags.items() if holds},
-            **({"IPAMOptions": addresses} if spec.ipam and spec.ipam.config else {}),
-            "Scope": "swarm",
-        },
-        "DriverState": {"Name": "overlay", "Options": spec.options},
-        "IPAMOptions": addresses,
-    }
+        spec=TaskNetworkSpec(
+            name=spec.name,
+            labels=spec.labels,
+            driver_configuration=Driver(name="overlay", options=spec.options),
+            internal=spec.internal,
+            attachable=spec.attachable,
+            ingress=spec.ingress,
+            ipam_options=addresses if spec.ipam and spec.ipam.config else None,
+            scope="swarm",
+        ),
+        driver_state=DriverState(name="overlay", options=spec.options),
+        ipam_options=addresses,
+    )
 
 
-def ipam_config_to_json(network: Network) -> JsonObject:
-    requested = network.spec.addresses
-    return {
-        "Subnet": network.subnet,
-        **({"IPRange": requested.ip_range} if requested.ip_range else {}),
-        "Gateway": network.gateway,
-        **({"AuxiliaryAddresses": a} if (a := requested.auxiliary_addresses) else {}),
-    }
+def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> ApiTaskStatus:
+    has_ports = ports and status.state is TaskState.RUNNING
+    bound = tuple(port for port in ports if port.publish_mode == "host") if has_ports else ()
+    return ApiTaskStatus(
+        timestamp=rfc3339(status.at),
+        state=status.state.api_name,
+        message=status.message,
+        err=status.err,
+        failed_check=status.failed_check,
+        unready=status.unready,
+        cause=status.cause.value if status.cause else "",
+        container_status=_container_status(status.container),
+        port_status=PortStatus(ports=bound),
+    )
 
 
-def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> JsonObject:
-    document: JsonObject = {"Timestamp": rfc3339(status.at), "State": status.state.api_name}
-    document |= {"Message": status.message} if status.message else {}
-    document |= {"Err": status.err} if status.err else {}
-    document |= {"FailedCheck": status.failed_check} if status.failed_check else {}
-    document |= {"Unready": status.unready} if status.unready else {}
-    if status.cause:
-        document["Cause"] = status.cause.value
-    if status.container is not None:
-        document["ContainerStatus"] = {
-            "ContainerID": status.container.container_id,
-            "PID": status.container.pid,
-            "ExitCode": status.container.exit_code or 0,
-        }
-    bound = [_spec(p) for p in ports if p.publish_mode == "host"]
-    running = status.state is TaskState.RUNNING
-    return {**document, "PortStatus": {"Ports": bound} if bound and running else {}}
+def _container_status(container: ContainerStatus | None) -> ApiContainerStatus:
+    if container is None:
+        return NO_CONTAINER
+    return ApiContainerStatus(
+        container_id=container.container_id, pid=container.pid, exit_code=container.exit_code or 0
+    )
 
 
 # --- secret, config -----------------------------------------------------------------------------
 
 
-def file_to_json(obj: Secret | Config) -> JsonObject:
+def api_file(obj: Secret | Config) -> ApiFile:
     """A secret or config in the Engine API's form. Only a config includes its data."""
-    spec = _spec(obj.spec)
-    if isinstance(obj, Config):
-        spec["Data"] = base64.b64encode(obj.data).decode()
-    return {**_common_fields(obj), "Spec": spec}
+    spec = ApiFileSpec(
+        name=obj.spec.name,
+        labels=obj.spec.labels,
+        driver=obj.spec.driver if isinstance(obj, Secret) else None,
+        templating=obj.spec.templating,
+        data=base64.b64encode(obj.data).decode() if isinstance(obj, Config) else None,
+    )
+    return ApiFile(**_common_fields(obj), spec=spec)
 
 
 # --- swarm --------------------------------------------------------------------------------------
 
 
-def event_to_json(event: ClusterEvent) -> JsonObject:
+def api_event(event: ClusterEvent) -> ApiEvent:
     """An event in the Engine API's form, with its attributes sorted as by Go's encoder."""
-    return {
-        "Type": event.kind,
-        "Action": event.action,
-        "Actor": {"ID": event.id, "Attributes": dict(sorted(event.attributes.items()))},
-        "scope": "swarm",
-        "time": event.at // SECOND,
-        "timeNano": event.at,
-    }
+    return ApiEvent(
+        type=event.kind,
+        action=event.action,
+        actor=Actor(id=event.id, attributes=dict(sorted(event.attributes.items()))),
+        scope="swarm",
+        time=event.at // SECOND,
+        time_nano=event.at,
+    )
 
 
 def cluster_spec_to_json(spec: ClusterSpec) -> JsonObject:
@@ -564,44 +591,42 @@ def raft_warnings(spec: ClusterSpec) -> list[str]:
     ]
 
 
-def cluster_to_json(cluster: Cluster) -> JsonObject:
+def _cluster(cluster: Cluster) -> SwarmObject[JsonObject]:
     """The cluster, without its secrets (``/info``)."""
-    return {
+    return SwarmObject(
         **_common_fields(cluster),
-        "Spec": cluster_spec_to_json(cluster.spec),
-        "TLSInfo": _tls_info(cluster.root_ca.cert, (cluster.next_ca or cluster.root_ca).cert),
-        "RootRotationInProgress": cluster.next_ca is not None,
-        "DefaultAddrPool": cluster.address_pools or None,
-        "SubnetSize": cluster.subnet_size,
-        "DataPathPort": cluster.data_port,
-        **({"Rehearsal": True} if cluster.is_rehearsal else {}),
-    }
+        spec=cluster_spec_to_json(cluster.spec),
+        tls_info=_tls_info(cluster.root_ca.cert, (cluster.next_ca or cluster.root_ca).cert),
+        root_rotation_in_progress=cluster.next_ca is not None,
+        default_addr_pool=cluster.address_pools or None,
+        subnet_size=cluster.subnet_size,
+        data_path_port=cluster.data_port,
+        rehearsal=cluster.is_rehearsal,
+    )
 
 
-def swarm_to_json(stored: Cluster) -> JsonObject:
+def api_swarm(stored: Cluster) -> SwarmObject[JsonObject]:
     """The cluster with its join tokens (``GET /swarm``)."""
-    tokens = {"Worker": stored.tokens.worker, "Manager": stored.tokens.manager}
-    return {**cluster_to_json(stored), "JoinTokens": tokens}
+    tokens = ApiJoinTokens(worker=stored.tokens.worker, manager=stored.tokens.manager)
+    return replace(_cluster(stored), join_tokens=tokens)
 
 
-def swarm_info_to_json(local: LocalState, view: StoreView | None) -> JsonObject:
+def api_swarm_info(
+    local: LocalState, view: StoreView | None
+) -> SwarmSection[SwarmObject[JsonObject]]:
     """The ``Swarm`` section of ``/info``; ``view`` is None on a node that is no manager."""
-    managers = [{"NodeID": node_id, "Addr": addr} for node_id, addr in local.managers]
-    document: JsonObject = {
-        "NodeID": local.node_id,
-        "NodeAddr": local.node_addr,
-        "LocalNodeState": local.state,
-        "ControlAvailable": view is not None,
-        "Error": local.error,
-        "RemoteManagers": managers or None,
-    }
-    if view is not None:
-        nodes = list(view.nodes())
-        document["Nodes"] = len(nodes)
-        document["Managers"] = sum(bool(n.manager_addr) for n in nodes)
-        if view.cluster is not None:
-            document["Cluster"] = cluster_to_json(view.cluster)
-    return document
+    managers = tuple(RemoteManager(node_id=node_id, addr=addr) for node_id, addr in local.managers)
+    return SwarmSection(
+        node_id=local.node_id,
+        node_addr=local.node_addr,
+        local_node_state=local.state,
+        control_available=view is not None,
+        error=local.error,
+        remote_managers=managers or None,
+        nodes=len(list(view.nodes())) if view else None,
+        managers=sum(bool(node.manager_addr) for node in view.nodes()) if view else None,
+        cluster=_cluster(view.cluster) if view and view.cluster else None,
+    )
 
 
 def strip_client_defaults(spec: ServiceSpec) -> ServiceSpec:

@@ -122,7 +122,7 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     def select(self, events: Sequence[ClusterEvent]) -> list[EncodedEvent]:
         """Encode the visible cluster events that match the filters and are not after ``until``."""
         return [
-            EncodedEvent(event.at, msgspec.json.encode(shapes.event_to_json(event)))
+            EncodedEvent(event.at, msgspec.json.encode(shapes.api_event(event)))
             for event in events
             if (not self.until or event.at <= self.until)
             and event.is_visible_to(self.caller)

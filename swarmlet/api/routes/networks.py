@@ -33,6 +33,7 @@ from swarmlet.errors import (
     NotFound,
 )
 from swarmlet.model import defaults
+from swarmlet.model.api.docker.networks import ConfigSource, CreatedNetwork, PrunedNetworks
 from swarmlet.model.compose_projects import PROJECT_LABEL
 from swarmlet.model.field_errors import NOT_YET, FieldProblem, raise_problems
 from swarmlet.model.ids import is_service_name
@@ -57,6 +58,9 @@ _MAX_STOP_WAIT: Final = 60.0
 # Seconds to wait for a node to report a container's removal.
 _REPORT_MARGIN: Final = 3.0
 
+
+#: The API version that shows whether a network has IPv4 addresses.
+_HAS_ENABLE_IPV4: Final = (1, 47)
 
 #: The API version that shows how many addresses of a network are in use.
 _HAS_STATUS: Final = (1, 52)
@@ -85,12 +89,6 @@ class CreateNetworkBody(msgspec.Struct, frozen=True, rename="pascal"):
     @property
     def is_swarm_scoped(self) -> bool:
         return self.driver == "overlay" or self.scope == "swarm" or self.ingress
-
-
-class ConfigSource(msgspec.Struct, frozen=True, rename="pascal"):
-    """The network from which a new network takes its settings (``--config-from``)."""
-
-    network: str = ""
 
 
 class NetworkExtras(msgspec.Struct, frozen=True, rename="pascal"):
@@ -145,14 +143,15 @@ def _overlays(
         )
         return
     for network in sorted(view.networks(), key=lambda n: n.spec.name):
-        shape = shapes.network_to_json(network)
+        # The filters read JSON, because they also apply to the networks of the engine.
+        shape = msgspec.to_builtins(shapes.api_network(network))
         in_use = shapes.is_used(network, view)
         yield shape if filters.matches_network(shape, criteria, in_use=in_use) else None
 
 
 def _for_version(call: ApiCall, shape: JsonObject) -> JsonObject:
     """A network's JSON with the fields that the client's API version adds."""
-    return shape | {"EnableIPv4": True} if call.version >= (1, 47) else shape
+    return shape | {"EnableIPv4": True} if call.version >= _HAS_ENABLE_IPV4 else shape
 
 
 async def inspect_network(call: ApiCall) -> ApiResponse | None:
@@ -160,7 +159,7 @@ async def inspect_network(call: ApiCall) -> ApiResponse | None:
     reference, scope = call.params["id"], call.query.get("scope", "")
     is_node_local = reference in NODE_LOCAL and scope == "swarm"
     if is_node_local and call.backend.local_state().state != "inactive":
-        return ApiResponse(shapes.node_local_to_json(reference))
+        return ApiResponse(shapes.predefined_network(reference))
     network = await _resolve_for_caller(call, reference, scope=scope)
     if network is None:
         return None if call.caller.is_admin else await _inspect_local_network(call, reference)
@@ -171,15 +170,18 @@ async def inspect_network(call: ApiCall) -> ApiResponse | None:
         return ApiResponse(_for_version(call, shape))
     local = await _local_network(call, network)
     view = call.backend.view()
-    shape = shapes.network_to_json(network)
-    if peers := await run_steps(shapes.peers_to_json(network, view)):
-        shape["Peers"] = peers
-    if call.version >= _HAS_STATUS:
-        shape["Status"] = shapes.ipam_status_to_json(network, view, call.backend.now())
-    shape["Containers"] = _containers(call, local) if local else None
-    if call.checked_flag("verbose"):
-        shape["Services"] = shapes.network_services_to_json(network, view)
-    return await streaming.respond_json(call, json_stream.json_object(_for_version(call, shape)))
+    peers = await run_steps(shapes.peers(network, view))
+    has_status = call.version >= _HAS_STATUS
+    shown = replace(
+        shapes.api_network(network),
+        peers=tuple(peers) or None,
+        status=shapes.address_usage(network, view, call.backend.now()) if has_status else None,
+        containers=_containers(call, local) if local else None,
+        enable_ipv4=True if call.version >= _HAS_ENABLE_IPV4 else None,
+    )
+    is_verbose = call.checked_flag("verbose")
+    services = shapes.network_services_to_json(network, view) if is_verbose else None
+    return await streaming.respond_json(call, json_stream.json_struct(shown, services=services))
 
 
 async def _inspect_local_network(call: ApiCall, reference: str) -> ApiResponse:
@@ -289,7 +291,7 @@ async def create_network(call: ApiCall) -> ApiResponse | None:
             network=network, avoid=subnets.reserved_subnets(call.unfiltered.view(), spec)
         )
     )
-    return ApiResponse({"Id": network.id, "Warning": "; ".join(warnings)}, 201)
+    return ApiResponse(CreatedNetwork(id=network.id, warning="; ".join(warnings)), 201)
 
 
 def _refuse_worker(call: ApiCall) -> None:
@@ -390,7 +392,7 @@ async def prune_networks(call: ApiCall) -> ApiResponse | None:
             continue  # it came into use, or was removed, meanwhile
         removed.append(network.spec.name)
     removed += await pruning.prune_engine_networks(call)
-    return ApiResponse({"NetworksDeleted": removed or None})
+    return ApiResponse(PrunedNetworks(networks_deleted=tuple(removed) or None))
 
 
 def _prunable(call: ApiCall, view: StoreView, criteria: filters.Filters) -> list[Network]:

@@ -1,6 +1,6 @@
 """``/nodes``: lists, inspects, updates and removes nodes."""
 
-import msgspec
+from msgspec.structs import replace
 
 from swarmlet.api import streaming
 from swarmlet.api.backend import ManagerHealth
@@ -8,10 +8,11 @@ from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
+from swarmlet.model.api.docker.nodes import ApiNode, ApiNodeSpec, Connectivity, UnreachedNode
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.objects import Node
-from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
+from swarmlet.model.specs import Availability, NodeSpec, Role
 from swarmlet.model.validate.specs import node_problems
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_step
@@ -19,25 +20,15 @@ from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
 
 
-class NodeUpdate(msgspec.Struct, frozen=True, rename="pascal"):
-    """A NodeSpec as clients send it, with role and availability not yet validated."""
-
-    name: str = ""
-    labels: Labels = {}
-    role: str = ""
-    availability: str = ""
-
-
-def _to_json(
-    view: StoreView, node: Node, health: dict[str, ManagerHealth], gaps: Gaps
-) -> dict[str, object]:
-    """A node, with the key ``Connectivity`` if it is behind NAT or cannot reach other nodes."""
-    shape = shapes.node_to_json(node, view.cluster, health)
-    others = filter(None, map(view.node, gaps.get(node.id, ())))
-    unreached = [{"Hostname": o.hostname, "Reason": gaps[node.id][o.id]} for o in others]
+def _api_node(view: StoreView, node: Node, health: dict[str, ManagerHealth], gaps: Gaps) -> ApiNode:
+    """A node, with its connectivity if it is behind NAT or cannot reach other nodes."""
+    shown = shapes.api_node(node, view.cluster, health)
+    reasons = gaps.get(node.id, {})
+    others = filter(None, map(view.node, reasons))
+    unreached = tuple(UnreachedNode(other.hostname, reasons[other.id]) for other in others)
     if unreached or node.behind_nat:
-        shape["Connectivity"] = {"BehindNAT": node.behind_nat, "Unreached": unreached}
-    return shape
+        return replace(shown, connectivity=Connectivity(node.behind_nat, unreached))
+    return shown
 
 
 async def list_nodes(call: ApiCall) -> ApiResponse:
@@ -48,21 +39,21 @@ async def list_nodes(call: ApiCall) -> ApiResponse:
         await run_step(lambda: filters.filter_nodes(view, criteria))
     )
     gaps = find_gaps(view)
-    entries = (node and _to_json(view, node, health, gaps) for node in nodes)
+    entries = (node and _api_node(view, node, health, gaps) for node in nodes)
     return await streaming.respond_json(call, json_stream.json_array(entries))
 
 
 async def inspect_node(call: ApiCall) -> ApiResponse:
     """``GET /nodes/{id}``."""
     node = find_node(view := await fresh_view(call), call.params["id"])
-    return ApiResponse(_to_json(view, node, call.backend.manager_health(), find_gaps(view)))
+    return ApiResponse(_api_node(view, node, call.backend.manager_health(), find_gaps(view)))
 
 
 async def update_node(call: ApiCall) -> ApiResponse:
     """``POST /nodes/{id}/update``: change a node's name, labels, role or availability."""
     call.backend.view()  # fail first if this node is no manager
     version = call.object_version()
-    spec = _spec_of(await call.body(NodeUpdate))
+    spec = _spec_of(await call.body(ApiNodeSpec))
     raise_problems(node_problems(spec))
     return await retry_on_conflict(lambda: _write(call, version, spec))
 
@@ -83,7 +74,7 @@ async def _write(call: ApiCall, version: int, spec: NodeSpec) -> ApiResponse:
     return ApiResponse()
 
 
-def _spec_of(requested: NodeUpdate) -> NodeSpec:
+def _spec_of(requested: ApiNodeSpec) -> NodeSpec:
     try:
         role = Role(requested.role.lower())
     except ValueError:

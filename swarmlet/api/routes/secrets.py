@@ -23,6 +23,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.https import require_unused_by_acme
 from swarmlet.control.volumes import protection
 from swarmlet.errors import InvalidInput, OutOfSequence
+from swarmlet.model.api.docker.base import Created
 from swarmlet.model.field_errors import FieldProblem
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Config, Secret
@@ -64,7 +65,7 @@ class FileObjectRoutes(Generic[_F]):
         criteria = filters.parse_filters(call.query.get("filters", ""), filters.OBJECT_FILTERS)
         objects = self.table(await fresh_view(call)).all()
         entries = (
-            shapes.file_to_json(file) if file and filters.matches_file(file, criteria) else None
+            shapes.api_file(file) if file and filters.matches_file(file, criteria) else None
             for file in json_stream.sort_incrementally(objects)
         )
         return await streaming.respond_json(call, json_stream.json_array(entries))
@@ -75,12 +76,12 @@ class FileObjectRoutes(Generic[_F]):
         _refuse(await call.step(self.problems, new))
         await policy.admit_object(call, new.spec)
         await call.backend.propose(self.put(new, 0))
-        return ApiResponse({"ID": new.id}, 201)
+        return ApiResponse(Created(id=new.id), 201)
 
     async def inspect(self, call: ApiCall) -> ApiResponse:
         """Return one secret (without its data) or config."""
         stored = self.find(await fresh_view(call), call.params["id"])
-        return ApiResponse(shapes.file_to_json(stored))
+        return ApiResponse(shapes.api_file(stored))
 
     async def update(self, call: ApiCall) -> ApiResponse:
         """Update the labels of a secret or config; its name and data cannot change."""

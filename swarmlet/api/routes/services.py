@@ -72,7 +72,7 @@ def list_entries(
     for service in sorted(services, key=attrgetter("id")):
         encoded = _list_entry(service, view)
         if with_status:
-            counts = yield from service_status.task_counts_to_json(service, view)
+            counts = yield from service_status.task_counts(service, view)
             encoded = _with_field(encoded, b"ServiceStatus", msgspec.json.encode(counts))
         if with_health:
             fragments = service_status.health_to_json(service, view, detailed=False)
@@ -88,10 +88,10 @@ def _with_field(encoded: bytes, name: bytes, value: bytes) -> bytes:
 def _list_entry(service: Service, view: StoreView) -> bytes:
     """A service's encoded JSON for ``GET /services``, cached until the service changes."""
     if is_stopped(view, service):  # that is not part of the service, so the cache would miss it
-        return msgspec.json.encode(shapes.service_to_json(service, view))
+        return msgspec.json.encode(shapes.api_service(service, view))
     encoded = _LIST_CACHE.get(service)
     if encoded is None:
-        encoded = _LIST_CACHE[service] = msgspec.json.encode(shapes.service_to_json(service, view))
+        encoded = _LIST_CACHE[service] = msgspec.json.encode(shapes.api_service(service, view))
     return encoded
 
 
@@ -99,20 +99,18 @@ async def inspect_service(call: ApiCall) -> ApiResponse:
     """``GET /services/{id}``; ``health=true``, a swarmlet extension, adds the service's health."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
-    response = shapes.service_to_json(
-        service, view, with_defaults=call.checked_flag("insertDefaults")
-    )
+    response = shapes.api_service(service, view, with_defaults=call.checked_flag("insertDefaults"))
     if call.flag("health"):
         detailed = call.query["health"] == "why"
         notes = await _live_notes(call, service) if detailed else ()
-        response["Health"] = service_status.health_to_json(
+        health = service_status.health_to_json(
             service,
             call.backend.view(),
             unfiltered=call.unfiltered.view(),
             detailed=detailed,
             live_notes=notes,
         )
-        return await streaming.respond_json(call, json_stream.json_object(response))
+        return await streaming.respond_json(call, json_stream.json_struct(response, health=health))
     return ApiResponse(response)
 
 

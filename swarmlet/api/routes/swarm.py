@@ -15,6 +15,7 @@ from swarmlet.control import connectivity
 from swarmlet.errors import InvalidInput
 from swarmlet.model import daemon_ports, risks
 from swarmlet.model.api.cluster_state import RestoreRequest, RestoreResult
+from swarmlet.model.api.docker.system import UnlockKey
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.encryption import LABEL, encryption_of
 from swarmlet.model.field_errors import raise_problems
@@ -72,7 +73,7 @@ def _availability(text: str) -> Availability:
 async def inspect_swarm(call: ApiCall) -> ApiResponse:
     """``GET /swarm``."""
     await fresh_view(call)
-    return ApiResponse(shapes.swarm_to_json(require_cluster(call.backend)))
+    return ApiResponse(shapes.api_swarm(require_cluster(call.backend)))
 
 
 def _spec_with_autolock(body: InitBody) -> ClusterSpec:
@@ -197,7 +198,7 @@ def _turns_on_volume_default(old: ClusterSpec, new: ClusterSpec) -> bool:
 async def get_unlock_key(call: ApiCall) -> ApiResponse:
     """``GET /swarm/unlockkey``: "" while autolock is off."""
     await fresh_view(call)
-    return ApiResponse({"UnlockKey": require_cluster(call.backend).unlock_key})
+    return ApiResponse(UnlockKey(require_cluster(call.backend).unlock_key))
 
 
 class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):

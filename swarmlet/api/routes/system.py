@@ -26,6 +26,7 @@ from swarmlet.control.volumes import protection
 from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
 from swarmlet.errors import UNKNOWN_ROUTE, EngineError, EngineUnavailable, InvalidInput, NotFound
 from swarmlet.model import host_access, label_places
+from swarmlet.model.api.docker.system import ApiInfo, Component, SwarmObject
 from swarmlet.model.api.host_facts import HostFacts
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import JsonObject
@@ -86,15 +87,13 @@ async def get_version(call: ApiCall) -> ApiResponse:
     except EngineUnavailable:
         body = _fallback_version()
     body["ApiVersion"], body["MinAPIVersion"] = _NEWEST, _OLDEST
-    own_component = {
-        "Name": "swarmlet",
-        "Version": __version__,
-        "Details": {"ApiVersion": _NEWEST, "MinAPIVersion": _OLDEST},
-    }
-    body["Components"] = [*(body.get("Components") or []), own_component]
-    for component in body["Components"]:
+    versions: dict[str, object] = {"ApiVersion": _NEWEST, "MinAPIVersion": _OLDEST}
+    components = body.get("Components") or []
+    for component in components:
         if component.get("Name") == "Engine" and isinstance(component.get("Details"), dict):
-            component["Details"] |= {"ApiVersion": _NEWEST, "MinAPIVersion": _OLDEST}
+            component["Details"] |= versions
+    own_component = Component(name="swarmlet", version=__version__, details=versions)
+    body["Components"] = [*components, own_component]
     return ApiResponse(body)
 
 
@@ -117,11 +116,11 @@ async def get_info(call: ApiCall) -> ApiResponse:
     try:
         body = await _engine_json(call, "/info", call.version)
     except EngineUnavailable as exc:
-        body = _fallback_info(exc.message)
+        body = msgspec.to_builtins(_fallback_info(exc.message))
     view = manager_view(call)
-    body["Swarm"] = shapes.swarm_info_to_json(call.backend.local_state(), view)
+    swarm = body["Swarm"] = shapes.api_swarm_info(call.backend.local_state(), view)
     if not call.caller.is_admin:
-        return ApiResponse(_public_info(body))
+        return ApiResponse(_public_info(body, swarm.cluster))
     if view is not None and view.cluster:
         warnings = [
             *shapes.raft_warnings(view.cluster.spec),
@@ -143,9 +142,10 @@ _PUBLIC_INFO: Final = frozenset(
 )
 
 
-def _public_info(body: JsonObject) -> JsonObject:
+def _public_info(body: JsonObject, cluster: SwarmObject[JsonObject] | None) -> JsonObject:
     """``/info`` for a viewer or deployer. The cluster's labels may hold passwords."""
-    if spec := body["Swarm"].get("Cluster", {}).get("Spec"):
+    if cluster is not None:
+        spec = cluster.spec
         spec["Labels"] = {k: v for k, v in spec["Labels"].items() if k == host_access.ALLOWED.name}
     return {key: value for key, value in body.items() if key in _PUBLIC_INFO}
 
@@ -174,16 +174,14 @@ def _missing_secrets(view: StoreView) -> Iterator[str]:
             yield f"WARNING: service {service.spec.name}: {missing}"
 
 
-def _fallback_info(problem: str) -> JsonObject:
-    return {
-        "ID": "",
-        "Name": os.uname().nodename,
-        "OSType": os.uname().sysname.lower(),
-        "Architecture": os.uname().machine,
-        "KernelVersion": os.uname().release,
-        "ServerVersion": "",
-        "Warnings": [f"WARNING: {problem}"],
-    }
+def _fallback_info(problem: str) -> ApiInfo:
+    return ApiInfo(
+        name=os.uname().nodename,
+        os_type=os.uname().sysname.lower(),
+        architecture=os.uname().machine,
+        kernel_version=os.uname().release,
+        warnings=(f"WARNING: {problem}",),
+    )
 
 
 async def _engine_json(call: ApiCall, target: str, version: ApiVersion | None = None) -> JsonObject:

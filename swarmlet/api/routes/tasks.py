@@ -22,7 +22,7 @@ async def list_tasks(call: ApiCall) -> ApiResponse:
         criteria["service"] = tuple(_service_id(view, name) for name in criteria["service"])
     if "node" in criteria:
         criteria["node"] = tuple(find_node(view, name).id for name in criteria["node"])
-    shape = shapes.TaskSerializer(view).to_json
+    shape = shapes.TaskSerializer(view).api_task
     tasks = (task and shape(task) for task in filters.filter_tasks(view, criteria))
     return await streaming.respond_json(call, json_stream.json_array(tasks))
 
@@ -52,7 +52,7 @@ async def restart_task(call: ApiCall, _: Nothing) -> Nothing:
 
 async def inspect_task(call: ApiCall) -> ApiResponse:
     """``GET /tasks/{id}``."""
-    return ApiResponse(shapes.task_to_json(await named_task(call), call.backend.view()))
+    return ApiResponse(shapes.api_task(await named_task(call), call.backend.view()))
 
 
 async def named_task(call: ApiCall) -> Task:

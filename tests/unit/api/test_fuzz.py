@@ -82,7 +82,7 @@ def test_any_json_is_accepted_as_a_valid_service_or_refused(value):
     if not service_problems(spec):
         service = Service(id="x", spec=shapes.strip_client_defaults(spec))
         decode(encode((PutService(service=service, expect=0),), Instant(1)))
-        msgspec.json.encode(shapes.service_to_json(service, Store(), with_defaults=True))
+        msgspec.json.encode(shapes.api_service(service, Store(), with_defaults=True))
 
 
 RANGES = st.one_of(
@@ -113,7 +113,7 @@ def test_any_addresses_are_accepted_as_a_valid_network_or_refused(
             backend.apply(PutNetwork(network=Network(id="n", spec=spec)))
             network = backend.store.network("n")
             assert network is not None
-            msgspec.json.encode(network_shapes.network_to_json(network))
+            msgspec.json.encode(network_shapes.api_network(network))
 
 
 # Nearly valid secrets and configs, with arbitrary values in any field.

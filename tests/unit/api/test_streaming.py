@@ -14,6 +14,7 @@ from swarmlet.state.commands import PutNetwork, PutService
 from trio.testing import lockstep_stream_pair
 
 from tests.fakes.backend import FakeBackend
+from tests.fakes.wire import wire
 from tests.fakes.world import a_network, a_service
 from tests.unit.api.http_client import Client, ask
 
@@ -68,7 +69,7 @@ async def test_a_streamed_task_list_is_not_affected_by_deletions_during_the_resp
     monkeypatch.setattr(streaming, "CHUNK_BYTES", 100)
     store, body = backend.store, b""
     before = [
-        shapes.task_to_json(task, store) for task in sorted(store.tasks(), key=lambda t: t.id)
+        wire(shapes.api_task(task, store)) for task in sorted(store.tasks(), key=lambda t: t.id)
     ]
     async with trio.open_nursery() as nursery:
         client = await begin_list(api, nursery)
@@ -88,7 +89,7 @@ async def test_a_client_that_stops_reading_costs_one_chunk_and_is_dropped(
         shaped.append(task)
         return "x" * streaming.CHUNK_BYTES
 
-    monkeypatch.setattr(shapes.TaskSerializer, "to_json", shape)
+    monkeypatch.setattr(shapes.TaskSerializer, "api_task", shape)
     with trio.fail_after(2 * HttpLimits().send_seconds):
         async with trio.open_nursery() as nursery:
             await begin_list(api, nursery)

@@ -24,6 +24,7 @@ from swarmlet.state.commands import ChangeTasks, SetUpdateStatus, TaskChange, de
 
 from tests.fakes.placement import PlacementWorld, policy
 from tests.fakes.releasing import NEW, Releasing
+from tests.fakes.wire import wire
 from tests.fakes.world import a_service
 
 MAJORITY = {MIN_AVAILABLE.name: "majority"}
@@ -245,18 +246,18 @@ def test_the_api_shows_the_causes_beside_the_messages():
     world.deploy()
     world.update(a_service(image=NEW, cpus=9))
     world.run()
-    update = shapes.service_to_json(world.found(), world.store)["UpdateStatus"]
+    update = wire(shapes.api_service(world.found(), world.store))["UpdateStatus"]
     assert (update["Cause"], update["WaitCause"]) == ("requested", "task")
     assert pending(world).id in update["WaitsFor"]
-    assert shapes.task_to_json(pending(world), world.store)["Status"]["Cause"] == "no-node"
+    assert wire(shapes.api_task(pending(world), world.store))["Status"]["Cause"] == "no-node"
 
     world.fates["bad"] = TaskState.FAILED
     world.update(a_service(image="bad"))
     status = world.finish()
-    update = shapes.service_to_json(world.found(), world.store)["UpdateStatus"]
+    update = wire(shapes.api_service(world.found(), world.store))["UpdateStatus"]
     assert update["Cause"] == "task-failed"
     assert world.task(update["FailedTask"]).status.state is TaskState.FAILED
     assert update["Reason"] == causes.update_reason(status)
 
     node = replace(world.store.node("n0"), status=NodeStatus(cause=NodeCause.SHUT_DOWN))
-    assert shapes.node_to_json(node, None, {})["Status"]["Cause"] == "shut-down"
+    assert wire(shapes.api_node(node, None, {}))["Status"]["Cause"] == "shut-down"

@@ -26,6 +26,7 @@ from swarmlet.state.commands import (
     TaskReport,
 )
 
+from tests.fakes.wire import wire
 from tests.fakes.world import World, a_node, a_service, result_of
 
 SETTLED = lost_nodes.SETTLED_AFTER / SECOND
@@ -330,5 +331,5 @@ def test_the_api_shows_a_lost_task_as_shut_down_and_counts_only_its_successor(wo
     assert lost_nodes.displayed_task(world.store, world.task(second.id)) is world.task(second.id)
     criteria = {"service": ("web",), "desired-state": ("running",)}
     assert [task.id for task in filters.filter_tasks(world.store, criteria) if task] == [second.id]
-    counted = result_of(service_status.task_counts_to_json(world.found(), world.store))
+    counted = wire(result_of(service_status.task_counts(world.found(), world.store)))
     assert (counted["RunningTasks"], counted["DesiredTasks"]) == (1, 1)

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.api.core.shapes import service_to_json
+from swarmlet.api.core.shapes import api_service
 from swarmlet.control.autoscaling.autoscaler import trial_reason, wake_command
 from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.control.stacks.rollback_target import default_target
@@ -17,6 +17,7 @@ from swarmlet.state.commands import DeleteSecret, PutService
 
 from tests.fakes.deployers import current_node
 from tests.fakes.stacks import ANN, StackWorld, member
+from tests.fakes.wire import wire
 from tests.fakes.world import World, a_network, a_node, a_secret, a_service
 from tests.unit.control.sidecars.test_groups import with_volume
 
@@ -149,10 +150,10 @@ def test_scaling_is_no_failure_and_does_not_end_the_trial(world):
         world.write(web(NEW, update=ROLLS_BACK, replicas=replicas))
         world.tick(5)
     assert state(world) is UpdateState.COMPLETED
-    assert "UpdateStatus" not in service_to_json(world.named(WEB), world.store)
+    assert "UpdateStatus" not in wire(api_service(world.named(WEB), world.store))
     end_task(world)
     assert world.running_images(WEB) == [OLD] * 3
-    assert "UpdateStatus" in service_to_json(world.named(WEB), world.store)
+    assert "UpdateStatus" in wire(api_service(world.named(WEB), world.store))
 
 
 def test_a_rollback_after_a_late_crash_undoes_the_version_and_not_only_a_later_scaling(world):

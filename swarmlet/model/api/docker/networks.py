@@ -5,6 +5,8 @@ Engines send null for an empty list or mapping.
 
 from typing import Final
 
+from msgspec import field
+
 from swarmlet.model.api.docker.base import Kind, Part, always
 from swarmlet.model.networks import IpamConfig
 
@@ -19,6 +21,38 @@ class ConfigSource(Part, frozen=True):
     """The network from which a network takes its settings (``--config-from``)."""
 
     network: str = always("")
+
+
+class NetworkPeer(Part, frozen=True):
+    name: str = always("")
+    ip: str = always("")
+
+
+class SubnetUsage(Part, frozen=True):
+    ips_in_use: int = always(0)
+    dynamic_ips_available: int = always(0)
+
+
+class IpamStatus(Part, frozen=True):
+    subnets: dict[str, SubnetUsage] | None = None
+
+
+class NetworkStatus(Part, frozen=True):
+    ipam: IpamStatus | None = field(default=None, name="IPAM")
+
+
+class NetworkTask(Part, frozen=True):
+    name: str = always("")
+    endpoint_id: str = always("")
+    endpoint_ip: str = always("")
+    info: dict[str, str] | None = always(None)
+
+
+class NetworkService(Part, frozen=True):
+    vip: str = always("", name="VIP")
+    ports: tuple[str, ...] | None = always(())
+    local_lb_index: int = always(0, name="LocalLBIndex")
+    tasks: tuple[NetworkTask, ...] | None = always(())
 
 
 class ApiNetwork(Part, frozen=True):
@@ -38,6 +72,12 @@ class ApiNetwork(Part, frozen=True):
     containers: dict[str, object] | None = always(None)
     options: dict[str, str] | None = always(None)
     labels: dict[str, str] | None = always(None)
+    #: A list of networks lacks these three fields. ``services`` needs ``verbose=true``.
+    peers: tuple[NetworkPeer, ...] | None = None
+    status: NetworkStatus | None = None
+    services: dict[str, NetworkService] | None = None
+    #: Only for clients of API 1.47 or later.
+    enable_ipv4: bool | None = field(default=None, name="EnableIPv4")
 
 
 class CreatedNetwork(Part, frozen=True):

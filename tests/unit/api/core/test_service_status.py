@@ -10,6 +10,7 @@ from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import RestartPolicy
 
+from tests.fakes.wire import wire
 from tests.fakes.world import World, a_node, a_service
 
 
@@ -23,7 +24,7 @@ def started(**how) -> World:
 
 def progress_of(world: World) -> ServiceProgress:
     service = world.found()
-    document = shapes.service_to_json(service, world.store)
+    document = wire(shapes.api_service(service, world.store))
     health = service_status.health_to_json(service, world.store, detailed=False)
     details = decode(document | {"Health": msgspec.json.decode(join_fragments(health))}, ApiService)
     assert details.health.verdict is not None

@@ -2,6 +2,7 @@
 
 from swarmlet.api.core import shapes
 
+from tests.fakes.wire import wire
 from tests.fakes.world import World, a_node, a_service, counted, named
 
 
@@ -12,14 +13,14 @@ def test_node_and_task_json_include_generic_resources():
     world.settle()
     node = world.store.node("n0")
     assert node is not None
-    resources = shapes.node_to_json(node, None, {})["Description"]["Resources"]
+    resources = wire(shapes.api_node(node, None, {}))["Description"]["Resources"]
     assert list(resources["GenericResources"]) == [
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}},
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "b"}},
         {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 3}},
     ]
     (task,) = world.wanted()
-    assert shapes.task_to_json(task, world.store)["AssignedGenericResources"] == [
+    assert wire(shapes.api_task(task, world.store))["AssignedGenericResources"] == [
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}},
         {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 2}},
     ]
