@@ -28,7 +28,10 @@ class Part(msgspec.Struct, frozen=True, omit_defaults=True, rename=docker_name):
 
 def always(default: T, *, name: str | None = None) -> T:
     """Declare a field that is sent even if it holds its default."""
-    return msgspec.field(default_factory=lambda: copy(default), name=name)
+    # msgspec cannot compare a value with the result of such a function, so it never omits it.
+    if isinstance(default, dict):
+        return msgspec.field(default_factory=lambda: copy(default), name=name)
+    return msgspec.field(default_factory=lambda: default, name=name)
 
 
 class ObjectVersion(Part, frozen=True):
