@@ -63,6 +63,7 @@ from swarmlet.model.objects import (
     Network,
     Node,
     NodeDescription,
+    Plugin,
     Secret,
     Service,
     StoreObject,
@@ -208,7 +209,6 @@ def api_node(node: Node, cluster: Cluster | None, health: dict[str, ManagerHealt
 def _description(description: NodeDescription | None, cluster: Cluster | None) -> ApiDescription:
     if description is None:
         return ApiDescription()
-    plugins = (plugin for plugin in description.plugins if plugin.type != ADDRESS_PLUGIN)
     return ApiDescription(
         hostname=description.hostname,
         platform=description.platform,
@@ -216,10 +216,16 @@ def _description(description: NodeDescription | None, cluster: Cluster | None) -
         engine=ApiEngine(
             engine_version=description.engine_version,
             labels=description.engine_labels,
-            plugins=tuple(ApiPlugin(type=plugin.type, name=plugin.name) for plugin in plugins),
+            plugins=_plugins(description.plugins),
         ),
         tls_info=_tls_of(description, cluster) if cluster else TlsInfo(),
     )
+
+
+@functools.lru_cache(maxsize=16)  # most nodes have the same
+def _plugins(plugins: tuple[Plugin, ...]) -> tuple[ApiPlugin, ...]:
+    shown = (plugin for plugin in plugins if plugin.type != ADDRESS_PLUGIN)
+    return tuple(ApiPlugin(type=plugin.type, name=plugin.name) for plugin in shown)
 
 
 def _manager_status(node: Node, health: ManagerHealth | None) -> ApiManagerStatus:

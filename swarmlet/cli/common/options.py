@@ -8,7 +8,6 @@ import click
 from click.shell_completion import CompletionItem
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common import completion
 from swarmlet.cli.common.values import parse_pair
 from swarmlet.cli.common.watch import watch as watch_list
 from swarmlet.cli.errors import BadValue, parse_option
@@ -29,6 +28,8 @@ class ObjectNameType(click.types.StringParamType):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
+        from swarmlet.cli.common import completion  # noqa: PLC0415 - it imports every noun
+
         return completion.complete_names(ctx, self.names, incomplete)
 
 
@@ -152,4 +153,6 @@ def _parse_filters(terms: Sequence[str], allowed: Sequence[str]) -> FilterValues
 def _complete_filter(
     keys: Sequence[str], ctx: click.Context, _param: click.Parameter, incomplete: str
 ) -> "list[CompletionItem]":
+    from swarmlet.cli.common import completion  # noqa: PLC0415 - it imports every noun
+
     return completion.complete_filters(ctx, keys, incomplete)
