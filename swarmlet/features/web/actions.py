@@ -13,9 +13,11 @@ from swarmlet.display.resources.work import cancel_effect
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
 from swarmlet.model.api import grants, jobs, nodes
+from swarmlet.model.api.docker.nodes import ApiNode
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.stacks import ROLL_BACK, RollbackBody, ServiceStep
 from swarmlet.model.api.work import LIST_WORK, Work, WorkQuery
-from swarmlet.model.api_routes import Nothing
+from swarmlet.model.api_routes import Nothing, read_reply
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import quote_input
@@ -141,24 +143,25 @@ def _outdated_plan() -> FailedPrecondition:
 
 
 async def _update_service(api: LocalApi, request: ActionRequest) -> list[str]:
-    service = await api.call("GET", api_path("/services/{}", request.target, health="1"))
-    spec, query = service["Spec"], {"version": str(request.version)}
+    document = await api.call("GET", api_path("/services/{}", request.target, health="1"))
+    service = read_reply(document, ApiService)
+    spec, query = document["Spec"], {"version": str(request.version)}
     if request.action == "back":
         query["rollback"], stored = "previous", "The rollback is stored"
     elif request.action == "release":
-        if "Release" not in service["Health"]:
-            raise FailedPrecondition(f"{spec['Name']} has no release in progress")
-        spec["Labels"] = {**spec.get("Labels", {}), PROMOTE.name: "next"}
+        if service.health.release is None:
+            raise FailedPrecondition(f"{service.spec.name} has no release in progress")
+        spec["Labels"] = {**service.spec.labels, PROMOTE.name: "next"}
         stored = "The promotion is stored"
     elif request.action == "force":
-        spec["TaskTemplate"]["ForceUpdate"] = spec["TaskTemplate"].get("ForceUpdate", 0) + 1
+        spec["TaskTemplate"]["ForceUpdate"] = service.spec.task_template.force_update + 1
         stored = "The restart is stored"
     else:
         stored = _set_replicas(spec, request.value.strip())
-        query["version"] = str(service["Version"]["Index"])
-    path = api_path("/services/{}/update", service["ID"], **query)
+        query["version"] = str(service.version.index)
+    path = api_path("/services/{}/update", service.id, **query)
     warnings = (await api.call("POST", path, spec)).get("Warnings") or ()
-    return [f"{stored}. The state of {spec['Name']} shows how its tasks follow.", *warnings]
+    return [f"{stored}. The state of {service.spec.name} shows how its tasks follow.", *warnings]
 
 
 def _set_replicas(spec: Json, text: str) -> str:
@@ -171,12 +174,13 @@ def _set_replicas(spec: Json, text: str) -> str:
 
 
 async def _set_availability(api: LocalApi, request: ActionRequest) -> list[str]:
-    node = await api.call("GET", api_path("/nodes/{}", request.target))
+    document = await api.call("GET", api_path("/nodes/{}", request.target))
+    node = read_reply(document, ApiNode)
     is_drain = request.action == "drain"
-    spec = node["Spec"] | {"Availability": "drain" if is_drain else "active"}
-    version = str(node["Version"]["Index"])
-    await api.call("POST", api_path("/nodes/{}/update", node["ID"], version=version), spec)
-    name = node["Description"].get("Hostname") or node["ID"]
+    spec = document["Spec"] | {"Availability": "drain" if is_drain else "active"}
+    version = str(node.version.index)
+    await api.call("POST", api_path("/nodes/{}/update", node.id, version=version), spec)
+    name = node.name
     if is_drain:
         return [f"{name} is set to drain. Its state changes to drained when it runs no tasks."]
     return [f"{name} is set to active."]
