@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.api.docker.base import Part, always
+from swarmlet.model.api_parts import Part, always
 
 #: An update that goes on after failures may end with only the old tasks.
 NOT_UPDATED: Final = "no task runs the new version"

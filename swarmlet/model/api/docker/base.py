@@ -4,34 +4,16 @@ Fields are sent in the order of their declaration. They have defaults, and the w
 plain string, so that a command also reads the answers of earlier and later releases.
 """
 
-from copy import copy
 from typing import Generic, NamedTuple, TypeVar
 
-import msgspec
-
+from swarmlet.model.api_parts import Part, always
 from swarmlet.model.json_types import JsonObject
-from swarmlet.model.naming import docker_name
 
 T = TypeVar("T")
 
 #: The form of an object's spec. Commands read it as a struct of :mod:`swarmlet.model.specs`. The
 #: daemon sends JSON, because Docker's clients expect empty values which those structs leave out.
 SpecForm = TypeVar("SpecForm")
-
-
-class Part(msgspec.Struct, frozen=True, omit_defaults=True, rename=docker_name):
-    """Base of the objects and their parts. A field that holds its default is not sent.
-
-    For a default that is a struct, this means the very same object, and not an equal one.
-    """
-
-
-def always(default: T, *, name: str | None = None) -> T:
-    """Declare a field that is sent even if it holds its default."""
-    # msgspec cannot compare a value with the result of such a function, so it never omits it.
-    if isinstance(default, dict):
-        return msgspec.field(default_factory=lambda: copy(default), name=name)
-    return msgspec.field(default_factory=lambda: default, name=name)
 
 
 class ObjectVersion(Part, frozen=True):

@@ -1,6 +1,6 @@
 """An event of the cluster or of an engine, as a line of ``/events``."""
 
-from swarmlet.model.api.docker.base import Part, always
+from swarmlet.model.api_parts import Part, always
 
 
 class Actor(Part, frozen=True):

@@ -7,7 +7,8 @@ from typing import Final
 
 from msgspec import field
 
-from swarmlet.model.api.docker.base import Kind, Part, always
+from swarmlet.model.api.docker.base import Kind
+from swarmlet.model.api_parts import Part, always
 from swarmlet.model.networks import IpamConfig
 
 

@@ -5,7 +5,8 @@ from typing import Final
 from msgspec import field
 
 from swarmlet.model import older_texts
-from swarmlet.model.api.docker.base import Kind, Part, Stored, TlsInfo, always
+from swarmlet.model.api.docker.base import Kind, Stored, TlsInfo
+from swarmlet.model.api_parts import Part, always
 from swarmlet.model.specs import Platform, Resources
 
 

@@ -2,15 +2,8 @@
 
 from typing import Final, Generic
 
-from swarmlet.model.api.docker.base import (
-    Editable,
-    JobIteration,
-    Kind,
-    Part,
-    SpecForm,
-    Stored,
-    always,
-)
+from swarmlet.model.api.docker.base import Editable, JobIteration, Kind, SpecForm, Stored
+from swarmlet.model.api_parts import Part, always
 from swarmlet.model.service_health import HealthReport
 from swarmlet.model.specs import EndpointSpec, PortConfig, ServiceSpec
 

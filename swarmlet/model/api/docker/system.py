@@ -2,7 +2,8 @@
 
 from typing import Generic, TypeVar
 
-from swarmlet.model.api.docker.base import Part, SpecForm, Stored, TlsInfo, always
+from swarmlet.model.api.docker.base import SpecForm, Stored, TlsInfo
+from swarmlet.model.api_parts import Part, always
 from swarmlet.model.specs import ClusterSpec
 
 ClusterForm = TypeVar("ClusterForm")

@@ -4,15 +4,8 @@ from typing import Final, Generic
 
 from msgspec import field
 
-from swarmlet.model.api.docker.base import (
-    JobIteration,
-    Kind,
-    NamedSpec,
-    Part,
-    SpecForm,
-    Stored,
-    always,
-)
+from swarmlet.model.api.docker.base import JobIteration, Kind, NamedSpec, SpecForm, Stored
+from swarmlet.model.api_parts import Part, always
 from swarmlet.model.specs import Driver, GenericResource, PortConfig, TaskSpec
 
 
