@@ -435,6 +435,10 @@ class ServiceSpec(Spec, frozen=True):
         return template
 
     @property
+    def image(self) -> str:
+        return self.task_template.container.image
+
+    @property
     def is_global(self) -> bool:
         return self.mode.global_ is not None or self.mode.global_job is not None
 

@@ -6,10 +6,10 @@ from typing import Final, NamedTuple
 from swarmlet.cli.common.services import ports_by_address
 from swarmlet.cli.common.task_lookup import RUNNING
 from swarmlet.client.api import Client, encode_filters
-from swarmlet.client.typed import decode
+from swarmlet.client.objects import list_objects
 from swarmlet.display.cells import ENDED
 from swarmlet.model.api.docker.services import ApiService
-from swarmlet.model.api.docker.tasks import ApiTask
+from swarmlet.model.api.docker.tasks import TASKS, ApiTask
 from swarmlet.model.compose_names import container_name
 from swarmlet.model.publish_addresses import ANY_IPV4
 from swarmlet.model.specs import PortConfig, stack_of
@@ -73,7 +73,7 @@ def list_tasks(client: Client, services: Iterable[ApiService]) -> list[ApiTask]:
     ids = [service.id for service in services]
     if not ids:
         return []  # without a filter, the answer would have the tasks of all services
-    return decode(client.get("/tasks", encode_filters(service=ids)) or (), list[ApiTask])
+    return list_objects(client, TASKS, encode_filters(service=ids))
 
 
 def list_containers(client: Client, services: Sequence[ApiService]) -> list[ComposeContainer]:

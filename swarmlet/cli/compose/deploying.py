@@ -16,7 +16,7 @@ from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.selection import only_services
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.stand_in import pulled_by_script
-from swarmlet.model.json_types import Json
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.builds import builders_of
 from swarmlet.stack.compose.outline import profiles_of
@@ -60,7 +60,7 @@ def deploy_services(
     options: DeployOptions,
 ) -> dict[str, DesiredService]:
     """Deploy the loaded services. Of the others, only orphans are named, or pruned."""
-    in_hand = {spec["Name"] for spec in loaded.stack.services}
+    in_hand = {spec.name for spec in loaded.specs()}
     if options.prune or not project.is_set("COMPOSE_IGNORE_ORPHANS"):
         in_hand.update(map(project.full_name, project.orphans))
     options = options._replace(
@@ -84,7 +84,7 @@ def choose_images(
 ) -> tuple[LoadedStack, DeployOptions]:
     """Add the builds and the known images: only what is missing, or asked for, is fetched."""
     pushed = pulled_images.pushed_tags(app)
-    specs = {project.short_name(spec["Name"]): spec for spec in loaded.stack.services}
+    specs = {project.short_name(spec.name): spec for spec in loaded.specs()}
     # A script's docker pull has reached only the manager's engine, and is meant as an upgrade.
     renewed = {*pushed, *map(registry.full_name, pulled_by_script())}
     settled = [
@@ -98,7 +98,7 @@ def choose_images(
     for name, spec in specs.items():
         if not project.outline[name].has_build or choice.builds_none:
             continue
-        is_at_hand = spec["Name"] in known or pulled_images.tag_of(spec) in pushed
+        is_at_hand = spec.name in known or pulled_images.tag_of(spec) in pushed
         if choice.builds_all or "build" in {choice.pull, project.outline[name].pull_policy}:
             to_build.append(name)
         elif not is_at_hand and not _can_pull(app, project, loaded, spec, auth=options.auth):
@@ -106,7 +106,7 @@ def choose_images(
     for name, spec in specs.items():
         # A digest from a registry would replace the nodes' own image with a stranger's.
         if _is_never_pulled(project, name, choice) and pulled_images.tag_of(spec) not in pushed:
-            known.setdefault(spec["Name"], None)
+            known.setdefault(spec.name, None)
     return with_builds(app, project, loaded, to_build), options._replace(known_images=known)
 
 
@@ -122,21 +122,21 @@ def _is_never_pulled(project: ComposeProject, name: str, choice: ImageChoice) ->
     return policy == "never" and not project.outline[name].has_build
 
 
-def has_registry_image(project: ComposeProject, loaded: LoadedStack, spec: Json) -> bool:
+def has_registry_image(project: ComposeProject, loaded: LoadedStack, spec: ServiceSpec) -> bool:
     """Whether a service's image may be pulled from a registry.
 
     If it may not, an image of that name in a registry could be a stranger's.
     """
-    policy = project.outline[project.short_name(spec["Name"])].pull_policy
+    policy = project.outline[project.short_name(spec.name)].pull_policy
     return policy not in {"never", "build"} and pulled_images.tag_of(spec) not in loaded.unnamed
 
 
 def _can_pull(
-    app: App, project: ComposeProject, loaded: LoadedStack, spec: Json, *, auth: bool
+    app: App, project: ComposeProject, loaded: LoadedStack, spec: ServiceSpec, *, auth: bool
 ) -> bool:
     if not has_registry_image(project, loaded, spec):
         return False
-    image = edit.image_of(spec)
+    image = spec.image
     answers = registry.resolve_digests(app, {image: edit.registry_headers(image, with_auth=auth)})
     return isinstance(answers.get(image), registry.PinnedImage)
 
@@ -153,7 +153,7 @@ def with_builds(
         return loaded
     builds = load_builds(app, project.sources(), project.name)
     full_names = set(map(project.full_name, names))
-    wanted = [edit.image_of(spec) for spec in loaded.stack.services if spec["Name"] in full_names]
+    wanted = [spec.image for spec in loaded.specs() if spec.name in full_names]
     chosen = {}
     while wanted:
         for image in builders_of(wanted.pop(), builds):

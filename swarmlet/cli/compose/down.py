@@ -23,14 +23,12 @@ from swarmlet.cli.stacks.config import load_stack
 from swarmlet.cli.stacks.data_advice import Advice
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove
-from swarmlet.client.typed import decode
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.hooks import PRE_STOP, hooks_of
-from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.sidecars import main_name_in
-from swarmlet.model.specs import Mount
+from swarmlet.model.specs import Mount, ServiceSpec
 from swarmlet.model.stack_plans import Cleanup
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.stack.compose.outline import ending_stages, with_dependents
@@ -118,7 +116,7 @@ def down(app: App, /, names: tuple[str, ...], **how: Unpack[_DownOptions]) -> No
     for volume in sorted(_listed_volumes(app) & {*choice.volumes}) if choice.volumes else ():
         app.warn(f"volume {volume} stays, since {project.name} did not create it")
     if how["volumes"]:
-        _name_kept_folders(app, [project.deployed[name].spec_json for name in choice.leaving])
+        _name_kept_folders(app, [project.deployed[name].details.spec for name in choice.leaving])
     else:
         _name_absent_data(app, project, choice.leaving)
     staying = [name for name in project.deployed if name not in choice.leaving]
@@ -230,14 +228,12 @@ def _own_volumes(
     Not all volumes of the stack: one that the files no longer name may be the data from before an
     upgrade, and a folder such as ``./library`` outlasts ``down -v`` under Compose.
     """
-    specs = [project.deployed[name].spec_json for name in meant if name in project.deployed]
+    specs = [project.deployed[name].details.spec for name in meant if name in project.deployed]
     if project.found.files:
         sources = project.sources()._replace(existing=project.existing)
         loaded = load_stack(app, sources, project.name, after="nothing was removed.")
-        specs = [
-            spec for spec in loaded.stack.services if project.short_name(spec["Name"]) in meant
-        ]
-    needed = {mount.source for mount in _mounts(project.deployed[n].spec_json for n in staying)}
+        specs = [spec for spec in loaded.specs() if project.short_name(spec.name) in meant]
+    needed = {mount.source for mount in _mounts(project.deployed[n].details.spec for n in staying)}
     patterns = [
         "[0-9]+".join(map(re.escape, re.split(r"\{\{ *\.Task\.Slot *\}\}", mount.source)))
         for mount in _mounts(specs)
@@ -247,9 +243,8 @@ def _own_volumes(
     return sorted(name for name in listed if any(re.fullmatch(p, name) for p in patterns))
 
 
-def _mounts(specs: Iterable[Json]) -> list[Mount]:
-    containers = (spec["TaskTemplate"]["ContainerSpec"] for spec in specs)
-    return decode([mount for each in containers for mount in each.get("Mounts") or ()], list[Mount])
+def _mounts(specs: Iterable[ServiceSpec]) -> list[Mount]:
+    return [mount for spec in specs for mount in spec.task_template.container.mounts]
 
 
 def _is_removable(mount: Mount, stack: str) -> bool:
@@ -258,7 +253,7 @@ def _is_removable(mount: Mount, stack: str) -> bool:
     return not (is_external or is_path_volume(mount.source) or is_anchor(mount.source))
 
 
-def _name_kept_folders(app: App, specs: Iterable[Json]) -> None:
+def _name_kept_folders(app: App, specs: Iterable[ServiceSpec]) -> None:
     """Under Compose, ``rm -r data`` ends a reset. Here, the next ``up`` would find the old data."""
     if kept := sorted({mount.source for mount in _mounts(specs) if is_path_volume(mount.source)}):
         command = " ".join(["swarmlet volume rm", *kept])
@@ -267,7 +262,7 @@ def _name_kept_folders(app: App, specs: Iterable[Json]) -> None:
 
 def _name_absent_data(app: App, project: ComposeProject, names: Iterable[str]) -> None:
     """Say that the folders here lack their data, since guides often archive them next."""
-    specs = [project.deployed[name].spec_json for name in names if name in project.deployed]
+    specs = [project.deployed[name].details.spec for name in names if name in project.deployed]
     if any(is_path_volume(mount.source) for mount in _mounts(specs)):
         app.note(Advice(project.name, project.found.folder).fetch_first())
 

@@ -18,6 +18,7 @@ from swarmlet.cli.logs import LogOptions, show_service_logs
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.stacks.turn import describe, read_turns
 from swarmlet.client.api import Client, RemoteError
+from swarmlet.client.system import get_info
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.plan_routes import PlanSummary
 
@@ -55,7 +56,7 @@ class _Bookmark:
 def attend(app: App, project: ComposeProject, deploy: Callable[[], None], how: Attendance) -> int:
     """Deploy, follow the services, and return the status. Raises DidNotConverge for a failure."""
     # By the cluster's clock, which the lines have. A laptop's may be minutes ahead.
-    began = to_unix_time("--since", app.client.get("/info").get("SystemTime") or "0s")
+    began = to_unix_time("--since", get_info(app.client).system_time or "0s")
     bookmark = _Bookmark()
     log = how.log._replace(since=began, is_new=bookmark.is_new)
     names = list(map(project.full_name, how.attached))

@@ -18,7 +18,7 @@ from swarmlet.cli.stacks.build import build_images
 from swarmlet.cli.stacks.config import LoadedStack, load_stack
 from swarmlet.cli.stacks.selection import only_services
 from swarmlet.model.api.image_lookups import LookupQuery
-from swarmlet.model.json_types import Json
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack.compose.outline import with_dependencies
 
 
@@ -55,9 +55,9 @@ def pull(app: App, /, names: tuple[str, ...], **how: Unpack[_PullOptions]) -> No
     present = pulled_images.present_images(services, pulled)
     specs = [
         spec
-        for spec in loaded.stack.services
+        for spec in loaded.specs()
         if deploying.has_registry_image(project, loaded, spec)
-        if not registry.is_pinned(edit.image_of(spec))
+        if not registry.is_pinned(spec.image)
         if not (how["ignore_buildable"] and pulled_images.tag_of(spec) in loaded.unbuilt)
         if not (how["policy"] == "missing" and pulled_images.tag_of(spec) in present)
     ]
@@ -87,7 +87,7 @@ def pull(app: App, /, names: tuple[str, ...], **how: Unpack[_PullOptions]) -> No
 
 
 def _look_up(
-    app: App, project: ComposeProject, specs: Sequence[Json], *, auth: bool
+    app: App, project: ComposeProject, specs: Sequence[ServiceSpec], *, auth: bool
 ) -> dict[str, registry.DigestResult]:
     """Look up the digests of these services' images, and return the answers by tag.
 
@@ -98,7 +98,7 @@ def _look_up(
     for spec in specs:
         tag = pulled_images.tag_of(spec)
         headers[tag] = edit.registry_headers(tag, with_auth=auth)
-        if service := project.existing.get(spec["Name"]):
+        if service := project.existing.get(spec.name):
             queries[tag] = LookupQuery(service=service.details.id)
     return registry.resolve_digests(app, headers, queries)
 
@@ -133,7 +133,7 @@ def build(app: App, /, names: tuple[str, ...], **how: Unpack[_BuildOptions]) -> 
     """
     project = ComposeProject(app, names)
     loaded = _load(app, project, with_deps=how["with_dependencies"])
-    loaded_names = (project.short_name(spec["Name"]) for spec in loaded.stack.services)
+    loaded_names = (project.short_name(spec.name) for spec in loaded.specs())
     buildable = [name for name in loaded_names if project.outline[name].has_build]
     if not buildable:
         app.note("no service to build: none has build:")

@@ -18,6 +18,7 @@ from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue, NoSuchObject
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.client.api import RemoteError
+from swarmlet.client.containers import find_container, list_processes
 from swarmlet.client.typed import ask
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.images.store import ImageReference
@@ -104,11 +105,11 @@ def _processes(app: App, container: ComposeContainer) -> list[dict[str, str]]:
     if container.state != "running":
         return []
     try:
-        listed = app.client.get(f"/containers/{container.task.id}/top")
+        listed = list_processes(app.client, container.task.id)
     except RemoteError as error:
         app.warn(f"the processes of {container.name} are not known: {error.message}")
         return []
-    return [dict(zip(listed["Titles"], row, strict=False)) for row in listed["Processes"] or ()]
+    return [dict(zip(listed.titles or (), row, strict=False)) for row in listed.processes or ()]
 
 
 @click.command(epilog=example("swarmlet compose images"))
@@ -121,8 +122,8 @@ def images(app: App, names: tuple[str, ...]) -> None:
     rows = []
     for container in _containers(app, names):
         reference = ImageReference.parse(container.task.spec.container.image)
-        details = container.id and app.client.find(f"/containers/{container.task.id}/json")
-        image_id = details["Image"] if details else ""
+        details = find_container(app.client, container.task.id) if container.id else None
+        image_id = details.image if details else ""
         rows.append(
             {
                 "ID": image_id,

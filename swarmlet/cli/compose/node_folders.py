@@ -18,6 +18,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.services import list_services
 from swarmlet.cli.stacks.data_marks import files_in
 from swarmlet.cli.stand_in import SCRIPT_FOLDER
+from swarmlet.client.system import get_info
 from swarmlet.client.typed import ask
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.naming import AS_COMPOSE_LABEL
@@ -93,7 +94,7 @@ def _with_present_folders(app: App, notes: Notes) -> Notes:
 
 def _own_node(app: App) -> str:
     """The ID of the node on which the command runs; "" on any other machine."""
-    return app.client.get("/info")["Swarm"]["NodeID"] if isinstance(app.path, Path) else ""
+    return get_info(app.client).swarm.node_id if isinstance(app.path, Path) else ""
 
 
 # --- which folders are meant ----------------------------------------------------------------------

@@ -173,7 +173,7 @@ def _require_idle_possible(project: ComposeProject, loaded: LoadedStack, service
 
     It could not be created as stopped, since it would start beside its main service.
     """
-    labels = {spec["Name"]: spec["Labels"] for spec in loaded.stack.services}
+    labels = {spec.name: spec.labels for spec in loaded.specs()}
     main = main_name_in(labels[project.full_name(service)])
     if main and service not in project.deployed:
         raise NoSuchObject(

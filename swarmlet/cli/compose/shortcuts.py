@@ -22,6 +22,7 @@ from swarmlet.cli.errors import BadValue, CliError, NoSuchObject, UnsupportedCom
 from swarmlet.cli.task import stats as task_stats
 from swarmlet.cli.task.exec import run_inside
 from swarmlet.cli.task.streams import RemoteCommand
+from swarmlet.client.containers import get_container
 from swarmlet.display.cells import ENDED
 
 #: After these signals, an engine does not restart a container. So they mean a stop.
@@ -99,8 +100,8 @@ def kill(app: App, names: tuple[str, ...], signal: str, *, remove_orphans: bool)
 
 def _send_signal(app: App, container: ComposeContainer, signal: str) -> None:
     restart = f"swarmlet compose restart {container.short_name}"
-    settings = app.client.get(f"/containers/{container.task.id}/json")["HostConfig"]
-    if settings.get("PidMode", "") not in {"", "private"}:  # process 1 would be the node's init
+    settings = get_container(app.client, container.task.id).host_config
+    if settings.pid_mode not in {"", "private"}:  # process 1 would be the node's init
         raise UnsupportedCommand(f"{container.name} shares its node's processes", advice=restart)
     command = RemoteCommand(("sh", "-c", f"kill -{signal} 1"), ignores_stdin=True)
     if run_inside(app, container.task.id, command):

@@ -213,9 +213,9 @@ def _require_distinct_container_names(project: ComposeProject, loaded: LoadedSta
     A script's ``docker exec NAME`` would otherwise have two services to choose from.
     """
     owners: dict[str, str] = {}
-    for spec in loaded.stack.services:
-        service = project.short_name(spec["Name"])
-        name = spec["Labels"].get(CONTAINER_NAME_LABEL)
+    for spec in loaded.specs():
+        service = project.short_name(spec.name)
+        name = spec.labels.get(CONTAINER_NAME_LABEL)
         if name and owners.setdefault(name, service) != service:
             raise BadValue(
                 f'{service}: container name "{name}" is already in use by {owners[name]}',

@@ -3,6 +3,8 @@
 import copy
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
+
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import ask_first, is_limited
 from swarmlet.cli.common.output import count_of
@@ -18,7 +20,7 @@ from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
 
-def check_stack(app: App, loaded: LoadedStack, name: str, *, prune: bool) -> dict[str, Json]:
+def check_stack(app: App, loaded: LoadedStack, name: str, *, prune: bool) -> dict[str, ServiceSpec]:
     """Return each spec as it would be stored, with only its changed labels. Raises NotAllowed."""
     if not is_limited(app):
         return {}
@@ -49,8 +51,9 @@ def check_stack(app: App, loaded: LoadedStack, name: str, *, prune: bool) -> dic
     return {service: _without_sent_labels(stored, sent) for service, sent, stored in confined}
 
 
-def _without_sent_labels(stored: Json, sent: Json) -> Json:
-    return stored | {"Labels": dict(stored["Labels"].items() - sent["Labels"].items())}
+def _without_sent_labels(stored: Json, sent: Json) -> ServiceSpec:
+    spec = decode(stored, ServiceSpec)
+    return replace(spec, labels=dict(spec.labels.items() - sent["Labels"].items()))
 
 
 def _raise_denials(stack: str, denials: Sequence[DeniedSetting], count: int) -> None:
@@ -67,17 +70,17 @@ def _raise_denials(stack: str, denials: Sequence[DeniedSetting], count: int) -> 
         )
 
 
-def with_confined_fields(specs: Sequence[Json], stored: Mapping[str, Json]) -> list[Json]:
+def with_confined_fields(specs: Sequence[Json], stored: Mapping[str, ServiceSpec]) -> list[Json]:
     """Add the restrictions that an older manager stores, so that unchanged specs compare equal."""
     if not stored:
         return list(specs)
     confined = copy.deepcopy(list(specs))
     for spec in confined:
-        spec["Labels"] |= stored[spec["Name"]]["Labels"]
+        spec["Labels"] |= stored[spec["Name"]].labels
         own = spec["TaskTemplate"]
-        judged = stored[spec["Name"]]["TaskTemplate"]
-        if constraints := judged.get("Placement", {}).get("Constraints"):
-            own.setdefault("Placement", {})["Constraints"] = constraints
-        for network, other in zip(own.get("Networks", ()), judged.get("Networks", ()), strict=True):
-            network["Aliases"] = other.get("Aliases", [])
+        judged = stored[spec["Name"]].task_template
+        if constraints := judged.effective_placement.constraints:
+            own.setdefault("Placement", {})["Constraints"] = list(constraints)
+        for network, other in zip(own.get("Networks", ()), judged.networks, strict=True):
+            network["Aliases"] = list(other.aliases)
     return confined

@@ -105,11 +105,7 @@ class DesiredService(NamedTuple):
         """Whether the existing service is pinned to a digest of the image that the file names."""
         if self.existing is None or not self.has_same_image:
             return False
-        return registry.is_pinned(_image(self.existing.details.spec))
-
-
-def _image(spec: ServiceSpec) -> str:
-    return spec.task_template.container.image
+        return registry.is_pinned(self.existing.details.spec.image)
 
 
 def desired_services(
@@ -127,7 +123,7 @@ def desired_services(
     desired: dict[str, DesiredService] = {}
     for spec_json in specs:
         spec = decode(spec_json, ServiceSpec)
-        tag = registry.full_name(_image(spec))
+        tag = registry.full_name(spec.image)
         is_unbuilt = tag in built and built[tag] is None
         service = DesiredService(
             spec_json, existing.get(spec.name), built.get(tag), logins[spec.name], is_unbuilt
@@ -306,5 +302,5 @@ def keeps_image(spec: ServiceSpec, before: ServiceSpec) -> bool:
         return False
     # The label alone is not enough: ``service update --image`` leaves it as it is.
     if registry.is_pinned(file_image):
-        return _image(before) == file_image
-    return registry.same_name(_image(before), file_image)
+        return before.image == file_image
+    return registry.same_name(before.image, file_image)

@@ -5,9 +5,11 @@ from collections.abc import Mapping
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.client.api import RemoteError, encode_filters
+from swarmlet.client.objects import list_objects
 from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.clients import WHOAMI
+from swarmlet.model.api.docker.files import CONFIGS
 from swarmlet.model.api.service_checks import CHECK_COMPOSE, ComposeCheck
 from swarmlet.model.compose_projects import COPYING_LABEL, newly_written
 from swarmlet.model.specs import ServiceSpec
@@ -36,7 +38,7 @@ def require_harmless(
 
 def require_no_begun_import(app: App, name: str) -> None:
     """Refuse a new stack whose volumes hold only the first copy of a project that was running."""
-    if app.client.get("/configs", encode_filters(label=[f"{COPYING_LABEL}={name}"])):
+    if list_objects(app.client, CONFIGS, encode_filters(label=[f"{COPYING_LABEL}={name}"])):
         raise FailedPrecondition(
             f"the import of the project {name} has not copied all of its data; "
             "nothing was deployed",

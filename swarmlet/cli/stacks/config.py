@@ -31,12 +31,13 @@ from swarmlet.cli.stacks.data_check import DataCheck
 from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.plan_routes import StackTurns
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.notices import SpecNotice
-from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
+from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec, ServiceSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.model.volumes.labels import is_tar_name
 from swarmlet.runtime import console
@@ -137,6 +138,10 @@ class LoadedStack(NamedTuple):
     #: Only if it was loaded to be deployed.
     checkout: Checkout | None = None
     data_check: DataCheck | None = None
+
+    def specs(self) -> list[ServiceSpec]:
+        """The services' specs for reading. Those that are sent are the JSON in ``stack``."""
+        return decode(self.stack.services, list[ServiceSpec])
 
 
 def load_stack(

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from swarmlet.cli.app import App
 from swarmlet.cli.stacks import packing
+from swarmlet.client.system import get_info
 from swarmlet.model.file_archives import MAX_UNPACKED
 from swarmlet.model.naming import DATA_MARKS
 
@@ -84,7 +85,8 @@ class DataMarks:
 
     @cached_property
     def cluster(self) -> str:
-        return str(self._app.client.get("/info")["Swarm"].get("Cluster", {}).get("ID", ""))
+        cluster = get_info(self._app.client).swarm.cluster
+        return cluster.id if cluster else ""
 
     def around(self, path: str) -> list[Mark]:
         """The marks in all folders above a path, the nearest first."""

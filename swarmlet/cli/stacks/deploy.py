@@ -187,9 +187,8 @@ def deploy_stack(
     if _only_prepares_one_off(existing, options):
         return planner.work_out(stores_needs=False).asked
     change, outcome = _carry_out(app, name, planner, turn, options)
-    pruning = "--remove-orphans" if options.is_brief else "--prune"
-    for service_name in () if options.prune else change.obsolete:
-        app.note(f"service {service_name}  is not in the file; {pruning} would remove it")
+    if not options.prune:
+        _name_obsolete(app, change, options)
     if options.goal is not Goal.WRITTEN:
         _conclude(app, name, change, outcome, options, start=start)
     elif not any(service.is_idle for service in change.desired.values()):
@@ -286,6 +285,12 @@ def _warn_of_unsettled(app: App, statuses: Sequence[ServiceProgress]) -> None:
         reason = f" ({status.troubles[0]})" if status.troubles else ""
         advice = f"swarmlet service why {status.name}"
         app.warn(f"{status.name} was started, but {state}{reason}; see {advice}")
+
+
+def _name_obsolete(app: App, change: StackChange, options: DeployOptions) -> None:
+    flag = "--remove-orphans" if options.is_brief else "--prune"
+    for name in change.obsolete:
+        app.note(f"service {name}  is not in the file; {flag} would remove it")
 
 
 def _name_unchecked(app: App, images: Sequence[str]) -> None:

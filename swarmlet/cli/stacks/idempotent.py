@@ -10,14 +10,10 @@ from swarmlet.model.json_types import Json
 T = TypeVar("T")
 
 
-class Created(NamedTuple):
-    """The daemon's answer to the creation of an object."""
+class Creation(NamedTuple):
+    """The daemon's answer to the creation of an object. Its form depends on the object's kind."""
 
     answer: Json
-
-    @property
-    def id(self) -> str:
-        return str(self.answer.get("ID") or self.answer["Id"])  # Docker spells a network's so
 
 
 def create_or_get(
@@ -28,13 +24,13 @@ def create_or_get(
     *,
     query: Mapping[str, str] | None = None,
     headers: Mapping[str, str] | None = None,
-) -> Created | T:
+) -> Creation | T:
     """Create an object; if its name is taken by now, return what ``find`` returns.
 
     Raises RemoteError, also if the name is taken by an object that ``find`` does not accept.
     """
     try:
-        return Created(client.post(path, body, query, headers))
+        return Creation(client.post(path, body, query, headers))
     except RemoteError as error:
         existing = find() if error.remote_code == AlreadyExists.code else None
         if existing is None:

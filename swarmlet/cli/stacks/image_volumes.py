@@ -116,7 +116,7 @@ def _keeps_its_image(service: DesiredService) -> bool:
     if service.existing is None:
         return False
     if isinstance(service.digest, registry.PinnedImage):
-        return service.digest.image == _image_of(service.existing.details.spec)
+        return service.digest.image == service.existing.details.spec.image
     return service.has_same_image
 
 
@@ -127,7 +127,7 @@ def _report_unknown(app: App, service: DesiredService, reason: str) -> None:
     it may be loaded later.
     """
     name = service.spec.name
-    image = _image_of(service.spec)
+    image = service.spec.image
     answer = service.digest
     if answer is not None and (isinstance(answer, registry.PinnedImage) or answer.is_in_registry):
         raise FailedPrecondition(
@@ -149,7 +149,7 @@ def _require_no_covered_data(app: App, service: DesiredService, new: ServiceSpec
     added = _targets(new) - _targets(service.spec) - _targets(old)
     if not added or AS_COMPOSE_LABEL not in old.labels or not meaning.has_process(app, new.name):
         return
-    running = _image_of(old)
+    running = old.image
     declared = registry.declared_volumes(app, {running: service.headers}).get(running, added)
     if paths := sorted(added.intersection(map(clean_path, declared))):
         raise FailedPrecondition(
@@ -164,10 +164,6 @@ def _targets(spec: ServiceSpec) -> set[str]:
     return {clean_path(mount.target) for mount in spec.task_template.container.mounts}
 
 
-def _image_of(spec: ServiceSpec) -> str:
-    return spec.task_template.container.image
-
-
 def _image_to_run(service: DesiredService) -> str:
     """The image that a service will run, with its digest if one is known.
 
@@ -178,7 +174,7 @@ def _image_to_run(service: DesiredService) -> str:
     spec = (
         service.existing.details.spec if service.existing and service.has_digest else service.spec
     )
-    return _image_of(spec)
+    return spec.image
 
 
 def _with_mounts_of(spec: Json, other: Json) -> Json:

@@ -11,7 +11,6 @@ from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.image_lookups import LookupQuery
-from swarmlet.model.specs import ServiceSpec
 
 
 class StackImages(NamedTuple):
@@ -46,7 +45,7 @@ def resolve_images(
     users: dict[str, list[DesiredService]] = {}
     for spec_json in loaded.stack.services:
         service = DesiredService(spec_json, existing.get(spec_json["Name"]), None, {})
-        image = _image(service.spec)
+        image = service.spec.image
         if image not in headers:
             headers[image] = edit.registry_headers(image, with_auth=options.auth)
         found.logins[service.spec.name] = headers[image]
@@ -67,10 +66,6 @@ def resolve_images(
     return found
 
 
-def _image(spec: ServiceSpec) -> str:
-    return spec.task_template.container.image
-
-
 def _query(
     image: str, services: Collection[DesiredService], loaded: LoadedStack, stack: str
 ) -> LookupQuery:
@@ -85,7 +80,7 @@ def _is_pushed(answer: registry.DigestResult) -> bool:
 
 def _needs_answer(service: DesiredService, when: str, loaded: LoadedStack) -> bool:
     """Whether to look up a service's image, given ``--resolve-image``."""
-    image = _image(service.spec)
+    image = service.spec.image
     if when == "never":
         return registry.full_name(image) in loaded.unnamed and not service.has_digest
     if when == "changed" and service.has_same_image:

@@ -4,42 +4,23 @@ import copy
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-import msgspec
-
 from swarmlet.cli.app import App
 from swarmlet.cli.network.commands import REMOVING
 from swarmlet.cli.stacks import idempotent
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.client.objects import list_objects
 from swarmlet.client.typed import decode
-from swarmlet.model.json_types import Json, JsonObject
+from swarmlet.model.api.docker.networks import NETWORKS, ApiNetwork, CreatedNetwork
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.networks import IpamConfig
 from swarmlet.stack.resources import StackNetwork
-
-
-class _Ipam(msgspec.Struct, frozen=True, rename="pascal"):
-    config: tuple[JsonObject, ...] | None = None
-
-
-class ApiNetwork(msgspec.Struct, frozen=True, rename="pascal"):
-    """A network with the settings that cannot change, or the request that creates one."""
-
-    name: str
-    id: str = ""
-    internal: bool = False
-    attachable: bool = False
-    options: JsonObject | None = None
-    ipam: _Ipam | None = msgspec.field(default=None, name="IPAM")
-
-    @property
-    def pool(self) -> JsonObject:
-        """The settings of the first pool of addresses, such as its subnet."""
-        return self.ipam.config[0] if self.ipam and self.ipam.config else {}
 
 
 def list_stack_networks(app: App, name: str) -> list[ApiNetwork]:
     """The networks of a stack, sorted by name."""
     query = encode_filters(label=[f"{STACK_LABEL}={name}"], scope=["swarm"])
-    networks = decode(app.client.get("/networks", query) or (), list[ApiNetwork])
+    networks = list_objects(app.client, NETWORKS, query)
     return sorted(networks, key=lambda network: network.name)
 
 
@@ -56,7 +37,7 @@ def ensure_networks(
     for desired in networks:
         if desired.body is None:  # it is external
             continue
-        actual: ApiNetwork | idempotent.Created
+        actual: ApiNetwork | idempotent.Creation
         if desired.name in existing:
             actual = existing[desired.name]
         elif dry:
@@ -65,11 +46,14 @@ def ensure_networks(
         else:
             find = partial(_find_network, app, name, desired.name)
             actual = idempotent.create_or_get(app.client, "/networks/create", desired.body, find)
-        if isinstance(actual, idempotent.Created):
-            if warning := actual.answer.get("Warning"):
-                app.warn(str(warning))
+        if isinstance(actual, idempotent.Creation):
+            created = decode(actual.answer, CreatedNetwork)
+            if created.warning:
+                app.warn(created.warning)
             app.note(f"network {desired.name}  created")
-        elif not _has_settings(actual, decode(desired.body, ApiNetwork)):
+            ids[desired.name] = created.id
+            continue
+        if not _has_settings(actual, decode(desired.body, ApiNetwork)):
             app.warn(
                 f"network {desired.name} keeps its settings, which differ from the file: networks "
                 "cannot be changed; to create it again, remove the stack first"
@@ -83,8 +67,22 @@ def _has_settings(actual: ApiNetwork, desired: ApiNetwork) -> bool:
         actual.internal == desired.internal
         and actual.attachable == desired.attachable
         and (actual.options or {}) == (desired.options or {})
-        # The cluster chooses what the file leaves out of a pool, so that is no difference.
-        and all(actual.pool.get(key) == value for key, value in desired.pool.items())
+        and _has_pool(actual, desired)
+    )
+
+
+def _has_pool(actual: ApiNetwork, desired: ApiNetwork) -> bool:
+    """Whether the first pool of addresses has the settings that the file asks for."""
+    if not desired.ipam.config:
+        return True
+    wanted = desired.ipam.config[0]
+    pool = actual.ipam.config[0] if actual.ipam.config else IpamConfig()
+    # The cluster chooses what the file leaves out of a pool, so that is no difference.
+    return (
+        wanted.subnet in {"", pool.subnet}
+        and wanted.ip_range in {"", pool.ip_range}
+        and wanted.gateway in {"", pool.gateway}
+        and wanted.auxiliary_addresses in ({}, pool.auxiliary_addresses)
     )
 
 

@@ -39,9 +39,10 @@ from swarmlet.cli.stacks.secrets import list_stack_files, remove_files
 from swarmlet.cli.stacks.steps import StackChange, writing_order
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.client.api import RemoteError, quote_segment
-from swarmlet.client.typed import ask, find
+from swarmlet.client.typed import ask, decode, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
+from swarmlet.model.api.docker.base import Created
 from swarmlet.model.api.docker.services import ApiService, EditableService
 from swarmlet.model.api.stacks import (
     BEGIN_DEPLOYMENT,
@@ -515,13 +516,13 @@ class Rollout:
         """Create or update one service; returns its identifier."""
         change = self._changes[name]
         existing = change.existing or self._create(name, change)
-        if isinstance(existing, idempotent.Created):
+        if isinstance(existing, idempotent.Creation):
             # The whole stack was compared before. The daemon compares with the half that is
             # written, and would warn of guards that a new path never had.
             print_warnings(self._app, existing.answer, but=NoticeCause.GUARD_LOOSENED)
             self._record.written[name] = change.spec
             self._app.note(f"service {name}  created")
-            return existing.id
+            return decode(existing.answer, Created).id
         service_id = existing.details.id
         if change.is_idle:
             return service_id
@@ -555,7 +556,7 @@ class Rollout:
             service = fetch_service(self._app, service_id)
             self._update(name, change._replace(reruns=True), service)
 
-    def _create(self, name: str, change: DesiredService) -> idempotent.Created | EditableService:
+    def _create(self, name: str, change: DesiredService) -> idempotent.Creation | EditableService:
         """Create a service, or return the one that another deployment has created meanwhile."""
         registry.pin_image(change.spec_json, change.digest)
         return idempotent.create_or_get(

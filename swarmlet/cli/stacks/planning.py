@@ -1,12 +1,13 @@
 """Works out what a deployment changes in a stack, and uploads what its services will need."""
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import NoSuchObject
-from swarmlet.cli.https.stack_checks import plan_routes
+from swarmlet.cli.https.stack_checks import RouteMoves, plan_routes
 from swarmlet.cli.stacks import (
     access,
     changes,
@@ -38,8 +39,10 @@ from swarmlet.cli.stacks.treatments import (
 )
 from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.client.api import quote_segment
+from swarmlet.client.objects import find_object
 from swarmlet.client.typed import decode
 from swarmlet.model.api.docker.base import ApiObject
+from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.dependencies import DEPENDS_ON, Dependency, label_text
 from swarmlet.model.json_types import Json
@@ -48,6 +51,16 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.references import FileObjectKind
 from swarmlet.stack.resources import StackNetwork
+
+
+class _Transfers(NamedTuple):
+    """What passes from one service of the stack to another in a deployment."""
+
+    routes: RouteMoves
+    #: By service: those that hold a port which it is to get.
+    ports: Mapping[str, list[str]]
+    #: The services that must give up a port or a volume before another one can have it.
+    in_the_way: set[str]
 
 
 class Planner:
@@ -95,43 +108,63 @@ class Planner:
 
         ``stores_needs`` says that the managers know ``depends_on``. Raises SwarmletError.
         """
-        app, options, prune = self._app, self._options, self._options.prune
+        options = self._options
         existing = {name: s for name, s in self._existing.items() if name not in options.spared}
-        planned = self._desired(self._loaded.stack.services)
-        loaded = with_image_volumes(app, self._loaded, self._name, planned, options)
-        stack = loaded.stack
-
-        in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
         current = {name: service.details.spec for name, service in existing.items()}
-        compose_projects.require_harmless(app, in_file, current, imported=options.imported)
-        # Else a restart would be refused for a port or a route of the file that it does not apply.
-        kept = {name for name, treatment in options.treatments.items() if treatment.keeps_settings}
-        to_be = in_file | {name: current[name] for name in kept & in_file.keys() & current.keys()}
-        moves = plan_routes(app, self._name, to_be, current, prune=prune)
-        ports = moves.with_holders(port_holders(app, to_be, current, prune=prune))
-        # An obsolete service must give up its port or its volume before another one can have it.
-        in_the_way = renames.former_writers(in_file, current, prune=prune).union(*ports.values())
+        loaded = self._with_image_volumes()
+        stack = loaded.stack
+        # Before the upload, so that a refused deployment leaves no networks or files behind.
+        transfers = self._plan_transfers(loaded, current)
 
+        # ``asked`` is what the files say. ``desired`` is what this command makes of it: a restart,
+        # for example, keeps the present settings.
         asked = self._desired(self._upload(loaded, stores_needs=stores_needs))
-        desired = with_reruns(
-            app, treated_services(asked, options.treatments), stack.after, jobs_run
-        )
-        self._check(asked, desired, current)
+        treated = treated_services(asked, options.treatments)
+        desired = with_reruns(self._app, treated, stack.after, jobs_run)
+        replaced = {
+            name: spec for name, spec in current.items() if options.prune or name in desired
+        }
+        self._warn_of_reloaded_files(asked, desired)
+        self._require_cluster_support(desired)
+        self._warn_of_changes(replaced, desired)
+
+        in_the_way = transfers.in_the_way
         obsolete = sorted(existing.keys() - desired.keys())
         change = StackChange(
             asked=asked,
-            desired=moves.ordered(desired),
-            after=with_port_dependencies(_among(stack.after, desired), ports),
+            desired=transfers.routes.ordered(desired),
+            after=with_port_dependencies(_among(stack.after, desired), transfers.ports),
             in_the_way={name: existing[name] for name in obsolete if name in in_the_way},
             obsolete={name: existing[name] for name in obsolete if name not in in_the_way},
             atomic=stack.atomic if options.atomic is None else options.atomic,
-            seen={name: s.document["Version"]["Index"] for name, s in self._existing.items()},
+            seen={name: s.details.version.index for name, s in self._existing.items()},
         )
         change = self._with_checked_origins(change)
-        replaced = {name: spec for name, spec in current.items() if prune or name in desired}
         for text in describe_endings(replaced, {name: s.spec for name, s in desired.items()}):
-            app.warn(f"with this deployment, {text}")
+            self._app.warn(f"with this deployment, {text}")
         return change
+
+    def _with_image_volumes(self) -> LoadedStack:
+        services = self._desired(self._loaded.stack.services)
+        return with_image_volumes(self._app, self._loaded, self._name, services, self._options)
+
+    def _plan_transfers(
+        self, loaded: LoadedStack, current: Mapping[str, ServiceSpec]
+    ) -> _Transfers:
+        """Raises SwarmletError if a service needs a route, a port or data that it cannot get."""
+        app = self._app
+        prune = self._options.prune
+        in_file = {spec.name: spec for spec in loaded.specs()}
+        compose_projects.require_harmless(app, in_file, current, imported=self._options.imported)
+        afterwards = dict(in_file)
+        for name, treatment in self._options.treatments.items():
+            # Else a restart would be refused for a port or a route that it does not apply.
+            if treatment.keeps_settings and name in in_file and name in current:
+                afterwards[name] = current[name]
+        routes = plan_routes(app, self._name, afterwards, current, prune=prune)
+        ports = routes.with_holders(port_holders(app, afterwards, current, prune=prune))
+        writers = renames.former_writers(in_file, current, prune=prune)
+        return _Transfers(routes, ports, in_the_way=writers.union(*ports.values()))
 
     def _with_checked_origins(self, change: StackChange) -> StackChange:
         # The files of an import are on another machine.
@@ -156,13 +189,13 @@ class Planner:
         specs = drop_forbidden_privileges(self._app, specs)
         return access.with_confined_fields(specs, self._confined)
 
-    def _check(
+    def _warn_of_reloaded_files(
         self,
         asked: Mapping[str, changes.DesiredService],
         desired: Mapping[str, changes.DesiredService],
-        current: Mapping[str, ServiceSpec],
     ) -> None:
-        app, options = self._app, self._options
+        app = self._app
+        options = self._options
         for text in unsent_route_secrets(asked, options.treatments):
             app.warn(text)
         reloaded = with_new_files(desired, options.treatments)
@@ -174,14 +207,22 @@ class Planner:
                     f"{name} gets this folder's files in place of those that a rollback has "
                     "brought back; if you want those, check out their version and restart it"
                 )
+
+    def _require_cluster_support(self, desired: Mapping[str, changes.DesiredService]) -> None:
+        app = self._app
+        options = self._options
         changes.require_platforms(app, desired, detach=options.goal is Goal.WRITTEN)
         # Managers that take plans know all settings, and the check costs a request per service.
         if options.turns is None:
             changes.require_known_settings(app, desired)
-        changes.warn_of_changes(app, desired)
+
+    def _warn_of_changes(
+        self, replaced: Mapping[str, ServiceSpec], desired: Mapping[str, changes.DesiredService]
+    ) -> None:
+        changes.warn_of_changes(self._app, desired)
         warn_of_loosened_guards(
-            app,
-            [spec for name, spec in current.items() if options.prune or name in desired],
+            self._app,
+            list(replaced.values()),
             [change.spec for change in desired.values()],
             when="after this deployment, ",
         )
@@ -234,9 +275,8 @@ def resolve_externals(
     ids: dict[str, str] = {}
     for network in networks:
         if network.body is None:
-            path = f"/networks/{quote_segment(network.name)}"
-            if existing := app.client.find(path, {"scope": "swarm"}):
-                ids[network.name] = decode(existing, stack_networks.ApiNetwork).id
+            if found := find_object(app.client, NETWORKS, network.name, {"scope": "swarm"}):
+                ids[network.name] = found.id
             else:
                 missing[f"network {network.name}"] = f"swarmlet network create {network.name}"
     references: dict[tuple[FileObjectKind, str], Json] = {}

@@ -15,16 +15,18 @@ from swarmlet.cli.app import App
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.secret import create_body
 from swarmlet.cli.service import registry
-from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks import changes, idempotent, secrets
 from swarmlet.cli.stacks.history import read_history
 from swarmlet.client.api import quote_segment
+from swarmlet.client.objects import find_object
 from swarmlet.client.typed import find
+from swarmlet.model.api.docker.files import CONFIGS
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.images import LIST_IMAGES
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import DeploymentState
 from swarmlet.stack.references import CONFIG
 
@@ -44,25 +46,25 @@ class PulledTag(msgspec.Struct, frozen=True):
 PulledTags = Mapping[str, PulledTag]
 
 
-def tag_of(spec: Json) -> str:
-    return registry.full_name(image_of(spec).partition("@")[0])
+def tag_of(spec: ServiceSpec) -> str:
+    return registry.full_name(spec.image.partition("@")[0])
 
 
 def known_images(
-    specs: Iterable[Json], existing: Mapping[str, EditableService], pulled: PulledTags
+    specs: Iterable[ServiceSpec], existing: Mapping[str, EditableService], pulled: PulledTags
 ) -> dict[str, PinnedImage | None]:
     """By service: the image that its tag stands for without a look-up; None to keep its own."""
     present = present_images(existing.values(), pulled)
     known: dict[str, PinnedImage | None] = {}
     for spec in specs:
-        if registry.is_pinned(image_of(spec)):
+        if registry.is_pinned(spec.image):
             continue  # the file has chosen
-        own = existing.get(spec["Name"])
-        if own is not None and changes.DesiredService(spec, own, None, {}).has_same_image:
-            known[spec["Name"]] = _successor(own, pulled)
+        own = existing.get(spec.name)
+        if own is not None and changes.keeps_image(spec, own.details.spec):
+            known[spec.name] = _successor(own, pulled)
         elif image := present.get(tag_of(spec)):
             # A migration must not get a newer version than the services of the same tag.
-            known[spec["Name"]] = image
+            known[spec.name] = image
     return known
 
 
@@ -71,16 +73,16 @@ def present_images(
 ) -> dict[str, PinnedImage]:
     """By tag: the image that it stands for in a project with these services."""
     present = {tag: PinnedImage(each.image, each.platforms) for tag, each in pulled.items()}
-    for service in sorted(services, key=lambda service: service.document["Version"]["Index"]):
-        if registry.is_pinned(image_of(service.spec_json)):
+    for service in sorted(services, key=lambda service: service.details.version.index):
+        if registry.is_pinned(service.details.spec.image):
             own = changes.pinned_image(service.spec_json)
-            present[tag_of(service.spec_json)] = _successor(service, pulled) or own
+            present[tag_of(service.details.spec)] = _successor(service, pulled) or own
     return present
 
 
 def _successor(service: EditableService, pulled: PulledTags) -> PinnedImage | None:
-    newer = pulled.get(tag_of(service.spec_json))
-    if newer is None or image_of(service.spec_json) not in newer.replaces:
+    newer = pulled.get(tag_of(service.details.spec))
+    if newer is None or service.details.spec.image not in newer.replaces:
         return None
     return PinnedImage(newer.image, newer.platforms)
 
@@ -91,8 +93,8 @@ def as_pulled(
     """The record of images, by tag, that these services are to get at their next deployment."""
 
     def running(tag: str) -> list[str]:
-        specs = (service.spec_json for service in services)
-        return sorted({image_of(spec) for spec in specs if tag_of(spec) == tag})
+        specs = (service.details.spec for service in services)
+        return sorted({spec.image for spec in specs if tag_of(spec) == tag})
 
     return {
         tag: PulledTag(image.image, image.platforms, running(tag)) for tag, image in images.items()
@@ -118,7 +120,7 @@ def _path(stack: str) -> str:
 
 def read_pulled(app: App, stack: str, services: Iterable[EditableService]) -> PulledTags:
     """The record, without the pulls that a user has rolled back. Raises CliError."""
-    stored = app.client.find(_path(stack))
+    stored = find_object(app.client, CONFIGS, record_name(stack))
     if stored is None:
         return {}
     try:
@@ -132,13 +134,13 @@ def read_pulled(app: App, stack: str, services: Iterable[EditableService]) -> Pu
         ) from error
     if not any(_would_change(service, pulled) for service in services):
         return pulled
-    undone = set(_undone_images(app, stack, since=datetime.fromisoformat(stored["CreatedAt"])))
+    undone = set(_undone_images(app, stack, since=datetime.fromisoformat(stored.created_at)))
     return {tag: each for tag, each in pulled.items() if each.image not in undone}
 
 
 def _would_change(service: EditableService, pulled: PulledTags) -> bool:
     successor = _successor(service, pulled)
-    return successor is not None and successor.image != image_of(service.spec_json)
+    return successor is not None and successor.image != service.details.spec.image
 
 
 def _undone_images(app: App, stack: str, since: datetime) -> Iterator[str]:

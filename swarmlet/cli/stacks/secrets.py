@@ -10,9 +10,11 @@ from swarmlet.cli.app import App
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stacks import idempotent
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.client.objects import get_object
 from swarmlet.client.typed import decode
 from swarmlet.errors import NotAllowed
-from swarmlet.model.api.docker.base import ApiObject
+from swarmlet.model.api.docker.base import ApiObject, Created
+from swarmlet.model.api.docker.files import CONFIGS, ApiFile
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.https.routes import TLS_SECRET, route_secrets
 from swarmlet.model.json_types import Json
@@ -77,9 +79,9 @@ def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> str:
             app.out(f"{desired.kind.noun} {desired.name}  would be created")
             return ""
         outcome = idempotent.create_or_get(app.client, f"{path}/create", desired.body, find)
-        if isinstance(outcome, idempotent.Created):
+        if isinstance(outcome, idempotent.Creation):
             app.note(f"{desired.kind.noun} {desired.name}  created")
-            return outcome.id
+            return decode(outcome.answer, Created).id
         existing = outcome
     if desired.fixed and not dry:
         version = {"version": str(existing.version.index)}
@@ -117,22 +119,21 @@ def read_memory(app: App, stack: str) -> bytes | None:
     versions = _memory_versions(app, stack)
     if not versions:
         return None
-    stored = app.client.get(f"{CONFIG.path}/{quote_segment(versions[-1].id)}")
-    return record_in(stored)
+    return record_in(get_object(app.client, CONFIGS, versions[-1].id))
 
 
-def record_in(config: Json) -> bytes:
+def record_in(config: ApiFile) -> bytes:
     """Decode the data of a config that holds one of our records.
 
     A record is never empty, so missing data means that the caller is a viewer, and raises
     NotAllowed.
     """
-    if not config["Spec"].get("Data"):
+    if not config.spec.data:
         raise NotAllowed(
-            f"this command needs the config {config['Spec']['Name']}, which a viewer may not read",
+            f"this command needs the config {config.spec.name}, which a viewer may not read",
             advice="run it as an admin, or as a deployer of the stack",
         )
-    return base64.b64decode(config["Spec"]["Data"])
+    return base64.b64decode(config.spec.data)
 
 
 def drop_older_memory(app: App, stack: str, desired: Sequence[DesiredFile]) -> None:

@@ -5,11 +5,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum, auto
 
 from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.client.typed import decode
 from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.secret_files import UNPACK
+from swarmlet.model.specs import SecretReference, ServiceSpec
 from swarmlet.stack.references import SECRET
 
 
@@ -63,13 +65,12 @@ def with_new_files(
         name
         for name, service in treated.items()
         if service.existing and treatments.get(name) in {Treatment.RELOAD, Treatment.RESTART}
-        if _file_versions(service.spec_json) != _file_versions(service.existing.spec_json)
+        if _file_versions(service.spec) != _file_versions(service.existing.details.spec)
     ]
 
 
-def _file_versions(spec: Json) -> set[str]:
-    references = spec["TaskTemplate"]["ContainerSpec"].get(SECRET.field) or ()
-    return {reference[SECRET.name] for reference in references}
+def _file_versions(spec: ServiceSpec) -> set[str]:
+    return {secret.secret_name for secret in spec.task_template.container.secrets}
 
 
 def has_files_of_rollback(name: str, history: Sequence[HistoryEntry]) -> bool:
@@ -97,7 +98,7 @@ def _treated(service: DesiredService, treatment: Treatment | None) -> DesiredSer
         spec["Mode"] = service.spec_json["Mode"]
     if treatment in {Treatment.RELOAD, Treatment.RESTART}:
         _take_contents(spec, service.spec_json)
-    if treatment is Treatment.RESTART and STEPS.name in spec["Labels"]:
+    if treatment is Treatment.RESTART and STEPS.name in service.existing.details.spec.labels:
         # The version is the same, so no canary need prove it, or wait for a promotion.
         spec["Labels"][PROMOTE.name] = "full"
     return service._replace(spec_json=spec, digest=None)
@@ -118,4 +119,5 @@ def _take_contents(spec: Json, source: Json) -> None:
 
 def _mount_of(reference: Json) -> tuple[str, str]:
     """A secret's name without its version, and its path in the container."""
-    return reference[SECRET.name].rpartition(".")[0], (reference.get("File") or {}).get("Name", "")
+    secret = decode(reference, SecretReference)
+    return secret.secret_name.rpartition(".")[0], secret.file.name if secret.file else ""

@@ -21,7 +21,10 @@ from swarmlet.cli.common.completion import complete_copied_path
 from swarmlet.cli.common.options import FILE, NODE, ObjectNameType
 from swarmlet.cli.errors import CliError, NoSuchObject, UsageError
 from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.containers import get_container
 from swarmlet.client.duplex import CHUNK
+from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.containers import PathStatus
 from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.model.api.volume_operations import RepositoryQuery
 from swarmlet.runtime import console
@@ -164,7 +167,7 @@ def _container_of(app: App, task: str, running: ApiTask | None) -> str:
     if running:
         return running.id
     with task_lookup.advising_full_name(task):
-        return str(app.client.get(f"/containers/{quote_segment(task)}/json")["Id"])
+        return get_container(app.client, task).id
 
 
 def _resolve(app: App, remote: _RemotePath) -> tuple[str, int | None]:
@@ -179,10 +182,10 @@ def _resolve(app: App, remote: _RemotePath) -> tuple[str, int | None]:
             # This answer has no body. The same refusal of a GET says why.
             next(app.client.stream(remote.route, {"path": path}), None)
             raise
-        status = json.loads(base64.urlsafe_b64decode(header))
-        if not status["mode"] & _IS_LINK:
-            return path, status["mode"]
-        path = _absolute(posixpath.join(posixpath.dirname(path), status["linkTarget"]))
+        status = decode(json.loads(base64.urlsafe_b64decode(header)), PathStatus)
+        if not status.mode & _IS_LINK:
+            return path, status.mode
+        path = _absolute(posixpath.join(posixpath.dirname(path), status.link_target))
     return path, None
 
 

@@ -16,7 +16,9 @@ from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.task import streams
 from swarmlet.cli.task.streams import CommandOptions, RemoteCommand
 from swarmlet.client.api import quote_segment
+from swarmlet.client.typed import decode
 from swarmlet.errors import About, SwarmletError, Unavailable
+from swarmlet.model.api.docker.containers import CreatedExec, ExecStatus
 from swarmlet.model.api.one_offs import RUN_TOOLS
 from swarmlet.model.json_types import Json
 
@@ -122,7 +124,8 @@ def _create(app: App, task: str, command: RemoteCommand, settings: Json) -> str:
     running_task = task_lookup.find_running_task(app, task)
     exec_path = f"/containers/{quote_segment(running_task.id if running_task else task)}/exec"
     with task_lookup.advising_full_name(task):
-        return f"/exec/{quote_segment(str(app.client.post(exec_path, body)['Id']))}"
+        created = decode(app.client.post(exec_path, body), CreatedExec)
+    return f"/exec/{quote_segment(created.id)}"
 
 
 def run_beside(
@@ -185,11 +188,15 @@ def _resize(app: App, path: str) -> None:
         app.client.post(f"{path}/resize", query={"h": str(lines), "w": str(columns)})
 
 
+def _inspect(app: App, path: str) -> ExecStatus:
+    return decode(app.client.get(f"{path}/json"), ExecStatus)
+
+
 def _warn_if_running(app: App, path: str, task: str) -> None:
     """No engine can signal the command of an exec, so an interrupt ends only the connection."""
     fate = "may go on"
     with suppress(SwarmletError, KeyboardInterrupt):
-        if not app.client.get(f"{path}/json")["Running"]:
+        if not _inspect(app, path).running:
             return
         fate = "goes on"
     app.warn(f"the command {fate} in the task; to end it, find it with: swarmlet exec {task} ps")
@@ -197,9 +204,9 @@ def _warn_if_running(app: App, path: str, task: str) -> None:
 
 def _exit_status(app: App, path: str, *, may_detach: bool) -> int:
     """Fetch the command's exit status. Raises ExecInterrupted if it still runs, unless detached."""
-    status = app.client.get(f"{path}/json")["ExitCode"]
+    status = _inspect(app, path).exit_code
     if status is not None:
-        return int(status)
+        return status
     if not may_detach:
         raise ExecInterrupted
     app.note("detached: the command continues in the container")  # by the engine's keys, ^P ^Q

@@ -12,11 +12,13 @@ from swarmlet.cli.common.times import period_query
 from swarmlet.cli.errors import BadValue, NoSuchObject
 from swarmlet.cli.machines.core import traffic
 from swarmlet.client.api import if_route_is_unknown
+from swarmlet.client.objects import list_objects
 from swarmlet.client.typed import ask
 from swarmlet.display.amounts import format_count
 from swarmlet.display.times import from_stamp
 from swarmlet.errors import About, FailedPrecondition
 from swarmlet.model.api import usage
+from swarmlet.model.api.docker.nodes import NODES
 from swarmlet.model.api.usage import PeaksQuery
 from swarmlet.model.peaks import PEAKS_KEPT_FOR, PeakHistory, PeakSeries
 from swarmlet.model.quantities import format_bytes, format_duration
@@ -224,9 +226,9 @@ def _first_windows(app: App, history: PeakHistory) -> dict[str, int]:
     if all(None not in node.cpu[:1] for node in history.nodes):
         return {}
     windows = {}
-    for node in app.client.get("/nodes"):
-        joined_at = from_stamp(node.get("CreatedAt", ""))
-        windows[node["ID"]] = max(0, (joined_at - history.start) // history.step + 1)
+    for node in list_objects(app.client, NODES):
+        joined_at = from_stamp(node.created_at)
+        windows[node.id] = max(0, (joined_at - history.start) // history.step + 1)
     return windows
 
 
