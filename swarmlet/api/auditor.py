@@ -429,15 +429,19 @@ def _add_from_body(entry: AuditEntry, body: bytes | None) -> None:
     """Fill in an audit entry's missing object name, fields and details from the request body."""
     if not body or len(body) > _BODY_BYTES:
         return
+    is_update = entry.action.endswith((".update", ".grants"))
+    if is_update and entry.action.startswith(_COMPARED_KINDS):
+        return
+    lacks_name = not entry.object and entry.action.endswith(".create")
+    if not (is_update or lacks_name or audit_actions.has_details(entry.action)):
+        return
     with suppress(SwarmletError, RecursionError):
         if not isinstance(document := bodies.parse(body), dict):
             return
-        if not entry.object and entry.action.endswith(".create"):
+        if lacks_name:
             entry.object, entry.stack = _identity(bodies.convert(document, _Body))
         values = dict(changed_fields(None, document))
-        if entry.action.endswith((".update", ".grants")):
-            if entry.action.startswith(_COMPARED_KINDS):
-                return
+        if is_update:
             names = (name for name, value in document.items() if value)
             entry.fields = _limited(filter(_FIELD_NAME.fullmatch, names))
         entry.details = entry.details or _limited(audit_actions.details(entry.action, values))

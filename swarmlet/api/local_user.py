@@ -6,6 +6,7 @@ import re
 import socket
 import struct
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,13 @@ _NO_LOGIN: Final = 2**32 - 1
 # The variable with an ssh client's address. sudo drops it, so parent processes are searched too.
 _SSH_CLIENT: Final = re.compile(rb"\0SSH_CONNECTION=([0-9a-fA-F:.]{2,45})[ %]")
 _ANCESTORS: Final = 4
+
+# The processes whose ssh address is remembered. A deployment sends many writes from one.
+_REMEMBERED_PROCESSES: Final = 64
+
+# Positions in /proc/PID/stat, after the name.
+_PARENT: Final = 1
+_START_TIME: Final = 19
 
 _PROC_READ_BYTES: Final = 64 * 1024
 
@@ -70,22 +78,31 @@ def sees_same_folder(pid: int, path: str) -> bool:
 
 def ssh_client_of(pid: int) -> str:
     """The address from which the user of a process has logged in by ssh, or ""."""
+    try:
+        return _search_ssh_client(pid, _stat_of(pid, _START_TIME))
+    except OSError:  # the process has exited
+        return ""
+
+
+@lru_cache(maxsize=_REMEMBERED_PROCESSES)
+def _search_ssh_client(pid: int, _started: int) -> str:
+    """The start time keeps a new process with the same ID from getting the old one's address."""
     with suppress(OSError):  # the process has exited, or has no parent
         for generation in range(_ANCESTORS):
             if generation:
-                pid = _parent_of(pid)
+                pid = _stat_of(pid, _PARENT)
             if match := _SSH_CLIENT.search(b"\0" + _read_proc(pid, "environ")):
                 return match[1].decode()
     return ""
 
 
-def _parent_of(pid: int) -> int:
+def _stat_of(pid: int, position: int) -> int:
     after_name = _read_proc(pid, "stat").rpartition(b")")[2]
-    return int(after_name.split(maxsplit=2)[1])
+    return int(after_name.split()[position])
 
 
 def _read_proc(pid: int, name: str) -> bytes:
-    """Read a file of a process. Each write reads up to eight; ``open`` doubles the system calls."""
+    """Read a file of a process. Each write reads some, and ``open`` doubles the system calls."""
     fd = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)
     try:
         data = b""

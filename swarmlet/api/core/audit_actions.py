@@ -171,6 +171,11 @@ def _name(method: str, words: list[str]) -> str:
     return f"{name}.{_DEFAULT_VERBS.get(method, 'update')}"
 
 
+def has_details(action: str) -> bool:
+    """Whether the entries of an action show any values."""
+    return action in _SHOWN
+
+
 def details(action: str, changes: Mapping[str, object]) -> Iterator[str]:
     """``FIELD=VALUE`` for the changes whose values may be shown; one for each item of a list."""
     shown = tuple(f"{name}." for name in _SHOWN.get(action, "").lower().split())

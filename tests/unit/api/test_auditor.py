@@ -301,6 +301,20 @@ def test_the_ssh_client_address_is_found_even_if_a_child_clears_its_environment(
         assert ssh_client_of(int(shell.stdout.readline())) == "192.0.2.9"
 
 
+def test_the_ssh_address_is_searched_once_for_a_process_and_anew_if_its_id_is_reused(monkeypatch):
+    def address(started: int, client: bytes) -> str:
+        files = {
+            "stat": b"5000000 (a b) S" + b" 0" * 18 + b" %d 0" % started,
+            "environ": b"SSH_CONNECTION=%s 1" % client,
+        }
+        monkeypatch.setattr("swarmlet.api.local_user._read_proc", lambda _, name: files[name])
+        return ssh_client_of(5_000_000)
+
+    assert address(100, b"192.0.2.1") == "192.0.2.1"
+    assert address(100, b"192.0.2.2") == "192.0.2.1"
+    assert address(200, b"192.0.2.2") == "192.0.2.2"
+
+
 def test_a_log_of_an_earlier_release_opens(log):
     log.directory.mkdir()
     line = (
