@@ -458,8 +458,11 @@ class TaskSupervisor:
         """Allow containers to be created and started, which is blocked when the daemon starts."""
         self._released = True
         for handle in self._handles:
-            handle.observe(hold=False)
-            handle.wake()
+            # Each list of assignments comes here. Waking all tasks would make the change of one
+            # cost as much as the node has tasks.
+            if handle.observed.hold or handle.observed.slot_busy or handle.waits_since is not None:
+                handle.observe(hold=False)
+                handle.wake()
 
     async def supervise(self, handle: TaskHandle) -> None:
         """Run one task's lifecycle, and retry after any error.
@@ -522,6 +525,11 @@ class TaskSupervisor:
         handle.observe(hold=on_hold, slot_busy=self._handles.slot_busy(handle))
         self._watcher.watch_serving(handle)
         step = self._gate.checked(handle, self._next_step(handle))
+        if step.status and step.status.state is TaskState.READY and step.action is TaskAction.WAIT:
+            # Most tasks start right away. If the event loop ran in between, the managers would
+            # commit both statuses, and learn of the start later.
+            self._publish(handle, step.status)
+            step = self._gate.checked(handle, self._next_step(handle))
         if step.status is not None:
             self._publish(handle, step.status)
         self._observed(handle)

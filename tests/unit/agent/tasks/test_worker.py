@@ -13,6 +13,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
+from swarmlet.agent.core import lifecycle
 from swarmlet.agent.tasks import monitor, prober, start_checks, store, worker
 from swarmlet.agent.tasks.store import StoredTask, TaskStorage
 from swarmlet.agent.tasks.worker import PARALLEL
@@ -66,6 +67,17 @@ async def test_starting_a_task_takes_three_engine_calls(rig, fake):
         ("POST", f"/containers/{rig.container_id(assignment)}/start"),
         ("GET", f"/containers/{rig.container_id(assignment)}/json"),
     ]
+
+
+async def test_a_new_task_causes_no_work_for_those_that_run(rig):
+    old, new = task(), task()
+    rig.assign(old)
+    await rig.until(old, TaskState.RUNNING)
+    await trio.testing.wait_all_tasks_blocked()
+    with mock.patch.object(lifecycle, "next_step", wraps=lifecycle.next_step) as next_step:
+        rig.assign(new)
+        await rig.until(new, TaskState.RUNNING)
+    assert {call.args[0].task_id for call in next_step.call_args_list} == {new.task_id}
 
 
 async def test_parallel_engine_calls_stay_within_the_limit(rig, fake):
