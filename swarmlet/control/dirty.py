@@ -6,6 +6,13 @@ from swarmlet.model.objects import Task, TaskState
 from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 
 
+def concerns_tasks(view: StoreView, change: ChangeSet) -> bool:
+    """Whether a change may affect which tasks run where, or how they are reached."""
+    if change.tasks or change.services or change.nodes or change.cluster:
+        return True
+    return bool(change.networks or change.containers or change.volumes or change.of(view.routes))
+
+
 def take_batch(view: StoreView, backlog: ChangeSet, limit: int) -> ChangeSet:
     """Pop objects from ``backlog`` that have about ``limit`` tasks together; at least one."""
     part = ChangeSet()

@@ -152,7 +152,7 @@ class Dispatcher:
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._fanout.run)
-                with self._replica.watch() as watch:
+                with self._replica.watch(lambda _, change: change.nodes or change.cluster) as watch:
                     self._started.set()
                     while True:
                         await watch.wait()

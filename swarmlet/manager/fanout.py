@@ -15,6 +15,7 @@ import structlog
 import trio
 
 from swarmlet.control import external_proxies, forwarding, serving
+from swarmlet.control.dirty import concerns_tasks
 from swarmlet.control.lost_nodes import is_withdrawn
 from swarmlet.control.network_policies.records import PolicyDependants
 from swarmlet.manager.core.drain import DrainTracker
@@ -115,7 +116,7 @@ class Fanout:
         self._next_announcement = float("-inf")
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        with self._replica.watch() as self._watch:
+        with self._replica.watch(concerns_tasks) as self._watch:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._end_withdrawals)
                 nursery.start_soon(self._broadcast)

@@ -376,10 +376,28 @@ def _core_loops(leader: LeaderContext) -> list[LoopSpec]:
         return enforcer.decide(view, node_ids, now, leader.now.steady_since)
 
     return [
-        LoopSpec("orchestrator", services.update, orchestrate, batch=SERVICES_PER_STEP),
-        LoopSpec("enforcer", dirty.dirty_nodes, enforce, batch=NODES_PER_STEP),
-        LoopSpec("reaper", dirty.dirty_slots, reaper.decide),
-        LoopSpec("scheduler", placer.update, placer.decide, on_refusal=placer.retry),
+        LoopSpec(
+            "orchestrator",
+            services.update,
+            orchestrate,
+            batch=SERVICES_PER_STEP,
+            wakes_for=dirty.concerns_tasks,
+        ),
+        LoopSpec(
+            "enforcer",
+            dirty.dirty_nodes,
+            enforce,
+            batch=NODES_PER_STEP,
+            wakes_for=dirty.dirty_nodes,
+        ),
+        LoopSpec("reaper", dirty.dirty_slots, reaper.decide, wakes_for=dirty.concerns_tasks),
+        LoopSpec(
+            "scheduler",
+            placer.update,
+            placer.decide,
+            on_refusal=placer.retry,
+            wakes_for=dirty.concerns_tasks,
+        ),
     ]
 
 
@@ -398,7 +416,7 @@ def _ca_rotation(rng: Rng) -> LoopSpec:
             return Decision()
         return Decision((PutCluster(cluster=changed, expect=cluster.version),))
 
-    return LoopSpec("ca-rotation", find_dirty, decide)
+    return LoopSpec("ca-rotation", find_dirty, decide, wakes_for=find_dirty)
 
 
 # The only dirty key of the CA rotation loop.

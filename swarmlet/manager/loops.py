@@ -16,7 +16,7 @@ from swarmlet.control.dirty import take_batch
 from swarmlet.errors import NoQuorum, SwarmletError
 from swarmlet.manager.leader_task import LeaderTask
 from swarmlet.manager.proposer import Proposer
-from swarmlet.manager.replica import Replica, Watch
+from swarmlet.manager.replica import ChangeFilter, Replica, Watch
 from swarmlet.model.objects import Task
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
@@ -64,6 +64,8 @@ class LoopSpec(NamedTuple):
     """Defines a reconcile loop: which keys a change makes dirty, and the decision function.
 
     Keys identify services, nodes or slots. One decision gets at most ``batch`` keys.
+    ``wakes_for`` spares the loop the changes that mean nothing to ``dirty``. It may be ``dirty``
+    itself, if that keeps no state and costs no more than the change.
     """
 
     name: str
@@ -71,6 +73,7 @@ class LoopSpec(NamedTuple):
     decide: Callable[[StoreView, set[Any], Instant], Decision]
     batch: int = STEP_ITEMS
     on_refusal: Callable[[], None] = lambda: None
+    wakes_for: ChangeFilter | None = None
 
 
 class ChangeReader:
@@ -132,7 +135,7 @@ class ReconcileLoop(LeaderTask):
         dirty: set[DirtyKey] = set()
         timers = WakeupTimers()
         backoff = Backoff(CONFLICT_PAUSE, MAX_CONFLICT_PAUSE)
-        with self._replica.watch() as watch:
+        with self._replica.watch(self._spec.wakes_for) as watch:
             while True:
                 await self._wait_for_work(watch, timers.wake_at)
                 decided_ids, decision = await self._decide(watch, dirty, timers)
@@ -189,7 +192,7 @@ class ReconcileLoop(LeaderTask):
                 return outcome
 
     async def _wait_for_work(self, watch: Watch, wake_at: Instant | None) -> None:
-        # Each write wakes every loop, so one without a deadline is spared the cost of a timer.
+        # Loops wake often, so one without a deadline is spared the cost of a timer.
         if wake_at is None:
             await watch.wait()
             return

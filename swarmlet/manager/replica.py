@@ -10,6 +10,9 @@ from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import commands, events, fsm, snapshot
 from swarmlet.state.store import ChangeSet, Store, StoreView
 
+#: Returns something true if a change concerns a watcher. It runs for each write, so it is short.
+ChangeFilter = Callable[[StoreView, ChangeSet], object]
+
 
 class Watch:
     """Accumulates changes of the state for one watcher. They are merged, so it cannot overflow."""
@@ -56,7 +59,7 @@ class Replica:
 
     def __init__(self) -> None:
         self._store = Store()
-        self._watches: set[Watch] = set()
+        self._watches: dict[Watch, ChangeFilter | None] = {}
         self._digest_checkpoint: tuple[int, Callable[[], bytes]] | None = None
         self.event_log = EventLog()
 
@@ -78,8 +81,9 @@ class Replica:
             self.event_log.publish(event)
         change = self._store.take_change()
         if change or raises_format:
-            for watch in self._watches:
-                watch.notify(change)
+            for watch, wakes_for in self._watches.items():
+                if raises_format or wakes_for is None or wakes_for(self._store, change):
+                    watch.notify(change)
         return commands.encode_outcomes(outcomes)
 
     def snapshot(self) -> Callable[[], bytes]:
@@ -109,12 +113,15 @@ class Replica:
         self.event_log.wake()
 
     @contextmanager
-    def watch(self) -> Iterator[Watch]:
-        """Watch changes; the first :meth:`Watch.take` reports that everything may have changed."""
+    def watch(self, wakes_for: ChangeFilter | None = None) -> Iterator[Watch]:
+        """Watch changes; the first :meth:`Watch.take` reports that everything may have changed.
+
+        With ``wakes_for``, the watcher never sees other changes, except snapshots and new formats.
+        """
         watch = Watch()
         watch.wake()
-        self._watches.add(watch)
+        self._watches[watch] = wakes_for
         try:
             yield watch
         finally:
-            self._watches.discard(watch)
+            del self._watches[watch]

@@ -188,7 +188,7 @@ class RoleChanger:
     async def reconcile(self) -> None:
         """Complete each demotion once the remaining managers have a quorum, until cancelled."""
         last_errors: dict[str, str] = {}
-        with self._replica.watch() as watch:
+        with self._replica.watch(lambda _, change: change.nodes) as watch:
             while True:
                 await watch.wait()
                 change, reset = watch.take()

@@ -44,7 +44,7 @@ class AutolockManager:
         self._renew = renew
 
     async def run(self) -> None:
-        with self._manager.replica.watch() as watch:
+        with self._manager.replica.watch(lambda _, change: change.cluster) as watch:
             while True:
                 await watch.wait()
                 watch.take()

@@ -24,5 +24,5 @@ def _loop(
     def decide(view: StoreView, stacks: set[str], now: Instant) -> Decision:
         return supervisor.decide(view, stacks, now, leader.now.steady_since)
 
-    spec = LoopSpec(name, supervisor.dirty, decide, batch=1)
+    spec = LoopSpec(name, supervisor.dirty, decide, batch=1, wakes_for=supervisor.dirty)
     return ReconcileLoop(spec, replica=leader.replica, proposer=leader.proposer, now=leader.now)

@@ -425,3 +425,25 @@ async def test_a_loop_with_a_deadline_notices_a_jump_of_the_clock(hours, nursery
     clock.append(NOW + hours * 3600 * SECOND)
     await trio.sleep(CLOCK_CHECK)
     assert decided == clock
+
+
+async def test_a_loop_sleeps_through_changes_that_do_not_concern_it(autojump_clock, nursery):
+    rig = Rig()
+    decided: list[set[str]] = []
+
+    def dirty(_view: StoreView, change: ChangeSet) -> set[str]:
+        return change.services
+
+    def decide(_view: StoreView, batch: set[str], _at: Instant) -> Decision:
+        decided.append(batch)
+        return Decision()
+
+    await rig.proposer.propose(_service("web", "s1"))
+    spec = LoopSpec("test", dirty, decide, wakes_for=dirty)
+    nursery.start_soon(ReconcileLoop(spec, replica=rig.replica, proposer=rig.proposer, now=now).run)
+    await trio.testing.wait_all_tasks_blocked()
+    await rig.node("w1")
+    await trio.testing.wait_all_tasks_blocked()
+    await rig.proposer.propose(_service("db", "s2"))
+    await trio.testing.wait_all_tasks_blocked()
+    assert decided == [{"s1"}, {"s2"}]
