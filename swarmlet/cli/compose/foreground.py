@@ -27,7 +27,7 @@ _PERIOD: Final = 1.5
 
 
 class Attendance(NamedTuple):
-    """The services whose logs are shown, how they are, and which exit ends the command."""
+    """What an attached ``up`` shows and watches: its services, log options and abort rule."""
 
     attached: Sequence[str]
     log: LogOptions
@@ -157,7 +157,10 @@ def _follow(
 
 
 def _show_rest(app: App, names: Sequence[str], log: LogOptions) -> None:
-    """A followed log is cut when the services end, however many lines are still on their way."""
+    """Read the logs once more after the services have ended, to show their last lines.
+
+    A followed log is cut at that moment, however many lines are still on their way.
+    """
     try:
         show_service_logs(app, names, log)
     except SwarmletError as error:  # the exit status is that of the services

@@ -1,4 +1,4 @@
-"""What a deployment can do to a service at its caller's wish."""
+"""The ways in which a deployment can treat a service, such as updating or only starting it."""
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,7 +16,10 @@ from swarmlet.stack.references import SECRET
 
 
 class Treatment(Enum):
-    """A service that does not exist yet is created from the file in any case."""
+    """What a deployment does to an existing service.
+
+    A service that does not exist yet is created from the file in any case.
+    """
 
     #: It gets what the file says, as in any deployment.
     UPDATE = auto()
@@ -48,7 +51,7 @@ def treated_services(
 def unsent_route_secrets(
     services: Mapping[str, DesiredService], treatments: Mapping[str, Treatment]
 ) -> Iterator[str]:
-    """Warnings for a restart after a change of a route's secret: a removed user still gets in."""
+    """Warn that a restart does not apply a route's changed secret, such as its passwords."""
     for name, service in services.items():
         if service.existing and treatments.get(name) in {Treatment.RELOAD, Treatment.RESTART}:
             stored = route_secrets(service.existing.details.spec.labels)

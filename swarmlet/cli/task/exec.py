@@ -193,7 +193,10 @@ def _inspect(app: App, path: str) -> ExecStatus:
 
 
 def _warn_if_running(app: App, path: str, task: str) -> None:
-    """No engine can signal the command of an exec, so an interrupt ends only the connection."""
+    """Warn that an interrupted exec's command goes on in the task, unless it has ended.
+
+    No engine can signal such a command, so an interrupt ends only the connection.
+    """
     fate = "may go on"
     with suppress(SwarmletError, KeyboardInterrupt):
         if not _inspect(app, path).running:
