@@ -22,6 +22,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
+from swarmlet.model import capabilities
 from swarmlet.model.api.service_checks import PlatformCheck, PlatformQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.defaults import runs_again
@@ -32,7 +33,6 @@ from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.objects import Service, StoredImage
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict
-from swarmlet.state import formats
 from swarmlet.state.commands import PutService
 from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView
@@ -207,8 +207,8 @@ async def _write_login(call: ApiCall) -> None:
     if (renewed := logins.with_login(service, auth)) == service:
         return
     is_rerun = service.spec.is_job and runs_again(service.spec, service.spec)
-    if is_rerun and view.format < formats.V0_3:
-        raise formats.older_manager("would run the job again")
+    if is_rerun:
+        view.require(capabilities.JOB_EDITS)
     await call.backend.propose(
         PutService(service=renewed, expect=service.version, keeps_execution=is_rerun)
     )

@@ -7,13 +7,8 @@ from swarmlet.model.problems import (
     ClusterProblem,
     ProblemKind,
 )
-from swarmlet.model.since import knows
 from swarmlet.model.specs import stack_of
 from swarmlet.state.store import StoreView
-
-
-def is_known_in(level: int, kind: ProblemKind) -> bool:
-    return knows(level, kind)
 
 
 def fault_id(kind: ProblemKind, node_id: str, fault: str) -> str:

@@ -28,7 +28,6 @@ from swarmlet.api.handler import (
 )
 from swarmlet.api.routing import routes, typed_route
 from swarmlet.control.problems.risks import find_risks
-from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.features.base import Feature
 from swarmlet.features.dashboard import usage_routes
 from swarmlet.features.dashboard.disk_meter import DiskMeter
@@ -51,6 +50,7 @@ from swarmlet.model.dashboard import (
 )
 from swarmlet.model.https.reports import NameReport
 from swarmlet.model.objects import Task
+from swarmlet.model.since import knows
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
@@ -180,7 +180,7 @@ class _BoardStream:
         problems = await self._problems.current() if self._problems else None
         if problems:
             level = _format_of_client(self._query)
-            known = (problem for problem in problems.found if is_known_in(level, problem.kind))
+            known = (problem for problem in problems.found if knows(level, problem.kind))
             problems = replace(problems, found=tuple(known))
         is_new = full or problems != self._sent_problems
         self._sent_problems = problems

@@ -4,11 +4,11 @@ import json
 
 import msgspec
 import pytest
-from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.api.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.dependencies import Dependency, DependencyCondition
 from swarmlet.model.problems import ProblemKind
+from swarmlet.model.since import knows
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 
@@ -134,7 +134,7 @@ def test_a_deployment_has_stopped_halfway_if_one_with_fewer_services_replaces_it
     shop.deploy(part, "--as-compose", "--replace")
     assert shop.cluster.finish(follower).status == 9
     assert "but not shop_web" in problems(shop)[HALFWAY]["Reason"]
-    assert not is_known_in(formats.V0_5, ProblemKind.WORK_UNFINISHED), "0.5 could not read it"
+    assert not knows(formats.V0_5, ProblemKind.WORK_UNFINISHED), "0.5 could not read it"
 
 
 def test_a_cancelled_atomic_deployment_has_failed_although_its_rollback_succeeds(shop):
