@@ -6,11 +6,11 @@ import trio
 
 from swarmlet.api.handler import ApiCall
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model import capabilities
 from swarmlet.model.field_errors import FieldProblem
 from swarmlet.model.https.acme_settings import (
     DNS,
     EAB_SECRET,
-    LEGO_IMAGE,
     AcmeSettings,
     dns_variables,
 )
@@ -21,12 +21,10 @@ from swarmlet.model.https.routes import (
     TLS_SECRET,
     declared_routes,
     has_routes,
-    is_option,
     label_name,
     numbered_routes,
     public_wildcards,
 )
-from swarmlet.model.https.settings import PROXY_PROTOCOL
 from swarmlet.model.objects import Secret, Service
 from swarmlet.model.specs import ClusterSpec, ServiceSpec, stack_of
 from swarmlet.runtime.clock import Instant, format_time
@@ -98,13 +96,7 @@ def require_orderable(view: StoreView, spec: ServiceSpec, old: ServiceSpec | Non
 
 
 def require_usable_settings(view: StoreView, old: ClusterSpec, new: ClusterSpec) -> None:
-    """Raise SwarmletError for new settings that a manager would ignore, or with a bad secret."""
-    for label in (DNS, PROXY_PROTOCOL) if view.format < formats.V0_4 else ():
-        if new.labels.get(label.name) not in {None, "", old.labels.get(label.name)}:
-            raise formats.older_manager("would ignore it", subject=label.flag)
-    is_new_image = LEGO_IMAGE.read(new.labels) not in {None, LEGO_IMAGE.read(old.labels)}
-    if is_new_image and view.format < formats.V0_5:
-        raise formats.older_manager("would ignore it", subject=LEGO_IMAGE.flag)
+    """Raise SwarmletError for new settings whose secret is missing or unusable."""
     for entry in sorted(set(DNS.get(new.labels, ())) - set(DNS.get(old.labels, ()))):
         try:
             dns_variables(entry.secret, view.secrets.by_name(entry.secret))
@@ -133,11 +125,8 @@ def require_unused_by_acme(view: StoreView, secret: Secret) -> None:
 
 
 def require_supported(view: StoreView, spec: ServiceSpec, old: Service | None) -> None:
-    """Raise FailedPrecondition for routes or options that an older manager would ignore."""
-    for name, text in spec.labels.items() if view.format < formats.V0_4 else ():
-        if is_option(name, text):
-            raise formats.older_manager("would ignore it", subject=f"Labels.{name}")
-    if view.format >= formats.V0_3 or not has_routes(spec):
+    """Raise FailedPrecondition for routes that an older manager would ignore."""
+    if view.supports(capabilities.HTTP_ROUTES) or not has_routes(spec):
         return
     if old is None or not has_inactive_routes(view, old, spec):
         subject = f"service {spec.name} cannot have a route"

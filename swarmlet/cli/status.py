@@ -6,7 +6,7 @@ import click
 import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.older_managers import is_before_0_4
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of, print_objects
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems
@@ -15,7 +15,7 @@ from swarmlet.cli.common.services import list_services
 from swarmlet.cli.errors import BadValue, DidNotConverge
 from swarmlet.client.system import get_info
 from swarmlet.errors import NoQuorum, Unavailable
-from swarmlet.model import rehearsal
+from swarmlet.model import capabilities, rehearsal
 from swarmlet.model.paths import name_first
 from swarmlet.model.problems import ProblemKind
 from swarmlet.model.risks import RiskKind
@@ -55,7 +55,7 @@ def status(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> None
     if accept or unaccept:
         _accept(app, accept, unaccept)
         return
-    is_older = is_before_0_4(app)
+    is_older = manager_lacks(app, capabilities.PROBLEM_SEVERITIES)
     report = fetch_problems(app, is_older=is_older)
     if (
         not (app.quiet or is_older or report.lacks_leader)

@@ -21,7 +21,7 @@ from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.hooks import hook_labels
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.secret_files import has_archives
-from swarmlet.model.serving import is_optional
+from swarmlet.model.serving import OPTIONAL, is_optional
 from swarmlet.model.specs import Platform, Resources, TaskSpec, total_resources
 from swarmlet.state.sidecars import sidecars_of, version_to_start
 from swarmlet.state.store import StoreView
@@ -168,7 +168,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.RUNTIME
         if self.has_archives and not _unpacks_archives(node):
             return FilterReason.ARCHIVES
-        if self.is_ready_optional and node.is_before_0_5:
+        if self.is_ready_optional and node.lacks(OPTIONAL):
             return FilterReason.OPTIONAL_READINESS
         if self.has_hooks and not _runs_hooks(node):
             return FilterReason.HOOKS
@@ -274,7 +274,7 @@ def would_run_wrongly(spec: TaskSpec, node: Node) -> bool:
     """Whether a node might ignore a task's runtime or hooks, or not unpack its archives."""
     if not has_runtime(spec.container.runtime, node):
         return True
-    if is_optional(spec) and node.is_before_0_5:
+    if is_optional(spec) and node.lacks(OPTIONAL):
         return True  # it would stop a slow first start again and again
     if hook_labels(spec) and not _runs_hooks(node):
         return True

@@ -30,7 +30,7 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
-from swarmlet.model.https.older_options import readable_by_0_4
+from swarmlet.model.https.older_options import readable_by_all_nodes
 from swarmlet.model.https.routes import CANARY_HEADER, RouteRecord, is_near_guard
 from swarmlet.model.https.settings import (
     NOTICE,
@@ -309,7 +309,7 @@ def find_record(view: StoreView, ident: str) -> ForwardingRecord | None:
 
 def _routes_for_nodes(view: StoreView, service_id: str) -> Iterator[RouteRecord]:
     routes = view.routes.of(service_id)
-    for route in map(readable_by_0_4, routes):
+    for route in map(readable_by_all_nodes, routes):
         if is_near_guard(route, routes, view.routes.guarded_names()):
             passwords = passwords_of(view, service_id, route.labels)
             yield replace(route, port=0, guarded_port=route.port, passwords=passwords)

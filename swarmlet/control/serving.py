@@ -8,15 +8,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.evictions import slot_name
-from swarmlet.model import capabilities
+from swarmlet.model import capabilities, newer_settings
 from swarmlet.model.constraints import node_matches
-from swarmlet.model.https.older_options import unreadable_by_0_4
+from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX
 from swarmlet.model.https.routes import changed_ports
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
-from swarmlet.model.service_labels import set_since_0_5
 from swarmlet.model.serving import (
     DEFAULT_TIMEOUT,
+    OPTIONAL,
     TIMEOUT,
     ServingRule,
     is_optional,
@@ -93,12 +93,16 @@ def standby_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def _ignored_by_older_nodes(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    names = set_since_0_5(spec)
+    """Warn of the labels that came with Compose's meaning, which an older node does not report."""
+    release = OPTIONAL.since
+    names = [
+        setting.name for setting in newer_settings.of_service(spec) if setting.since == release
+    ]
     if is_optional(spec.task_template):  # then older nodes get no task, but they serve the routes
-        names = unreadable_by_0_4(spec.labels)
+        names = [name for name in names if name.startswith(ROUTE_PREFIX)]
     if not names:
         return
-    if older := [node.display_name for node in view.nodes() if node.is_before_0_5]:
+    if older := [node.display_name for node in view.nodes() if node.lacks(OPTIONAL)]:
         yield f"{', '.join(names)} does not hold on {name_some(older)}: upgrade swarmlet there"
 
 
@@ -118,7 +122,7 @@ def warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None = None)
     older = [
         node.display_name
         for node in view.nodes()
-        if node.is_before_0_4 and node_matches(constraints, node)
+        if node.lacks(capabilities.READINESS) and node_matches(constraints, node)
     ]
     if not view.supports(capabilities.READINESS):
         yield "the readiness check does not run: a manager runs an older release of swarmlet"

@@ -50,6 +50,7 @@ ALLOW: Final = Label(
     "--publish-allow",
     "[PORT=]RANGE,...",
     "Addresses of the only clients that may use the published ports.",
+    since="0.3",
 )
 
 

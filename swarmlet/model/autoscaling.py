@@ -21,6 +21,7 @@ from swarmlet.model.quantities import (
     parse_size,
     quote_input,
 )
+from swarmlet.model.since import SwarmletRelease
 from swarmlet.model.specs import ServiceSpec
 
 #: Maximum tasks of one service: ten times what a large cluster runs, to catch typing errors.
@@ -145,72 +146,123 @@ def _limits(text: str) -> tuple[ScalingLimit, ...]:
 _T = TypeVar("_T")
 
 
-def _label(name: str, parse: Callable[[str], _T], metavar: str, text: str) -> Label[_T]:
-    return Label(name, parse, name.replace("swarmlet.scale.", "--scale-"), metavar, text)
+def _label(
+    name: str, parse: Callable[[str], _T], metavar: str, text: str, *, since: SwarmletRelease
+) -> Label[_T]:
+    return Label(
+        name, parse, name.replace("swarmlet.scale.", "--scale-"), metavar, text, since=since
+    )
 
 
 MIN: Final = _label(
-    "swarmlet.scale.min", _replicas, "N", "Fewest replicas; with 0, it sleeps while idle."
+    "swarmlet.scale.min",
+    _replicas,
+    "N",
+    "Fewest replicas; with 0, it sleeps while idle.",
+    since="0.2",
 )
 MAX: Final = _label(
-    SCALE_MAX_LABEL, partial(_replicas, lowest=1), "N", "Most replicas when autoscaling."
+    SCALE_MAX_LABEL,
+    partial(_replicas, lowest=1),
+    "N",
+    "Most replicas when autoscaling.",
+    since="0.2",
 )
 CPU: Final = _label(
-    "swarmlet.scale.cpu", partial(_amount, parse_cpus), "TARGET", "CPU per task: 60% or 0.5."
+    "swarmlet.scale.cpu",
+    partial(_amount, parse_cpus),
+    "TARGET",
+    "CPU per task: 60% or 0.5.",
+    since="0.2",
 )
 MEMORY: Final = _label(
-    "swarmlet.scale.memory", partial(_amount, parse_size), "TARGET", "Memory per task: 80% or 256M."
+    "swarmlet.scale.memory",
+    partial(_amount, parse_size),
+    "TARGET",
+    "Memory per task: 80% or 256M.",
+    since="0.2",
 )
 CONNECTIONS: Final = _label(
-    "swarmlet.scale.connections", _number, "N", "Open connections per task."
+    "swarmlet.scale.connections", _number, "N", "Open connections per task.", since="0.2"
 )
-RATE: Final = _label("swarmlet.scale.rate", _number, "N", "New connections a second per task.")
+RATE: Final = _label(
+    "swarmlet.scale.rate", _number, "N", "New connections a second per task.", since="0.2"
+)
 REQUESTS: Final = _label(
-    "swarmlet.scale.requests", _number, "N", "HTTP requests a second per task; needs a route."
+    "swarmlet.scale.requests",
+    _number,
+    "N",
+    "HTTP requests a second per task; needs a route.",
+    since="0.3",
 )
 QUERY: Final = _label(
-    "swarmlet.scale.query", parse_query, "PROMQL", "Query for the load of the whole service."
+    "swarmlet.scale.query",
+    parse_query,
+    "PROMQL",
+    "Query for the load of the whole service.",
+    since="0.2",
 )
 QUERY_TARGET: Final = _label(
-    "swarmlet.scale.query-target", _number, "N", "That load per task (default 1)."
+    "swarmlet.scale.query-target", _number, "N", "That load per task (default 1).", since="0.2"
 )
 TOLERANCE: Final = _label(
-    "swarmlet.scale.tolerance", _tolerance, "PERCENT", "Deviation to ignore (default 10%)."
+    "swarmlet.scale.tolerance",
+    _tolerance,
+    "PERCENT",
+    "Deviation to ignore (default 10%).",
+    since="0.2",
 )
 INTERVAL: Final = _label(
     "swarmlet.scale.interval",
     partial(_seconds, shortest="1s"),
     "TIME",
     "Time between decisions (default 10s).",
+    since="0.2",
 )
 WARMUP: Final = _label(
-    "swarmlet.scale.warmup", _seconds, "TIME", "Time until a new task counts (default 30s)."
+    "swarmlet.scale.warmup",
+    _seconds,
+    "TIME",
+    "Time until a new task counts (default 30s).",
+    since="0.2",
 )
 UP_WINDOW: Final = _label(
-    "swarmlet.scale.up-window", _seconds, "TIME", "Wait before growing (default 0s)."
+    "swarmlet.scale.up-window", _seconds, "TIME", "Wait before growing (default 0s).", since="0.2"
 )
 DOWN_WINDOW: Final = _label(
-    "swarmlet.scale.down-window", _seconds, "TIME", "Wait before shrinking (default 5m)."
+    "swarmlet.scale.down-window",
+    _seconds,
+    "TIME",
+    "Wait before shrinking (default 5m).",
+    since="0.2",
 )
 UP_LIMIT: Final = _label(
-    "swarmlet.scale.up-limit", _limits, "N/TIME", "Fastest growth: 2/1m or 50%/1m."
+    "swarmlet.scale.up-limit", _limits, "N/TIME", "Fastest growth: 2/1m or 50%/1m.", since="0.2"
 )
 DOWN_LIMIT: Final = _label(
-    "swarmlet.scale.down-limit", _limits, "N/TIME", "Fastest shrinking: 2/1m or 50%/1m."
+    "swarmlet.scale.down-limit",
+    _limits,
+    "N/TIME",
+    "Fastest shrinking: 2/1m or 50%/1m.",
+    since="0.2",
 )
 HOLD: Final = _label(
     "swarmlet.scale.hold",
     partial(_seconds, longest="1w"),
     "TIME",
     "Keep manual scaling so long (default 15m).",
+    since="0.2",
 )
 IDLE: Final = _label(
     "swarmlet.scale.idle",
     partial(_seconds, shortest="5s", longest="4w"),
     "TIME",
     "Idle time before it sleeps (default 10m).",
+    since="0.2",
 )
-PAUSED: Final = _label("swarmlet.scale.paused", parse_bool, "", "Measure, but do not autoscale.")
+PAUSED: Final = _label(
+    "swarmlet.scale.paused", parse_bool, "", "Measure, but do not autoscale.", since="0.2"
+)
 
 _LABELS: Final[tuple[Label[Any], ...]] = (
     MIN, MAX, CPU, MEMORY, CONNECTIONS, RATE, REQUESTS, QUERY, QUERY_TARGET, TOLERANCE, INTERVAL,

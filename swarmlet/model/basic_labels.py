@@ -69,6 +69,7 @@ RERUN: Final = Label(
     partial(_parse_word, (ALWAYS, ON_CHANGE)),
     help="Which updates run a job again: always (default), or on-change of more than labels.",
     strict=True,
+    since="0.2",
 )
 RESTART_LATER: Final = Label(
     "swarmlet.restart.after-first-run",
@@ -77,6 +78,8 @@ RESTART_LATER: Final = Label(
     "a passed health check or an hour.",
     places=(Place.CONTAINER,),
     strict=True,
+    since="0.5",
+    needs_upgrade=bool,
 )
 #: Its value is read as pairs of an alias and the name that this stands for.
 LINKS: Final = Label(
@@ -85,6 +88,8 @@ LINKS: Final = Label(
     help="NAME:ALIAS,... For this service's tasks only, each alias stands for that name.",
     strict=True,
     is_list=True,
+    since="0.5",
+    needs_upgrade=bool,
 )
 
 # Both are set in seconds, and read as nanoseconds.

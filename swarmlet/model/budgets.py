@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from swarmlet.model.labels import Label, LabelGroup
+from swarmlet.model.labels import Label, LabelGroup, never
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import Labels, ServiceSpec
@@ -42,6 +42,8 @@ MIN_AVAILABLE: Final = Label(
     "N|N%|majority",
     "Members that must serve during updates, drains and other planned work.",
     strict=True,
+    since="0.4",
+    needs_upgrade=never,
 )
 NAME: Final = Label(
     "swarmlet.budget",
@@ -50,6 +52,8 @@ NAME: Final = Label(
     "NAME",
     "Count the members of all services of the stack with this name together.",
     strict=True,
+    since="0.4",
+    needs_upgrade=never,
 )
 
 

@@ -73,24 +73,24 @@ def _parse_names(text: str) -> tuple[str, ...]:
 
 API_ADDR: Final = Label(
     "swarmlet.api-addr", partial(_parse_address, API_PORT), "--api-addr", "ADDR:PORT",
-    "Turn on remote access at this interface or port.", (Place.CLUSTER,),
+    "Turn on remote access at this interface or port.", (Place.CLUSTER,), since="0.3",
 )  # fmt: skip
 API_NAMES: Final = Label(
     "swarmlet.api-names", _parse_names, "--api-names", "NAME,…",
-    "Further names and addresses by which clients reach managers.", (Place.CLUSTER,),
+    "Further names and addresses by which clients reach managers.", (Place.CLUSTER,), since="0.3",
 )  # fmt: skip
 METRICS_ADDR: Final = Label(
     "swarmlet.metrics-addr", partial(_parse_address, METRICS_PORT), "--metrics-addr", "ADDR:PORT",
-    "Turn on metrics at this interface or port.", (Place.CLUSTER,),
+    "Turn on metrics at this interface or port.", (Place.CLUSTER,), since="0.3",
 )  # fmt: skip
 WEB_ADDR: Final = Label(
     "swarmlet.web-addr", partial(_parse_address, WEB_PORT), "--web-addr", "ADDR:PORT",
-    "Turn on the web page at this interface or port.", (Place.CLUSTER,),
+    "Turn on the web page at this interface or port.", (Place.CLUSTER,), since="0.3",
 )  # fmt: skip
 WEB_LAST_ADDR: Final = Label(
     "swarmlet.web-last-addr", partial(_parse_address, WEB_PORT),
     help="Set by the cluster while the web page is off: the address at which it returns.",
-    places=(Place.CLUSTER,),
+    places=(Place.CLUSTER,), since="0.3",
 )  # fmt: skip
 
 GROUP: Final = LabelGroup((API_ADDR, API_NAMES, METRICS_ADDR, WEB_ADDR, WEB_LAST_ADDR))

@@ -59,6 +59,7 @@ DEPENDS_ON: Final = Label(
     _parse,
     help="SERVICE:CONDITION[:optional],... A deployment writes it from depends_on.",
     is_list=True,
+    since="0.6",
 )
 
 GROUP: Final = LabelGroup((DEPENDS_ON,))

@@ -36,6 +36,7 @@ LABEL: Final = Label(
     "--encrypt",
     help="Encrypt all traffic between nodes, with WireGuard.",
     places=(Place.CLUSTER,),
+    since="0.3",
 )
 GROUP: Final = LabelGroup((LABEL,))
 

@@ -37,6 +37,7 @@ SHUTDOWN_DELAY: Final = Label(
     "--shutdown-delay",
     "TIME",
     "Time that a task runs on after it has left the lists (20s behind Traefik).",
+    since="0.3",
 )
 
 

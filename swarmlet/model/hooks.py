@@ -34,6 +34,7 @@ POST_START: Final = Label(
     help="Commands in JSON that must succeed in a task before it serves. From post_start.",
     places=(Place.CONTAINER,),
     strict=True,
+    since="0.6",
 )
 PRE_STOP: Final = Label(
     "swarmlet.hooks.pre-stop",
@@ -41,6 +42,7 @@ PRE_STOP: Final = Label(
     help="Commands in JSON that run in a task before its stop signal. From pre_stop.",
     places=(Place.CONTAINER,),
     strict=True,
+    since="0.6",
 )
 
 GROUP: Final = LabelGroup((POST_START, PRE_STOP))
@@ -55,5 +57,5 @@ def hooks_of(spec: TaskSpec, label: Label[tuple[Hook, ...]]) -> tuple[Hook, ...]
 
 
 def hook_labels(spec: TaskSpec) -> list[str]:
-    """The labels of a spec's hooks, which releases up to 0.5 store, and do not act on."""
+    """The labels of a spec's hooks."""
     return [label.name for label in (POST_START, PRE_STOP) if hooks_of(spec, label)]

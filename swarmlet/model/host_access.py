@@ -133,6 +133,7 @@ GPUS: Final = Label(
 NAMESPACES: Final = Label(
     "swarmlet.host-namespaces", _namespaces, places=_PLACES,
     help="Namespaces that the containers share with their node: pid, ipc, uts, cgroup.",
+    since="0.5", needs_upgrade=bool,
 )  # fmt: skip
 ALLOWED: Final = Label(
     "swarmlet.allow-privileged", _parse_bool, "--allow-privileged", "",

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from swarmlet.model.quantities import quote_input
+from swarmlet.model.since import SwarmletRelease
 
 _T = TypeVar("_T")
 
@@ -27,6 +28,15 @@ class Place(enum.Enum):
     IMAGE = "images"
 
 
+def _always(_value: object) -> bool:
+    return True
+
+
+def never(_value: object) -> bool:
+    """For ``Label.needs_upgrade``: no harm is done if the label acts only after the upgrade."""
+    return False
+
+
 class Label(NamedTuple, Generic[_T]):
     """A label that users set: its name, its parser and its command-line option ("" for none).
 
@@ -47,6 +57,10 @@ class Label(NamedTuple, Generic[_T]):
     is_list: bool = False
     #: Makes the label's text of the values of a repeated option.
     join: Callable[[Sequence[str]], str] = ",".join
+    #: The release that has brought it. An earlier one would store the label, and ignore it.
+    since: SwarmletRelease = "0.1"
+    #: Whether a parsed value is refused while a manager runs a release before ``since``.
+    needs_upgrade: Callable[[object], bool] = _always
 
     def read(self, labels: Mapping[str, str]) -> _T | None:
         """The parsed value; None if absent or malformed (older versions store any text)."""

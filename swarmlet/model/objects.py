@@ -11,6 +11,7 @@ import msgspec
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE, NetworkSpec
+from swarmlet.model.since import Introduced
 from swarmlet.model.specs import (
     Availability,
     ClusterSpec,
@@ -775,15 +776,21 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
         """Whether the node runs a release before 0.3: without proxy, policies and sidecars."""
         return self.description is not None and not self.description.network_version
 
-    @property
-    def is_before_0_4(self) -> bool:
-        """Whether the node's release lacks readiness checks and the guards of routes."""
-        return self.description is not None and not self.description.checks_readiness
-
-    @property
-    def is_before_0_5(self) -> bool:
-        """Whether the node runs a release before 0.5, which ignores the labels for Compose."""
-        return self.description is not None and not self.description.unpacks_archives
+    def lacks(self, thing: Introduced) -> bool:
+        """Whether the node's description shows a release without a capability or a label."""
+        if self.description is None:
+            return False
+        match thing.since:
+            case "0.1" | "0.2":
+                return False  # their descriptions look alike
+            case "0.3":
+                return self.is_older
+            case "0.4":
+                return not self.description.checks_readiness
+            case "0.5":
+                return not self.description.unpacks_archives
+            case "0.6":
+                return not self.description.runs_hooks
 
     @property
     def behind_nat(self) -> bool:

@@ -57,7 +57,7 @@ def _parse_delay(text: str) -> int | None:
 
 
 def _services_label(key: str, help_: str) -> Label[tuple[str, ...]]:
-    return Label(PREFIX + key, _parse_services, f"--{key}", "SERVICES", help_)
+    return Label(PREFIX + key, _parse_services, f"--{key}", "SERVICES", help_, since="0.2")
 
 
 #: The cluster's label is the default for its services.
@@ -70,6 +70,7 @@ STRATEGY: Final = Label(
     "spread|pack",
     "Use as many nodes as possible, or as few.",
     places=_WITH_DEFAULT,
+    since="0.2",
 )
 PREFER: Final = Label(
     "swarmlet.placement.prefer",
@@ -78,6 +79,7 @@ PREFER: Final = Label(
     "CONSTRAINTS",
     "Nodes to fill first, in order, separated by commas; or none.",
     places=_WITH_DEFAULT,
+    since="0.2",
 )
 RESOURCES: Final = Label(
     "swarmlet.placement.resources",
@@ -86,6 +88,7 @@ RESOURCES: Final = Label(
     "reserved|measured",
     "Place tasks by their reservations, or also by what they use.",
     places=_WITH_DEFAULT,
+    since="0.2",
 )
 AFFINITY: Final = _services_label("affinity", "Run only on nodes that run these services.")
 ANTI_AFFINITY: Final = _services_label("anti-affinity", "Never share a node with these services.")
@@ -99,12 +102,14 @@ PRIORITY: Final = Label(
     "--priority",
     "N",
     "If no node has room, stop tasks of a lower priority (default 0).",
+    since="0.2",
 )
 REBALANCE: Final = Label(
     "swarmlet.placement.rebalance",
     parse_bool,
     "--rebalance",
     help="Let a rebalance move the tasks.",
+    since="0.2",
 )
 REBALANCE_AFTER: Final = Label(
     "swarmlet.placement.rebalance-after",
@@ -113,6 +118,7 @@ REBALANCE_AFTER: Final = Label(
     "TIME|off",
     "Rebalance so long after a node becomes available.",
     places=(Place.CLUSTER,),
+    since="0.2",
 )
 
 AFFINITY_LABELS: Final = (AFFINITY, ANTI_AFFINITY, SOFT_AFFINITY, SOFT_ANTI_AFFINITY)

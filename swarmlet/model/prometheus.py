@@ -58,7 +58,12 @@ def parse_query(text: str) -> str:
 
 
 PROMETHEUS: Final = Label(
-    "swarmlet.prometheus", parse_server, "--prometheus", "URL", "Prometheus server for queries."
+    "swarmlet.prometheus",
+    parse_server,
+    "--prometheus",
+    "URL",
+    "Prometheus server for queries.",
+    since="0.2",
 )
 
 

@@ -107,6 +107,7 @@ OVERRIDE: Final = Label(
     _parse_override,
     help="With true, published ports may be those of programs of the nodes, ssh included.",
     strict=True,
+    since="0.2",
 )
 IPV6: Final = Label(
     "swarmlet.publish.ipv6",
@@ -114,6 +115,7 @@ IPV6: Final = Label(
     "--publish-ipv6",
     "true|false",
     "Whether the published ports serve IPv6 clients (default: true).",
+    since="0.3",
 )
 
 
@@ -150,7 +152,7 @@ def ports_by_addresses(
 
 
 def names_single_ports(labels: Mapping[str, str]) -> bool:
-    """Whether a port has addresses of its own, which releases before 0.5 cannot give it."""
+    """Whether a port has addresses of its own."""
     return "=" in labels.get(ADDRESS.name, "")
 
 

@@ -106,6 +106,7 @@ STEPS: Final = Label(
     "--update-steps",
     "STEPS",
     "Shares of traffic for a new version, such as 10%:5m,50%:manual,100%.",
+    since="0.2",
 )
 MAX_ERRORS: Final = Label(
     "swarmlet.update.max-errors",
@@ -113,6 +114,7 @@ MAX_ERRORS: Final = Label(
     "--update-max-errors",
     "PERCENT",
     "Failed requests or connections that a new version may have beyond the old one's (5%).",
+    since="0.2",
 )
 MAX_LATENCY: Final = Label(
     "swarmlet.update.max-latency",
@@ -120,6 +122,7 @@ MAX_LATENCY: Final = Label(
     "--update-max-latency",
     "LIMIT",
     "Time for 95% of a new version's requests: 500ms, 2x the old one's, or off (3x,1s).",
+    since="0.3",
 )
 QUERY: Final = Label(
     "swarmlet.update.query",
@@ -127,6 +130,7 @@ QUERY: Final = Label(
     "--update-query",
     "PROMQL",
     "Query that judges a new version; {{new}} and {{old}} match the tasks.",
+    since="0.2",
 )
 QUERY_MAX: Final = Label(
     "swarmlet.update.query-max",
@@ -134,11 +138,13 @@ QUERY_MAX: Final = Label(
     "--update-query-max",
     "NUMBER",
     "Highest result of --update-query that passes.",
+    since="0.2",
 )
 PROMOTE: Final = Label(
     "swarmlet.update.promote",
     one_of("next", "full"),
     help="End a release's present step (next), or all steps (full). It is not stored.",
+    since="0.2",
 )
 
 

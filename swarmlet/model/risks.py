@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.labels import Label, LabelGroup, Place, never
 
 #: More lines would be skipped by their readers.
 MAX_SHOWN: Final = 3
@@ -46,5 +46,7 @@ ACCEPTED: Final = Label(
     _parse_kinds,
     help="The risks that `status --accept` has accepted, with commas.",
     places=(Place.CLUSTER,),
+    since="0.5",
+    needs_upgrade=never,
 )
 GROUP: Final = LabelGroup((ACCEPTED,))

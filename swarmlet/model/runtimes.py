@@ -19,6 +19,7 @@ def parse_name(text: str) -> str:
 RUNTIME: Final = Label(
     "swarmlet.runtime", parse_name, "--runtime", "NAME",
     "Runtime that the engine knows, such as crun or runsc.", (Place.CONTAINER,), strict=True,
+    since="0.4",
 )  # fmt: skip
 
 GROUP: Final = LabelGroup((RUNTIME,))

@@ -31,7 +31,6 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.https import acme_settings
 from swarmlet.model.https import routes as http_routes
 from swarmlet.model.https import settings as http_settings
-from swarmlet.model.https.older_options import unreadable_by_0_4
 from swarmlet.model.images import store as images
 from swarmlet.model.labels import LabelGroup, Place
 from swarmlet.model.logs import settings as log_settings
@@ -80,18 +79,6 @@ SETTINGS: Final = {
     place: {label.name: label for group in GROUPS for label in group.on(place)} for place in Place
 }
 LABELS: Final = SETTINGS[Place.SERVICE]
-
-
-def set_since_0_5(spec: "ServiceSpec") -> list[str]:
-    """The labels of a spec that releases up to 0.4 store, and do not act on."""
-    labels = spec.labels | spec.task_template.container.labels
-    newer = (
-        serving.OPTIONAL,
-        basic_labels.RESTART_LATER,
-        basic_labels.LINKS,
-        host_access.NAMESPACES,
-    )
-    return [label.name for label in newer if label.read(labels)] + unreadable_by_0_4(spec.labels)
 
 
 def problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmlet.model.https.routes import declared_routes
-from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.labels import Label, LabelGroup, Place, never
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.quantities import (
     NANOS,
@@ -67,6 +67,8 @@ LISTEN: Final = Label(
     "--ready-listen",
     help="Wait until a task listens at its routes' ports and its predecessor's (default).",
     strict=True,
+    since="0.4",
+    needs_upgrade=never,
 )
 EXPOSE: Final = Label(
     "swarmlet.ready.expose",
@@ -76,6 +78,8 @@ EXPOSE: Final = Label(
     "Unpublished TCP ports at which a task must listen if its predecessor did.",
     strict=True,
     is_list=True,
+    since="0.4",
+    needs_upgrade=never,
 )
 TIMEOUT: Final = Label(
     "swarmlet.ready.timeout",
@@ -84,6 +88,8 @@ TIMEOUT: Final = Label(
     "TIME",
     "Time in which a new task must come to serve, or its update fails (default 5m).",
     strict=True,
+    since="0.4",
+    needs_upgrade=never,
 )
 # The check is part of a version, so that a wrong one reaches no task that serves.
 COMMAND: Final = Label(
@@ -94,6 +100,8 @@ COMMAND: Final = Label(
     "Shell command that must succeed while a task takes clients.",
     places=(Place.CONTAINER,),
     strict=True,
+    since="0.4",
+    needs_upgrade=never,
 )
 HTTP: Final = Label(
     "swarmlet.ready.http",
@@ -103,6 +111,8 @@ HTTP: Final = Label(
     "HTTP path that must answer with 2xx or 3xx while a task takes clients.",
     places=(Place.CONTAINER,),
     strict=True,
+    since="0.4",
+    needs_upgrade=never,
 )
 INTERVAL: Final = Label(
     "swarmlet.ready.interval",
@@ -112,6 +122,8 @@ INTERVAL: Final = Label(
     "Time between readiness checks (default 5s).",
     places=(Place.CONTAINER,),
     strict=True,
+    since="0.4",
+    needs_upgrade=never,
 )
 OPTIONAL: Final = Label(
     "swarmlet.ready.optional",
@@ -119,6 +131,8 @@ OPTIONAL: Final = Label(
     help="Keep an unhealthy task running, and let tasks be reached while none serves.",
     places=(Place.CONTAINER,),
     strict=True,
+    since="0.5",
+    needs_upgrade=bool,
 )
 
 

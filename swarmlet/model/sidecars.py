@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from swarmlet.model.labels import Label, LabelGroup, one_of
+from swarmlet.model.labels import Label, LabelGroup, never, one_of
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import STEPS
@@ -39,6 +39,7 @@ OF: Final = Label(
     "SERVICE",
     "Run one task beside each task of this service, in its network namespace.",
     strict=True,
+    since="0.3",
 )
 START: Final = Label(
     "swarmlet.sidecar.start",
@@ -47,6 +48,7 @@ START: Final = Label(
     "started|healthy",
     "Start a sidecar as soon as its main task has started, or only when that is healthy.",
     strict=True,
+    since="0.3",
 )
 KIND: Final = Label(
     "swarmlet.sidecar.kind",
@@ -55,6 +57,8 @@ KIND: Final = Label(
     "behind-gateway|companion",
     "Stop a sidecar before its main task, such as a VPN (default), or after it.",
     strict=True,
+    since="0.4",
+    needs_upgrade=never,
 )
 
 

@@ -37,6 +37,7 @@ MAY_IMPORT_ANY: Final = (
     "swarmlet.display",
     "swarmlet.features.all",
     "swarmlet.features.leader_tasks",
+    "swarmlet.model.newer_settings",
     "swarmlet.model.service_guards",
     "swarmlet.model.service_labels",
     "swarmlet.state.commands",

@@ -16,7 +16,7 @@ from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routes import compose_projects, images, port_conflicts
 from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
-from swarmlet.control import admission, allowed_clients, planned_work, serving
+from swarmlet.control import admission, allowed_clients, older_managers, planned_work, serving
 from swarmlet.control.autoscaling import edits as scaling_edits
 from swarmlet.control.https import route_notes
 from swarmlet.control.loosening import loosened_in
@@ -30,16 +30,10 @@ from swarmlet.control.volumes.notes import volume_warnings
 from swarmlet.control.volumes.settings import require_backup_place
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import constraints
-from swarmlet.model.access import viewer_socket
 from swarmlet.model.field_errors import FieldProblem, raise_problems
-from swarmlet.model.hooks import hook_labels
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.objects import ScalingStatus, Service
-from swarmlet.model.publish_addresses import ADDRESS, names_single_ports
-from swarmlet.model.runtimes import RUNTIME
-from swarmlet.model.secret_files import has_archives
 from swarmlet.model.service_guards import bypassed_guards
-from swarmlet.model.service_labels import set_since_0_5
 from swarmlet.model.sidecars import OF, main_name
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec, stack_of
 from swarmlet.model.stack_plans import PlanKind
@@ -49,7 +43,6 @@ from swarmlet.model.validate.specs import (
     service_warnings,
 )
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
-from swarmlet.state import formats
 from swarmlet.state.plans import running_plan
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.stopping import is_held, is_stopped, waits_for_job
@@ -91,7 +84,7 @@ async def admit(
         spec = await _with_unsent_fields(call, spec, old)
         spec = shapes.without_echoed_monitor(spec, old.spec) if old else spec
         await _validate(call, spec, old)
-        await call.step(_require_storable, call.backend.view(), spec)
+        await call.step(older_managers.check_service, call.backend.view(), spec)
         schedules.require_supported(call.backend.view(), spec)
         require_backup_place(call.backend.view(), spec, old.spec if old else None)
         https.require_supported(call.backend.view(), spec, old)
@@ -291,27 +284,6 @@ def spec_problems(spec: ServiceSpec) -> list[FieldProblem]:
     texts = constraints.constraint_problems(spec.task_template.effective_placement.constraints)
     field = "TaskTemplate.Placement.Constraints"
     return service_problems(spec) + [FieldProblem(field, text) for text in texts]
-
-
-def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
-    """Raise FailedPrecondition for fields that managers of an older version would drop."""
-    names = formats.dropped_fields(spec, view.format)
-    if view.format < formats.V0_3 and ":" in spec.labels.get(ADDRESS.name, ""):
-        names.append(f"an IPv6 address in {ADDRESS.name}")
-    if view.format < formats.V0_5 and names_single_ports(spec.labels):
-        names.append(f"the address of a single port in {ADDRESS.name}")
-    if view.format < formats.V0_3 and viewer_socket.is_requested(spec.template.container.labels):
-        names.append(viewer_socket.LABEL.name)
-    if view.format < formats.V0_4 and spec.task_template.container.runtime:
-        names.append(RUNTIME.name)
-    if view.format < formats.V0_5 and has_archives(spec.task_template.container):
-        names.append("a secret or config that is unpacked")
-    if view.format < formats.V0_5:
-        names += set_since_0_5(spec)
-    if view.format < formats.V0_6:  # an older leader would choose a node that does not run them
-        names += hook_labels(spec.task_template)
-    if names:
-        raise formats.older_manager("cannot store this", subject=", ".join(names))
 
 
 async def _check_certificates(

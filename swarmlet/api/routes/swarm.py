@@ -11,7 +11,7 @@ from swarmlet.api import https
 from swarmlet.api.backend import InitRequest, JoinRequest
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster, require_unedited
-from swarmlet.control import connectivity
+from swarmlet.control import connectivity, older_managers
 from swarmlet.errors import InvalidInput
 from swarmlet.model import daemon_ports, risks
 from swarmlet.model.api.cluster_state import RestoreRequest, RestoreResult
@@ -27,7 +27,7 @@ from swarmlet.model.validate import network, specs
 from swarmlet.model.volumes import default_policy
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.security import ca_rotation, keyring
-from swarmlet.state import commands, formats
+from swarmlet.state import commands
 
 # The labels that stay if an update of the cluster omits them.
 _KEPT_LABELS: Final = frozenset(
@@ -176,9 +176,8 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     kept = {name: text for name, text in cluster.spec.labels.items() if name in _KEPT_LABELS}
     spec = replace(spec, labels=kept | spec.labels)
     connectivity.require_encryptable(view, encryption_of(spec.labels))
+    older_managers.check_cluster(view, cluster.spec, spec)
     https.require_usable_settings(view, cluster.spec, spec)
-    if view.format < formats.V0_5 and _turns_on_volume_default(cluster.spec, spec):
-        raise formats.older_manager("has no default volume policy")
     # Some clients send a spec without a name, which would make production look like any cluster.
     named_spec = replace(spec, name=spec.name or cluster.spec.name)
     rotate = call.checked_flag("rotateManagerUnlockKey")
@@ -188,11 +187,6 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     )
     if _settings(changed) != _settings(cluster):
         await call.backend.propose(commands.PutCluster(cluster=changed, expect=cluster.version))
-
-
-def _turns_on_volume_default(old: ClusterSpec, new: ClusterSpec) -> bool:
-    setting = default_policy.SETTING
-    return setting.read(new.labels) == "move" and setting.read(old.labels) != "move"
 
 
 async def get_unlock_key(call: ApiCall) -> ApiResponse:

@@ -10,25 +10,25 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import set_encryption
 from swarmlet.cli.common.generated_options import GeneratedValues, as_generated
-from swarmlet.cli.common.older_managers import removed_headers_note, require_0_4, require_0_5
+from swarmlet.cli.common.older_managers import (
+    removed_headers_note,
+    require_known,
+)
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.services import list_services
 from swarmlet.cli.common.times import parse_duration_option
-from swarmlet.cli.common.volume_default import require_default_policy
 from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
 from swarmlet.cli.https.dns_check import check_dns_settings
 from swarmlet.client.system import get_editable_swarm, write_swarm
-from swarmlet.model import daemon_ports, encryption, quantities
+from swarmlet.model import daemon_ports, encryption, newer_settings, quantities
 from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.cluster_name import parse_name
-from swarmlet.model.https.acme_settings import DNS
-from swarmlet.model.https.settings import NOTICE, PROXY_PROTOCOL, TRUSTED_PROXIES
+from swarmlet.model.https.settings import PROXY_PROTOCOL, TRUSTED_PROXIES
 from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Label, Place
 from swarmlet.model.service_guards import loosened_by_settings
 from swarmlet.model.service_labels import SETTINGS
-from swarmlet.model.volumes import default_policy
 
 HISTORY: Final = click.option(
     "--task-history-limit",
@@ -123,11 +123,7 @@ def update(
     labels = {name: text for name, text in labels.items() if name not in port_labels}
     if not (sections or labels or port_labels or new_name) and encrypt is None:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
-    require_0_4(app, [label.flag for label in (DNS, PROXY_PROTOCOL) if labels.get(label.name)])
-    if labels.get(NOTICE.name):
-        require_0_5(app, [NOTICE.flag])
-    if labels.get(default_policy.SETTING.name):
-        require_default_policy(app)
+    require_known(app, newer_settings.of_cluster(labels))
     check_dns_settings(app, labels)
     if encrypt is not None:
         set_encryption(app, enabled=encrypt)

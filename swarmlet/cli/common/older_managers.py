@@ -1,20 +1,20 @@
 """Detects managers of older releases, which store labels that they do not act on."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 
 from swarmlet.cli.app import App
 from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
 from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.model.hooks import hook_labels
-from swarmlet.model.https.routes import is_option
+from swarmlet.model import capabilities, newer_settings
+from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.https.settings import TRUSTED_HEADERS, TRUSTED_PROXIES
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
+from swarmlet.model.newer_settings import NewerSetting
 from swarmlet.model.publish_addresses import names_single_ports
-from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.secret_files import UNPACK
-from swarmlet.model.service_labels import set_since_0_5
+from swarmlet.model.since import Introduced, format_of_version, knows
 from swarmlet.model.specs import ServiceSpec
 
 
@@ -29,84 +29,63 @@ def has_older_manager(app: App, stack: str) -> bool:
     return False
 
 
-def is_before_0_4(app: App) -> bool:
-    """Whether the manager that answers runs swarmlet 0.3 or older."""
-    return _version(app).startswith(("0.1.", "0.2.", "0.3."))
+def manager_lacks(app: App, thing: Introduced) -> bool:
+    """Whether the manager that answers is too old for something. It costs a request."""
+    return not knows(_format_of_manager(app), thing)
 
 
-def is_before_0_5(app: App) -> bool:
-    """Whether the manager that answers runs swarmlet 0.4 or older."""
-    return _version(app).startswith(("0.1.", "0.2.", "0.3.", "0.4."))
-
-
-def is_before_0_6(app: App) -> bool:
-    """Whether the manager that answers runs swarmlet 0.5 or older."""
-    return _version(app).startswith(("0.1.", "0.2.", "0.3.", "0.4.", "0.5."))
-
-
-def _version(app: App) -> str:
+def _format_of_manager(app: App) -> int:
     parts = app.client.get("/version").get("Components") or ()
-    return next((part["Version"] for part in parts if part["Name"] == "swarmlet"), "")
+    version = next((part["Version"] for part in parts if part["Name"] == "swarmlet"), "")
+    return format_of_version(version)
 
 
-def require_0_4(app: App, settings: Sequence[str]) -> None:
-    """Raise FailedPrecondition if there are ``settings``, and the manager runs 0.3 or older."""
-    if settings and is_before_0_4(app):
-        raise FailedPrecondition(
-            f"the manager runs an older release of swarmlet, which would ignore {settings[0]}",
-            advice="upgrade swarmlet on all managers, then try again",
-        )
+def _refusal(effect: str, *, upgrade: str = "nodes") -> FailedPrecondition:
+    return FailedPrecondition(
+        f"the manager runs an older release of swarmlet, which {effect}",
+        advice=f"upgrade swarmlet on all {upgrade}, then try again",
+    )
+
+
+def require_known(app: App, settings: Iterable[NewerSetting]) -> None:
+    """Raise FailedPrecondition if the manager would ignore a setting. Without any, ask nothing."""
+    wanted = list(settings)
+    if not wanted:
+        return
+    level = _format_of_manager(app)
+    for setting in wanted:
+        if not knows(level, setting):
+            raise _refusal(f"would ignore {setting.name}")
 
 
 def _require_unpacking(app: App, container: Json) -> None:
     references = (*(container.get("Secrets") or ()), *(container.get("Configs") or ()))
     files = (reference.get("File") or {} for reference in references)
     paths = [file.get("Name") for file in files if file.get("Mode", 0) & UNPACK]
-    if paths and is_before_0_5(app):
-        raise FailedPrecondition(
-            f"the manager runs an older release of swarmlet, which would not unpack {paths[0]}",
-            advice="upgrade swarmlet on all nodes, then try again",
-        )
+    if paths and manager_lacks(app, capabilities.UNPACKED_FILES):
+        raise _refusal(f"would not unpack {paths[0]}")
 
 
 def require_idle_creation(app: App, service: str) -> None:
     """Raise FailedPrecondition if the manager would start a service that is created as stopped."""
-    if is_before_0_5(app):
-        raise FailedPrecondition(
-            f"the manager runs an older release of swarmlet, which would start {service}",
-            advice="upgrade swarmlet on all managers, then try again",
-        )
-
-
-def require_0_5(app: App, names: Sequence[str]) -> None:
-    """Raise FailedPrecondition if the manager would ignore these settings of 0.5."""
-    if names and is_before_0_5(app):
-        raise FailedPrecondition(
-            f"the manager runs an older release of swarmlet, which would ignore {names[0]}",
-            advice="upgrade swarmlet on all nodes, then try again",
-        )
+    if manager_lacks(app, capabilities.IDLE_CREATION):
+        raise _refusal(f"would start {service}", upgrade="managers")
 
 
 def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None:
     """Raise FailedPrecondition for a setting that an older manager would store, and ignore."""
     labels = spec.get("Labels") or {}
-    require_0_4(app, [name for name, text in labels.items() if is_option(name, text)])
-    container = spec.get("TaskTemplate", {}).get("ContainerSpec") or {}
-    require_0_4(app, [name for name in container.get("Labels") or () if name == RUNTIME.name])
-    _require_unpacking(app, container)
-    if names_single_ports(labels) and is_before_0_5(app):
+    _require_unpacking(app, spec.get("TaskTemplate", {}).get("ContainerSpec") or {})
+    if names_single_ports(labels) and manager_lacks(app, capabilities.ADDRESSES_OF_SINGLE_PORTS):
         raise FailedPrecondition(
             f"the ports of {spec.get('Name') or 'the service'} have different addresses, which the "
             "manager's older release of swarmlet cannot keep apart",
             advice="upgrade swarmlet on all managers, or give all ports the same address",
         )
-    decoded = decode(spec, ServiceSpec)
-    require_0_5(app, set_since_0_5(decoded))
-    if (hooks := hook_labels(decoded.task_template)) and is_before_0_6(app):
-        raise FailedPrecondition(
-            f"the manager runs an older release of swarmlet, which would ignore {hooks[0]}",
-            advice="upgrade swarmlet on all nodes, then try again",
-        )
+    # Deployments give this label to many services. Each of their updates would cost a request.
+    accepted = old_labels.keys() & {DEPENDS_ON.name}
+    settings = newer_settings.of_service(decode(spec, ServiceSpec))
+    require_known(app, (setting for setting in settings if setting.name not in accepted))
     is_new = SIDECAR_LABEL in labels and SIDECAR_LABEL not in old_labels
     if is_new and has_older_manager(app, labels.get(STACK_LABEL) or labels[SIDECAR_LABEL]):
         raise FailedPrecondition(

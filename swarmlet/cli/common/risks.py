@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.client.system import get_editable_swarm, write_swarm
 from swarmlet.client.typed import ask
@@ -20,7 +20,7 @@ def print_risks(app: App) -> None:
     They go to stderr, because scripts compare the output of ``status`` with "No problems."
     """
     try:
-        listed = [] if is_before_0_5(app) else ask(app.client, LIST_RISKS)
+        listed = [] if manager_lacks(app, LIST_RISKS) else ask(app.client, LIST_RISKS)
     except SwarmletError as error:
         app.warn(f"the risks were not checked: {error.message}")
         return

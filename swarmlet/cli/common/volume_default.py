@@ -3,8 +3,8 @@
 from contextlib import suppress
 
 from swarmlet.cli.app import App
-from swarmlet.client.typed import ask, find
-from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.client.typed import ask
+from swarmlet.errors import SwarmletError
 from swarmlet.model.api.volumes import SERVICES_AT_RISK
 from swarmlet.model.volumes.default_policy import SETTING
 
@@ -21,12 +21,3 @@ def risk_note(app: App) -> list[str]:
         f"  to keep them with their data, without a restart: swarmlet update {SETTING.flag} move",
         f"  to go on as Swarm does, without this note: swarmlet update {SETTING.flag} none",
     ]
-
-
-def require_default_policy(app: App) -> None:
-    """Raise FailedPrecondition if the manager would store the setting, but not act on it."""
-    if find(app.client, SERVICES_AT_RISK) is None:
-        raise FailedPrecondition(
-            f"the manager runs an older release of swarmlet, which would ignore {SETTING.flag}",
-            advice="upgrade swarmlet on all managers, then try again",
-        )

@@ -10,7 +10,7 @@ from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
-from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.containers import list_containers
@@ -23,6 +23,7 @@ from swarmlet.cli.stacks.config import load_stack
 from swarmlet.cli.stacks.data_advice import Advice
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove
+from swarmlet.model import capabilities
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.hooks import PRE_STOP, hooks_of
@@ -276,7 +277,7 @@ def _listed_volumes(app: App) -> set[str]:
 
 def _confirm_removal(app: App, volumes: Sequence[str], *, assume_yes: bool) -> None:
     """Name the cluster: people type this in the folder in which they also develop."""
-    if is_before_0_5(app):
+    if manager_lacks(app, capabilities.STACK_VOLUMES):
         raise UnsupportedCommand(
             "this manager's release of swarmlet cannot remove only some volumes of a stack",
             advice="leave out -v, and use swarmlet volume rm; or upgrade swarmlet on all managers",

@@ -9,12 +9,13 @@ from msgspec.structs import replace
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.archives import file_errors
-from swarmlet.cli.common.older_managers import is_before_0_6
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue, UnsupportedCommand, parse_option
 from swarmlet.cli.stacks.compose_facts import gather_facts
 from swarmlet.cli.stacks.config import read_project
 from swarmlet.cli.task.loans import Loan
+from swarmlet.model import capabilities
 from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS
 from swarmlet.model.one_offs import LentPath
 from swarmlet.model.secret_files import files_of
@@ -30,7 +31,7 @@ from swarmlet.stack.spec_parts import parse_short_mount
 def parse_mounts(app: App, texts: Sequence[str]) -> list[Mount]:
     """Read the values of ``-v``. Raises SwarmletError."""
     mounts = [parse_option("--volume", _parse_mount, text) for text in texts]
-    if any(map(_is_lent, mounts)) and is_before_0_6(app):
+    if any(map(_is_lent, mounts)) and manager_lacks(app, capabilities.LENT_PATHS):
         raise UnsupportedCommand(
             "the manager runs an older release of swarmlet, which cannot lend a path to a one-off",
             advice="swarmlet upgrade; or use stdin and stdout, as in "

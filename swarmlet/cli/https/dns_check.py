@@ -5,7 +5,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.older_managers import is_before_0_5, require_0_5
+from swarmlet.cli.common.older_managers import (
+    manager_lacks,
+)
 from swarmlet.client.system import get_swarm
 from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition
@@ -23,8 +25,6 @@ def check_dns_settings(app: App, changes: Mapping[str, str]) -> None:
     """Raise FailedPrecondition if a manager could not order with these labels of the cluster."""
     if not changes.get(DNS.name) and LEGO_IMAGE.name not in changes:
         return
-    if changes.get(LEGO_IMAGE.name):
-        require_0_5(app, [LEGO_IMAGE.flag])
     old = get_swarm(app.client).spec.labels
     new = {**old, **changes}
     image = LEGO_IMAGE.get(new, "")
@@ -45,7 +45,7 @@ def check_dns_settings(app: App, changes: Mapping[str, str]) -> None:
 
 
 def _ask_managers(app: App, entry: DnsDomain, image: str) -> dict[str, LegoVerdict]:
-    if is_before_0_5(app):
+    if manager_lacks(app, https.CHECK_DNS):
         return {"the manager": LegoVerdict(unchecked="runs an older version")}
     query = DnsCheckQuery(f"{entry.domain}={entry.provider}:{entry.secret}", image)
     client = app.client_with_timeout(timeout=_TIMEOUT)

@@ -5,9 +5,10 @@ from contextlib import closing
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.client.api import quote_segment
 from swarmlet.client.typed import decode
+from swarmlet.model import capabilities
 from swarmlet.model.volumes.reports import DataKind, StackData
 
 #: Timeout in seconds for all nodes to list their volumes.
@@ -22,7 +23,7 @@ _ELSEWHERE: Final = {
 
 def list_data(app: App, stack: str) -> list[StackData]:
     """A stack's data on all nodes that answer; nothing from a manager of an older release."""
-    if is_before_0_5(app):
+    if manager_lacks(app, capabilities.STACK_VOLUMES):
         return []
     with closing(app.client_with_timeout(timeout=_LIST_TIMEOUT)) as client:
         listed = client.find(f"/swarmlet/stacks/{quote_segment(stack)}/volumes")

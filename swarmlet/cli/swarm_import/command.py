@@ -13,7 +13,7 @@ import click
 
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.common.options import FILE, SERVICE, YES
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError, UsageError
@@ -31,6 +31,7 @@ from swarmlet.cli.swarm_import.takeover import Takeover
 from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
 from swarmlet.errors import SwarmletError
+from swarmlet.model import capabilities
 from swarmlet.model.json_types import Json
 from swarmlet.stack.compose.renaming import fit_service_name
 
@@ -348,7 +349,7 @@ def _finish(sides: ImportSides, how: _ImportOptions) -> None:
 
 def _run_for_project(stack: ExitStack, sides: ProjectSides, how: _ImportOptions) -> None:
     app = sides.app
-    if is_before_0_5(app):
+    if manager_lacks(app, capabilities.COMPOSE_PROJECTS):
         raise CliError("the cluster is too old for a Compose project", advice="swarmlet upgrade")
     stack.callback(sides.disconnect)
     helpers.clean_up(app, app.client)

@@ -27,7 +27,6 @@ from swarmlet.model.volumes.records import (
     slot_volumes,
 )
 from swarmlet.model.volumes.retention import Retention
-from swarmlet.state import formats
 from swarmlet.state.lookup import find_secret
 from swarmlet.state.sidecars import group_spec, main_of
 from swarmlet.state.stopping import is_stopped
@@ -320,12 +319,6 @@ def verify_spec(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> Back
 
 def require_backup_place(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> None:
     """Refuse backup settings that would have no effect in this cluster. Raises SwarmletError."""
-    if labels.wants_no_backup(spec.labels) and view.format < formats.V0_5:
-        # It would take the label for a setting, and place tasks by other rules than this manager.
-        subject = f"{labels.REPOSITORY.name}={labels.NO_BACKUP}"
-        raise formats.older_manager("does not know this value", subject=subject)
-    if labels.DATABASE.name in spec.labels and view.format < formats.V0_6:
-        raise formats.older_manager("does not know this label", subject=labels.DATABASE.name)
     if view.cluster_backups is None and (reason := labels.missing_place(spec, old)):
         raise InvalidInput(f"service {spec.name}: {reason}", advice=labels.GIVE_PLACE)
     own_places.require_right_form(view, spec, old)

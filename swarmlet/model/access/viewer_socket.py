@@ -31,6 +31,7 @@ LABEL: Final = Label(
     help="Give the containers a Docker socket that can only read, without values.",
     places=(Place.CONTAINER,),
     strict=True,
+    since="0.3",
 )
 
 

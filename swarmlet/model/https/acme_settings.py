@@ -176,6 +176,7 @@ DIRECTORY: Final = Label(
     "CA",
     "CA of the routes' certificates: letsencrypt, letsencrypt-staging, internal or a URL.",
     places=(Place.CLUSTER,),
+    since="0.3",
 )
 EMAIL: Final = Label(
     "swarmlet.acme.email",
@@ -184,6 +185,7 @@ EMAIL: Final = Label(
     "ADDRESS",
     "Contact address of the account at the CA.",
     places=(Place.CLUSTER,),
+    since="0.3",
 )
 CA_BUNDLE: Final = Label(
     "swarmlet.acme.ca-bundle",
@@ -192,6 +194,7 @@ CA_BUNDLE: Final = Label(
     "FILE",
     "PEM certificates that verify the server of a private CA.",
     places=(Place.CLUSTER,),
+    since="0.3",
 )
 EAB_SECRET: Final = Label(
     "swarmlet.acme.eab-secret",
@@ -200,6 +203,7 @@ EAB_SECRET: Final = Label(
     "SECRET",
     "Secret with KEY_ID:HMAC_KEY, for a CA that requires external account binding.",
     places=(Place.CLUSTER,),
+    since="0.3",
 )
 DNS: Final = Label(
     "swarmlet.acme.dns",
@@ -209,6 +213,7 @@ DNS: Final = Label(
     "Order the names in a domain by the DNS challenge, which wildcards and private servers need.",
     places=(Place.CLUSTER,),
     is_list=True,
+    since="0.4",
 )
 LEGO_IMAGE: Final = Label(
     "swarmlet.acme.lego-image",
@@ -217,6 +222,7 @@ LEGO_IMAGE: Final = Label(
     "IMAGE",
     "Image of lego for the DNS challenge, in place of the installed or the official one.",
     places=(Place.CLUSTER,),
+    since="0.5",
 )
 
 GROUP: Final = LabelGroup((DIRECTORY, EMAIL, CA_BUNDLE, EAB_SECRET, DNS, LEGO_IMAGE))

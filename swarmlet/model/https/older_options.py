@@ -45,24 +45,28 @@ STRICTER_IN_0_4: Final[dict[str, Label[Any]]] = {
 }
 
 
+def has_newer_text(name: str, text: str) -> bool:
+    """Whether 0.4 knows the label with this unnumbered name, but refuses this value."""
+    label = STRICTER_IN_0_4.get(name)
+    return label is not None and bool(label.problem({name: text}))
+
+
 def _is_unreadable(name: str, text: str) -> bool:
-    if label := STRICTER_IN_0_4.get(name):
-        return bool(label.problem({name: text}))
-    return name in UNKNOWN_TO_0_4
+    return name in UNKNOWN_TO_0_4 or has_newer_text(name, text)
 
 
-def unreadable_by_0_4(labels: Mapping[str, str]) -> list[str]:
+def _unreadable_names(labels: Mapping[str, str]) -> list[str]:
     """The names of the route labels that 0.4 does not know, or whose values it refuses."""
     return [name for name, text in labels.items() if _is_unreadable(unnumbered(name), text)]
 
 
-def readable_by_0_4(route: RouteRecord) -> RouteRecord:
+def readable_by_all_nodes(route: RouteRecord) -> RouteRecord:
     """Move the options that 0.4 cannot read into a route's ``newer_options``.
 
     A node of that release would otherwise close the route.
     """
     labels = route.labels
-    newer = {name: labels.pop(name) for name in unreadable_by_0_4(labels)}
+    newer = {name: labels.pop(name) for name in _unreadable_names(labels)}
     if options.MAINTENANCE.name in newer:
         labels[options.MAINTENANCE.name] = "true"
     for label in (options.REQUEST_HEADERS, options.RESPONSE_HEADERS):

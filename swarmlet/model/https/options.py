@@ -14,6 +14,7 @@ from swarmlet.model.https.redirects import parse_redirects
 from swarmlet.model.labels import Label, one_of
 from swarmlet.model.networks import parse_ranges
 from swarmlet.model.quantities import parse_size, quote_input
+from swarmlet.model.since import SwarmletRelease
 from swarmlet.runtime.plain_text import file_text
 
 _T = TypeVar("_T")
@@ -98,87 +99,109 @@ def _parse_maintenance(text: str) -> str:
     return _parse_page(text, "true, false, or a page")
 
 
-def route_label(name: str, parse: Callable[[str], _T], metavar: str, text: str) -> Label[_T]:
+def route_label(
+    name: str, parse: Callable[[str], _T], metavar: str, text: str, *, since: SwarmletRelease
+) -> Label[_T]:
     """A label of routes, with the option of the same name."""
     flag = name.replace("swarmlet.http.", "--http-")
-    return Label(name, parse, flag, metavar, text, is_list=metavar.endswith("..."))
+    return Label(name, parse, flag, metavar, text, is_list=metavar.endswith("..."), since=since)
 
 
 ALLOW: Final = route_label(
-    "swarmlet.http.allow", parse_ranges, "RANGE,...", "The only clients of the route."
+    "swarmlet.http.allow", parse_ranges, "RANGE,...", "The only clients of the route.", since="0.4"
 )
 PASSWORD: Final = route_label(
     "swarmlet.http.password",
     _parse_password,
     "secret:NAME",
     "Secret with the route's lines of USER:PASSWORD.",
+    since="0.4",
 )
 LOGIN: Final = route_label(
     "swarmlet.http.login",
     _parse_login,
     "SERVICE[:PORT]/PATH",
     "Login service that must admit each request.",
+    since="0.4",
 )
 LOGIN_HEADERS: Final = route_label(
     "swarmlet.http.login-headers",
     parse_header_names,
     "NAME,...",
     "Headers that the login service passes on.",
+    since="0.4",
 )
-LOG: Final = route_label("swarmlet.http.log", parse_switch, "", "Keep each request for route logs.")
+LOG: Final = route_label(
+    "swarmlet.http.log", parse_switch, "", "Keep each request for route logs.", since="0.4"
+)
 REQUEST_HEADERS: Final = route_label(
     "swarmlet.http.request-headers",
     parse_headers,
     "'NAME: VALUE',...",
     "Headers for the tasks; -NAME removes.",
+    since="0.4",
 )._replace(join=join_headers)
 RESPONSE_HEADERS: Final = route_label(
     "swarmlet.http.response-headers",
     parse_headers,
     "'NAME: VALUE',...",
     "Headers for clients; -NAME removes.",
+    since="0.4",
 )._replace(join=join_headers)
 HSTS: Final = route_label(
-    "swarmlet.http.hsts", parse_switch, "", "Tell browsers to use only HTTPS, for a year."
+    "swarmlet.http.hsts",
+    parse_switch,
+    "",
+    "Tell browsers to use only HTTPS, for a year.",
+    since="0.4",
 )
 COMPRESS: Final = route_label(
-    "swarmlet.http.compress", parse_switch, "", "Compress answers of text with gzip."
+    "swarmlet.http.compress", parse_switch, "", "Compress answers of text with gzip.", since="0.4"
 )
 STICKY_COOKIE: Final = route_label(
-    "swarmlet.http.sticky-cookie", parse_switch, "", "Keep each browser at one task by a cookie."
+    "swarmlet.http.sticky-cookie",
+    parse_switch,
+    "",
+    "Keep each browser at one task by a cookie.",
+    since="0.4",
 )
 HTTP2: Final = route_label(
     "swarmlet.http.http2",
     parse_switch,
     "",
     "Offer HTTP/2 also with an HAProxy that hides cut answers.",
+    since="0.4",
 )
 MAX_BODY: Final = route_label(
-    "swarmlet.http.max-body", parse_size, "SIZE", "The largest body of a request."
+    "swarmlet.http.max-body", parse_size, "SIZE", "The largest body of a request.", since="0.4"
 )
 RATE_LIMIT: Final = route_label(
     "swarmlet.http.rate-limit",
     _parse_rate,
     "N/s|m|h",
     "The most requests of one client at one node.",
+    since="0.4",
 )
 MAINTENANCE: Final = route_label(
     "swarmlet.http.maintenance",
     _parse_maintenance,
     "true|PAGE",
     "Answer all requests with a page and status 503.",
+    since="0.4",
 )
 ERROR_PAGE: Final = route_label(
     "swarmlet.http.error-page",
     _parse_page,
     "PAGE",
     "Text or HTML for the proxy's own 502, 503 and 504.",
+    since="0.5",
 )
 REDIRECT_PATHS: Final = route_label(
     "swarmlet.http.redirect-paths",
     parse_redirects,
     "PATH=TARGET,...",
     "Paths that redirect to another path or a URL.",
+    since="0.5",
 )
 
 OPTIONS: Final = (

@@ -103,39 +103,52 @@ HOSTS: Final = route_label(
     _parse_hosts,
     "NAME,...",
     "Host names whose HTTPS requests go to the service.",
+    since="0.3",
 )
 PORT: Final = route_label(
-    "swarmlet.http.port", _parse_port, "PORT", "Port on which the tasks answer HTTP."
+    "swarmlet.http.port", _parse_port, "PORT", "Port on which the tasks answer HTTP.", since="0.3"
 )
 PATH: Final = route_label(
-    "swarmlet.http.path", parse_path, "PATH", "Route only the requests below this path."
+    "swarmlet.http.path",
+    parse_path,
+    "PATH",
+    "Route only the requests below this path.",
+    since="0.3",
 )
 STRIP_PATH: Final = route_label(
-    "swarmlet.http.strip-path", options.parse_switch, "", "Remove the route's path from requests."
+    "swarmlet.http.strip-path",
+    options.parse_switch,
+    "",
+    "Remove the route's path from requests.",
+    since="0.3",
 )
 TLS: Final = route_label(
     "swarmlet.http.tls",
     _parse_tls,
     "MODE",
     "Certificate of the route: auto (default), internal, secret:NAME or off.",
+    since="0.3",
 )
 REDIRECT_FROM: Final = route_label(
     "swarmlet.http.redirect-from",
     _parse_hosts,
     "NAME,...",
     "Host names that redirect to the route's first name.",
+    since="0.3",
 )
 PROTOCOL: Final = route_label(
     "swarmlet.http.protocol",
     _parse_protocol,
     "http|https|h2c",
     "Protocol of the tasks; h2c for gRPC.",
+    since="0.3",
 )
 CANARY_HEADER: Final = route_label(
     "swarmlet.http.canary-header",
     _parse_header,
     "NAME=VALUE",
     "Request header that selects the new version of a release in steps.",
+    since="0.3",
 )
 
 #: The labels that each route has, by their key.

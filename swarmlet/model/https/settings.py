@@ -6,7 +6,7 @@ from typing import Final
 
 from swarmlet.model.constraints import constraint_problems, node_matches
 from swarmlet.model.https.headers import parse_header_names
-from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.labels import Label, LabelGroup, Place, never
 from swarmlet.model.networks import parse_ranges
 from swarmlet.model.objects import Node
 from swarmlet.model.quantities import parse_duration, quote_input
@@ -69,6 +69,7 @@ NODES: Final = Label(
     "CONSTRAINT,...",
     "Nodes that serve HTTP routes, such as node.labels.edge==true (default: all).",
     places=(Place.CLUSTER,),
+    since="0.3",
 )
 TRUSTED_PROXIES: Final = Label(
     "swarmlet.http.trusted-proxies",
@@ -77,6 +78,7 @@ TRUSTED_PROXIES: Final = Label(
     "RANGE,...",
     "HTTP proxies in front of the nodes whose X-Forwarded-For is kept; never a TCP load balancer.",
     places=(Place.CLUSTER,),
+    since="0.3",
 )
 TRUSTED_HEADERS: Final = Label(
     "swarmlet.http.trusted-headers",
@@ -86,6 +88,8 @@ TRUSTED_HEADERS: Final = Label(
     "Further X-Forwarded-… headers that the trusted proxies always set (default: none).",
     places=(Place.CLUSTER,),
     is_list=True,
+    since="0.5",
+    needs_upgrade=never,
 )
 PROXY_PROTOCOL: Final = Label(
     "swarmlet.http.proxy-protocol",
@@ -94,6 +98,7 @@ PROXY_PROTOCOL: Final = Label(
     "RANGE,...",
     "TCP load balancers that name each client by the PROXY protocol.",
     places=(Place.CLUSTER,),
+    since="0.4",
 )
 NOTICE: Final = Label(
     "swarmlet.http.notice",
@@ -102,6 +107,7 @@ NOTICE: Final = Label(
     "TIME",
     "How long a node serves on after its health path fails, if that is checked (default: 60s).",
     places=(Place.CLUSTER,),
+    since="0.5",
 )
 
 GROUP: Final = LabelGroup((NODES, TRUSTED_PROXIES, TRUSTED_HEADERS, PROXY_PROTOCOL, NOTICE))

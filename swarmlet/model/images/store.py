@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.labels import Label, LabelGroup, Place, never
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration, quote_input
 
@@ -146,6 +146,7 @@ _COPIES: Final = Label(
     "N",
     "Number of nodes that hold each image of the cluster's store (default 2).",
     places=(Place.CLUSTER,),
+    since="0.2",
 )
 _KEEP: Final = Label(
     "swarmlet.images.keep",
@@ -154,6 +155,7 @@ _KEEP: Final = Label(
     "TIME",
     "Time for which the cluster keeps an image that no service needs (default 24h).",
     places=(Place.CLUSTER,),
+    since="0.2",
 )
 _CACHE: Final = Label(
     "swarmlet.images.cache",
@@ -162,6 +164,7 @@ _CACHE: Final = Label(
     "REGISTRIES",
     "Registries whose public images nodes get from each other, such as docker.io,ghcr.io.",
     places=(Place.CLUSTER,),
+    since="0.2",
 )
 _WORKER_PUSH: Final = Label(
     "swarmlet.images.worker-push",
@@ -170,6 +173,7 @@ _WORKER_PUSH: Final = Label(
     "true|false",
     "Let workers accept pushes too. A worker can then replace the image of any tag.",
     places=(Place.CLUSTER,),
+    since="0.2",
 )
 _MIRROR: Final = Label(
     "swarmlet.images.mirror",
@@ -178,6 +182,8 @@ _MIRROR: Final = Label(
     "true|false",
     "Store a copy of each service's image, so that recovery needs no registry (default true).",
     places=(Place.CLUSTER,),
+    since="0.5",
+    needs_upgrade=never,
 )
 GROUP: Final = LabelGroup((_COPIES, _KEEP, _CACHE, _WORKER_PUSH, _MIRROR))
 

@@ -21,14 +21,16 @@ def _parse_limit(text: str) -> int:
 RETENTION: Final = Label(
     "swarmlet.logs.retention", parse_duration, "--log-retention", "TIME",
     "How long logs of ended tasks are kept (default: 7d); 0 keeps none.", (Place.CLUSTER,),
+    since="0.3",
 )  # fmt: skip
 TASK_SIZE: Final = Label(
     "swarmlet.logs.task-size", _parse_limit, "--log-task-size", "SIZE",
-    "The largest log of one task (default: 50M).", (Place.CLUSTER,),
+    "The largest log of one task (default: 50M).", (Place.CLUSTER,), since="0.3",
 )  # fmt: skip
 NODE_SIZE: Final = Label(
     "swarmlet.logs.node-size", _parse_limit, "--log-node-size", "SIZE",
     "Disk space of each node for logs of ended tasks (default: 1G).", (Place.CLUSTER,),
+    since="0.3",
 )  # fmt: skip
 
 GROUP: Final = LabelGroup((RETENTION, TASK_SIZE, NODE_SIZE))

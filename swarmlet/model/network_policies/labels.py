@@ -131,6 +131,7 @@ FROM: Final = Label(
     "PEER[:PORT],...",
     "The only clients of the service: services, ranges, outside, internet or none.",
     is_list=True,
+    since="0.3",
 )
 TO: Final = Label(
     "swarmlet.policy.to",
@@ -139,6 +140,7 @@ TO: Final = Label(
     "PEER[:PORT],...",
     "The only destinations of the service: services, ranges, internet, nodes or none.",
     is_list=True,
+    since="0.3",
 )
 MODE: Final = Label(
     "swarmlet.policy.mode",
@@ -146,6 +148,7 @@ MODE: Final = Label(
     "--policy-mode",
     "enforce|count",
     "With count, the connections that the policy forbids are only counted.",
+    since="0.3",
 )
 HOST: Final = Label(
     "swarmlet.policy.host",
@@ -153,6 +156,7 @@ HOST: Final = Label(
     "--policy-host",
     "open|closed",
     "With closed, tasks reach neither programs of the nodes nor the metadata address.",
+    since="0.3",
 )
 
 #: The value of ``HOST`` that a deployer's services get.

@@ -17,22 +17,27 @@ DEFAULT_RETRIES: Final = 3
 
 SCHEDULE: Final = Label(
     "swarmlet.schedule", parse_cron, "--schedule", "CRON",
-    "Run the job at these times, such as '30 2 * * *' or @hourly.",
+    "Run the job at these times, such as '30 2 * * *' or @hourly.", since="0.2",
 )  # fmt: skip
 ZONE: Final = Label(
     "swarmlet.schedule.zone", parse_zone, "--schedule-zone", "ZONE",
-    "Time zone of the schedule, such as Europe/Berlin (default: UTC).",
+    "Time zone of the schedule, such as Europe/Berlin (default: UTC).", since="0.2",
 )  # fmt: skip
 MISSED: Final = Label(
     "swarmlet.schedule.missed", one_of("skip", "catch-up"), "--schedule-missed", "WORD",
-    "Runs missed in an outage: skip (default), or catch-up once.",
+    "Runs missed in an outage: skip (default), or catch-up once.", since="0.2",
 )  # fmt: skip
 OVERLAP: Final = Label(
     "swarmlet.schedule.overlap", one_of("skip", "replace", "allow"), "--schedule-overlap", "WORD",
-    "If the last run has not ended: skip (default), replace, or allow two.",
+    "If the last run has not ended: skip (default), replace, or allow two.", since="0.2",
 )  # fmt: skip
 SUSPEND: Final = Label(
-    "swarmlet.schedule.suspend", parse_bool, "--schedule-suspend", "", "Start no scheduled runs."
+    "swarmlet.schedule.suspend",
+    parse_bool,
+    "--schedule-suspend",
+    "",
+    "Start no scheduled runs.",
+    since="0.2",
 )
 
 
@@ -46,7 +51,7 @@ def _parse_timeout(text: str) -> int:
 
 TIMEOUT: Final = Label(
     "swarmlet.schedule.timeout", _parse_timeout, "--schedule-timeout", "TIME",
-    "Stop a run after this time, and count it as failed (default: no limit).",
+    "Stop a run after this time, and count it as failed (default: no limit).", since="0.3",
 )  # fmt: skip
 _OPTIONS: Final = (ZONE, MISSED, OVERLAP, SUSPEND, TIMEOUT)
 
@@ -59,7 +64,10 @@ def _parse_replicas(text: str) -> int:
 
 
 CRONJOB_ENABLE: Final = Label(
-    "swarm.cronjob.enable", parse_bool, help="Follow the service's labels for swarm-cronjob."
+    "swarm.cronjob.enable",
+    parse_bool,
+    help="Follow the service's labels for swarm-cronjob.",
+    since="0.2",
 )
 CRONJOB_REPLICAS: Final = Label("swarm.cronjob.replicas", _parse_replicas)
 _CRONJOB_SCHEDULE: Final = Label("swarm.cronjob.schedule", parse_cron)
@@ -188,7 +196,7 @@ def cronjob_warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 GROUP: Final = LabelGroup(
-    (SCHEDULE, *_OPTIONS, Label(CRONJOB_ENABLE.name, str, help=CRONJOB_ENABLE.help)),
+    (SCHEDULE, *_OPTIONS, Label(CRONJOB_ENABLE.name, str, help=CRONJOB_ENABLE.help, since="0.2")),
     _problems,
     _warnings,
 )

@@ -24,6 +24,8 @@ SETTING: Final = Label(
     "move|none",
     "Keep each service of one replica with its local volumes (move), or act as Swarm does (none).",
     places=(Place.CLUSTER,),
+    since="0.5",
+    needs_upgrade=lambda policy: policy == "move",
 )
 GROUP: Final = LabelGroup((SETTING,))
 

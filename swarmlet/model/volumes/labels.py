@@ -81,6 +81,7 @@ POLICY: Final = Label(
     "--volume-policy",
     "POLICY",
     "Keep tasks with their local volumes (stay), also move these in a drain (move), or not (none).",
+    since="0.2",
 )
 COPIES: Final = Label(
     "swarmlet.volumes.copies",
@@ -88,6 +89,7 @@ COPIES: Final = Label(
     "--volume-copies",
     "N",
     "Keep the data of local volumes on so many nodes.",
+    since="0.2",
 )
 DATABASE: Final = Label(
     "swarmlet.volumes.database",
@@ -95,6 +97,7 @@ DATABASE: Final = Label(
     "--volume-database",
     "KIND",
     "Send this database's log to its copies and backups, and never pause it: postgres.",
+    since="0.6",
 )
 EVERY: Final = Label(
     "swarmlet.volumes.every",
@@ -102,6 +105,7 @@ EVERY: Final = Label(
     "--volume-copy-every",
     "DURATION",
     "Refresh the copies so often (default 10m).",
+    since="0.2",
 )
 FAILOVER_AFTER: Final = Label(
     "swarmlet.volumes.failover-after",
@@ -109,6 +113,7 @@ FAILOVER_AFTER: Final = Label(
     "--volume-failover-after",
     "DURATION",
     "Start from a copy when the node has been down for so long (default 5m; database: 3s).",
+    since="0.2",
 )
 MAX_AGE: Final = Label(
     "swarmlet.volumes.max-age",
@@ -116,6 +121,7 @@ MAX_AGE: Final = Label(
     "--volume-max-age",
     "DURATION",
     "Start from a copy only if it lacks at most so much (default: three rounds and 30s).",
+    since="0.3",
 )
 MAX_PAUSE: Final = Label(
     "swarmlet.volumes.max-pause",
@@ -123,6 +129,7 @@ MAX_PAUSE: Final = Label(
     "--volume-max-pause",
     "DURATION",
     "Give up a copy or a backup that pauses tasks for longer (default 1m).",
+    since="0.2",
 )
 REPOSITORY: Final = Label(
     "swarmlet.backup.to",
@@ -130,9 +137,15 @@ REPOSITORY: Final = Label(
     "--backup-to",
     "PLACE",
     "Back up local volumes to this folder or s3: address, and not with the cluster; or none.",
+    since="0.2",
 )
 SCHEDULE: Final = Label(
-    "swarmlet.backup.schedule", parse_cron, "--backup-schedule", "CRON", "Back up at these times."
+    "swarmlet.backup.schedule",
+    parse_cron,
+    "--backup-schedule",
+    "CRON",
+    "Back up at these times.",
+    since="0.2",
 )
 SECRET: Final = Label(
     "swarmlet.backup.secret",
@@ -140,6 +153,7 @@ SECRET: Final = Label(
     "--backup-secret",
     "SECRET",
     "The secret with RESTIC_PASSWORD and the keys of the store.",
+    since="0.2",
 )
 COMMAND: Final = Label(
     "swarmlet.backup.command",
@@ -147,12 +161,14 @@ COMMAND: Final = Label(
     "--backup-command",
     "COMMAND",
     "Run this shell command in a task before each backup.",
+    since="0.2",
 )
 PAUSE: Final = Label(
     "swarmlet.backup.pause",
     parse_bool,
     "--backup-pause",
     help="Pause tasks at the end of a backup (default).",
+    since="0.2",
 )
 KEEP: Final = Label(
     "swarmlet.backup.keep",
@@ -160,6 +176,7 @@ KEEP: Final = Label(
     "--backup-keep",
     "N",
     "Keep only the last N backups, or one for each day, week and month: 7d,4w,12m.",
+    since="0.2",
 )
 VERIFY: Final = Label(
     "swarmlet.backup.verify",
@@ -167,6 +184,7 @@ VERIFY: Final = Label(
     "--backup-verify",
     "WHEN",
     "Start the service on its latest backup: after each (true), or by a cron expression.",
+    since="0.3",
 )
 VERIFY_COMMAND: Final = Label(
     "swarmlet.backup.verify-command",
@@ -174,6 +192,7 @@ VERIFY_COMMAND: Final = Label(
     "--backup-verify-command",
     "COMMAND",
     "Run this shell command on the restored backup, after the health check.",
+    since="0.3",
 )
 
 #: Labels that have no effect without another one.

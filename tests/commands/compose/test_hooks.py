@@ -5,9 +5,9 @@ import trio
 from msgspec.structs import replace
 from swarmlet.agent.description import describe_node
 from swarmlet.agent.tasks import hooks
-from swarmlet.api.routes import admission
 from swarmlet.engine.client import Engine
 from swarmlet.model.hooks import PRE_STOP
+from swarmlet.model.since import FORMATS, NEWEST_FORMAT
 
 from tests.commands.outages import restart_daemon
 from tests.commands.stacks.shop import error_of
@@ -106,7 +106,7 @@ def test_an_older_manager_is_not_given_hooks(shop, compose):
 
 
 def test_no_hooks_are_stored_while_an_older_manager_could_lead(shop, monkeypatch):
-    monkeypatch.setattr(admission.formats, "V0_6", admission.formats.NEWEST + 1)
+    monkeypatch.setitem(FORMATS, "0.6", NEWEST_FORMAT + 1)
     hook = f'{PRE_STOP.name}=[{{"command":["save"]}}]'
     said = shop.run(f"service create -d --container-label {hook} app:latest", 1).err
     assert f"{PRE_STOP.name}: " in said

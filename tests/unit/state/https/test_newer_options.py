@@ -2,7 +2,7 @@
 
 import pytest
 from swarmlet.control import forwarding
-from swarmlet.model.service_labels import set_since_0_5
+from swarmlet.model import newer_settings
 from swarmlet.state import formats
 from swarmlet.state.commands import PutService
 from swarmlet.state.https.routes import resolve_routes
@@ -32,7 +32,7 @@ def test_the_format_of_0_4_refuses_what_that_release_refused(option, reason):
     world.store.effective_format = formats.V0_4
     service = routed("web", "a.test", **option)
     assert reason in resolve_routes(world.store, service, None).message
-    assert set_since_0_5(service.spec)
+    assert "0.5" in {setting.since for setting in newer_settings.of_service(service.spec)}
 
 
 def test_nodes_of_0_4_get_the_options_that_they_can_read_and_newer_nodes_all():

@@ -13,6 +13,7 @@ from swarmlet.control.https.route_notes import guard_problems
 from swarmlet.features.https.proxy.core.messages import HealthStatus, ProxyCheck, ProxyStatus
 from swarmlet.features.https.status.core.names import name_report
 from swarmlet.features.https.status.core.proxies import node_report
+from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.https.certificates import is_acme
 from swarmlet.model.https.http2 import asks_for_http2, offers_http2
@@ -84,11 +85,11 @@ class RouteSurvey:
                 self._add_status(report.node, check)
                 if check.status.health:
                     self.health[node.id] = check.status.health
-            # Nodes before 0.4 never load a route with a guard.
-            if isinstance(check, ProxyCheck) and not node.is_before_0_4:
+            # A node that knows no options never loads a route with a guard.
+            if isinstance(check, ProxyCheck) and not node.lacks(capabilities.ROUTE_OPTIONS):
                 if report.state not in _NO_PROXY and not check.status.problem:
                     self._sound[report.node] = check.status
-            if node.is_before_0_4:  # these offer HTTP/2 with any HAProxy
+            if node.lacks(capabilities.ROUTE_OPTIONS):  # these offer HTTP/2 with any HAProxy
                 self._older.add(report.node)
             elif not offers_http2(report.version):
                 self._http1.add(report.node)

@@ -2,12 +2,11 @@
 
 import base64
 import datetime as dt
-from types import SimpleNamespace
 
 import pytest
 import trustme
 from msgspec.structs import replace
-from swarmlet.api.https import require_usable_settings
+from swarmlet.control.older_managers import check_cluster
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.certificates import HOUR, HostCertificate, OrderFailure
 from swarmlet.model.naming import STACK_LABEL
@@ -16,6 +15,7 @@ from swarmlet.runtime.clock import SECOND
 from swarmlet.security.https import host_certificates
 from swarmlet.state import formats
 from swarmlet.state.commands import PutCertificate, PutCertificateIssuers, PutCluster
+from swarmlet.state.store import Store
 
 from tests.fakes.acme import DIRECTORY
 from tests.fakes.certificates import leaf_with_issuer_url
@@ -195,8 +195,9 @@ async def test_a_public_wildcard_needs_acme_dns_whose_secret_cannot_be_removed(a
     ],
 )
 def test_an_older_manager_prevents_adding_a_new_setting_but_not_keeping_it(labels):
-    view, spec = SimpleNamespace(format=formats.V0_3), ClusterSpec(labels=labels)
+    view, spec = Store(), ClusterSpec(labels=labels)
+    view.format = formats.V0_3
     with pytest.raises(FailedPrecondition, match="older release"):
-        require_usable_settings(view, ClusterSpec(), spec)
-    require_usable_settings(view, spec, spec)
-    require_usable_settings(view, spec, ClusterSpec())
+        check_cluster(view, ClusterSpec(), spec)
+    check_cluster(view, spec, spec)
+    check_cluster(view, spec, ClusterSpec())

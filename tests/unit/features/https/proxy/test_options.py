@@ -8,7 +8,7 @@ import pytest
 import trio
 from swarmlet.features.https.proxy.core import config
 from swarmlet.model.https.headers import header_label
-from swarmlet.model.https.older_options import readable_by_0_4
+from swarmlet.model.https.older_options import readable_by_all_nodes
 
 from tests.needs import needs
 from tests.unit.features.https.proxy.rig import CA
@@ -148,7 +148,7 @@ async def test_header_values_and_plain_pages_arrive_in_any_script(rig, page):
         rig.route("a.test", request_headers=label, response_headers=label),
         rig.route("b.test", maintenance=page),
     )
-    await rig.add_service("web", *map(readable_by_0_4, routes))
+    await rig.add_service("web", *map(readable_by_all_nodes, routes))
     await rig.settle()
     reply = await rig.get("a.test")
     assert (values(reply, "x-a"), reply.headers["x-a"]) == ([text], text)
