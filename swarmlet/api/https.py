@@ -8,12 +8,7 @@ from swarmlet.api.handler import ApiCall
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import capabilities
 from swarmlet.model.field_errors import FieldProblem
-from swarmlet.model.https.acme_settings import (
-    DNS,
-    EAB_SECRET,
-    AcmeSettings,
-    dns_variables,
-)
+from swarmlet.model.https.acme_settings import DNS, EAB_SECRET, AcmeSettings, dns_variables
 from swarmlet.model.https.options import PASSWORD, password_digests
 from swarmlet.model.https.routes import (
     PREFIX,

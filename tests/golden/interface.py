@@ -77,13 +77,13 @@ def exit_statuses(error: type[SwarmletError]) -> Iterator[str]:
 
 
 def routes(loaded: dict[str, ModuleType]) -> Iterator[str]:
-    for module in (
-        module
-        for name, module in loaded.items()
-        if name.startswith(("swarmlet.api.", "swarmlet.features."))
-    ):
-        for route in getattr(module, "ROUTES", ()):
-            yield re.sub(r"\{\w+\}", "{}", f"{route.method} /{'/'.join(route.pattern)}")
+    features = getattr(loaded.get("swarmlet.features.all"), "FEATURES", ())
+    found = [route for feature in features for route in feature.routes]
+    for name, module in loaded.items():
+        if name.startswith(("swarmlet.api.", "swarmlet.features.")):
+            found += getattr(module, "ROUTES", ())
+    for route in found:
+        yield re.sub(r"\{\w+\}", "{}", f"{route.method} /{'/'.join(route.pattern)}")
 
 
 def stack_keys(schema: Any, root: Any, path: str) -> Iterator[str]:
@@ -118,10 +118,17 @@ def texts() -> set[str]:
 
 
 def labels(loaded: dict[str, ModuleType], literals: set[str]) -> Iterator[str]:
-    """The label names in string literals of the source, and the declared service labels."""
+    """The label names in string literals of the source, and the declared labels."""
     yield from (text for text in literals if LABEL.fullmatch(text) and text not in loaded)
     declared = getattr(loaded.get("swarmlet.model.service_labels"), "LABELS", ())
     yield from (f"{name} of a service" for name in declared)
+    groups = getattr(loaded.get("swarmlet.model.service_labels"), "GROUPS", ())
+    yield from (label.name for group in groups for label in group.labels)
+
+
+def problem_kinds(loaded: dict[str, ModuleType]) -> Iterator[str]:
+    for module in loaded.values():
+        yield from (kind.value for kind in vars(module).get("ProblemKind", ()))
 
 
 def metric_names(loaded: dict[str, ModuleType]) -> Iterator[str]:
@@ -176,6 +183,7 @@ def describe(folders: list[Path]) -> dict[str, list[str]]:
         "routes": routes(loaded),
         "stack-file keys": stack_keys(schema, schema, ""),
         "labels": labels(loaded, literals),
+        "kinds of problems": problem_kinds(loaded),
         "settings": [*DaemonConfig.__struct_fields__, *filter(VARIABLE.fullmatch, literals)],
         "metrics": metric_names(loaded),
         "Python names": (name for pages in folders for name in python_names(pages, loaded)),

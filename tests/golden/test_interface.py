@@ -9,11 +9,15 @@ from pathlib import Path
 
 import pytest
 from scripts.reference_pages.routes import own_routes
+from swarmlet import __version__
+from swarmlet.model import since
+from swarmlet.model.problems import ProblemKind
+from swarmlet.model.service_labels import GROUPS
 
 from tests.cases import few_of
 from tests.golden import interface
 from tests.golden.interface import REQUIRES
-from tests.releases import RELEASES, TODAY, unpacked, version_of
+from tests.releases import FORMATS, RELEASES, TODAY, unpacked, version_of
 
 pytestmark = pytest.mark.real  # it needs the git history
 
@@ -38,7 +42,10 @@ def interface_of(code: Path, *pages: Path) -> Interface:
     output = subprocess.run(argv, env=environ, stdout=subprocess.PIPE, check=True).stdout
     parts = {part: set(names) for part, names in json.loads(output).items()}
     assert parts.pop("package") == {str(code / "swarmlet")}
-    assert parts.keys() == PARTS.keys()
+    assert parts.keys() == {
+        *PARTS,
+        "kinds of problems",
+    }  # the first two releases have no such kinds
     return parts
 
 
@@ -66,13 +73,31 @@ def test_no_released_command_or_function_has_a_new_required_parameter(interfaces
     assert sorted(name for name in required if name.partition(REQUIRES)[0] in released) == []
 
 
-def numbers(version):
-    return [int(part) for part in version.split(".")[:2]]
+def declarations(part: str) -> dict[str, since.Introduced]:
+    """What says since when it exists, by its name in an interface."""
+    if part == "labels":
+        return {label.name: label for group in GROUPS for label in group.labels}
+    if part == "kinds of problems":
+        return {kind.value: kind for kind in ProblemKind}
+    routes = (route.declared for route in own_routes() if route.declared)
+    return {re.sub(r"\{\w+\}", "{}", f"{each.method} {each.path}"): each for each in routes}
 
 
-def test_no_route_claims_to_be_younger_than_a_release_that_has_it(interfaces, request):
-    version = numbers(version_of(request.node.callspec.params["interfaces"]))
-    declared = (route.declared for route in own_routes() if route.declared)
-    younger = (each for each in declared if numbers(each.since) > version)
-    lines = {re.sub(r"\{\w+\}", "{}", f"{each.method} {each.path}") for each in younger}
-    assert sorted(lines & interfaces[0]["routes"]) == []
+@pytest.mark.parametrize("part", ["routes", "labels", "kinds of problems"])
+def test_each_since_names_the_release_that_has_really_brought_it(interfaces, part, request):
+    level = FORMATS[request.node.callspec.params["interfaces"]]
+    released = interfaces[0][part]
+    wrong = {
+        name: declared.since
+        for name, declared in declarations(part).items()
+        if since.knows(level, declared) != (name in released)
+    }
+    assert wrong == {}
+
+
+def test_each_release_and_the_coming_one_are_listed_with_a_format_of_their_own():
+    versions = {version_of(commit): level for commit, level in FORMATS.items()}
+    versions[__version__] = since.NEWEST_FORMAT
+    releases = {version.rpartition(".")[0]: level for version, level in versions.items()}
+    assert releases == since.FORMATS
+    assert len(set(releases.values())) == len(releases)

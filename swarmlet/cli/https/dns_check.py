@@ -5,16 +5,12 @@ from collections.abc import Mapping
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.older_managers import (
-    manager_lacks,
-)
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.client.system import get_swarm
 from swarmlet.client.typed import ask
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api import https
-from swarmlet.model.api.https import (
-    DnsCheckQuery,
-)
+from swarmlet.model.api.https import DnsCheckQuery
 from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE, DnsDomain, LegoVerdict
 
 #: In seconds; longer than the managers take to give up.

@@ -3,10 +3,7 @@
 from msgspec.structs import replace
 
 from swarmlet.model.objects import Node, Service
-from swarmlet.model.problems import (
-    ClusterProblem,
-    ProblemKind,
-)
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.specs import stack_of
 from swarmlet.state.store import StoreView
 

@@ -153,6 +153,12 @@ def test_daemon_without_routes_is_reported_as_an_older_release(cluster):
             "0.4.0",
             "would ignore swarmlet.http.allow",
         ),
+        (
+            "--label=swarmlet.depends-on=db:service_started",
+            "0.5.0",
+            "0.6.0",
+            "would ignore swarmlet.depends-on",
+        ),
         ("--runtime=runsc", "0.3.0", "0.4.0", "would ignore swarmlet.runtime"),
         (
             "--secret=source=site,target=/site,unpack=true",
