@@ -28,7 +28,7 @@ from swarmlet.client.dial import (
     connection_errors,
 )
 from swarmlet.client.duplex import CHUNK, DuplexStream
-from swarmlet.errors import UNKNOWN_ROUTE, About, NoQuorum, SwarmletError
+from swarmlet.errors import UNKNOWN_ROUTE, About, NoQuorum, NotSupported, SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 
@@ -84,6 +84,11 @@ def is_unknown_route(error: SwarmletError) -> bool:
     if error.about is None:
         return older_texts.is_unknown_route(error.message)
     return error.about == UNKNOWN_ROUTE
+
+
+def is_unsupported(error: RemoteError) -> bool:
+    """Whether the daemon is too old for a route, or declines it because another manager is."""
+    return is_unknown_route(error) or error.status == NotSupported.http_status
 
 
 @contextmanager
@@ -432,5 +437,6 @@ __all__ = [
     "encode_filters",
     "if_route_is_unknown",
     "is_unknown_route",
+    "is_unsupported",
     "quote_segment",
 ]

@@ -7,7 +7,7 @@ from typing import Final, TypeVar, get_args, overload
 
 import msgspec
 
-from swarmlet.client.api import Client, RemoteError
+from swarmlet.client.api import Client, RemoteError, is_unsupported
 from swarmlet.client.duplex import DuplexStream
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api_routes import (
@@ -104,6 +104,18 @@ def find(
         return ask(client, route, request, **segments)
     except RemoteError as error:
         if error.status != 404:
+            raise
+        return None
+
+
+def ask_if_supported(
+    client: Client, route: TypedRoute[Request, Reply], request: Request, /, **segments: str
+) -> Reply | None:
+    """Like :func:`ask`, but None if the daemon or another manager is too old for the route."""
+    try:
+        return ask(client, route, request, **segments)
+    except RemoteError as error:
+        if not is_unsupported(error):
             raise
         return None
 

@@ -7,6 +7,7 @@ import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.naming import docker_name
+from swarmlet.model.since import SwarmletRelease
 
 Request = TypeVar("Request")
 Reply = TypeVar("Reply")
@@ -65,7 +66,7 @@ class TypedRoute(NamedTuple, Generic[Request, Reply]):
     request: type[Request]
     reply: type[Reply]
     #: The release that has brought it, such as "0.3".
-    since: str
+    since: SwarmletRelease
     status: int = 200
     #: The parameters of the URL, for a route that takes them beside a request in JSON.
     query: type[ApiQuery] = Nothing

@@ -85,7 +85,9 @@ class FakeApi:
 
     def answer(self, request: Request) -> Answer:
         self.requests.append(request)
-        response = self.routes.get(repr(request), (404, {"message": f"{request} not found"}))
+        # A route of swarmlet's own without an answer stands for a daemon that is too old for it.
+        missing = "page" if " /swarmlet/" in repr(request) else request
+        response = self.routes.get(repr(request), (404, {"message": f"{missing} not found"}))
         if callable(response):
             response = response(request)
         return response if isinstance(response, tuple) else (200, response)

@@ -24,6 +24,7 @@ from swarmlet.control.updater import (
     with_previous_spec,
 )
 from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
+from swarmlet.model import capabilities
 from swarmlet.model.api.service_checks import SpecWarnings
 from swarmlet.model.api.services import NoRefusal, StartQuery
 from swarmlet.model.api_routes import Nothing
@@ -35,7 +36,6 @@ from swarmlet.model.objects import Author, JobStatus, Service
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict
-from swarmlet.state import formats
 from swarmlet.state.commands import DeleteService, PutService, SetStopped
 from swarmlet.state.lookup import find_service, network_by_name
 from swarmlet.state.sidecars import main_of
@@ -150,8 +150,7 @@ async def create_service(call: ApiCall) -> ApiResponse:
 
 
 def _as_stopped_job(call: ApiCall, command: PutService) -> PutService:
-    if call.backend.view().format < formats.V0_3:
-        raise formats.older_manager("would run the job")
+    call.backend.view().require(capabilities.STOPPED_JOBS)
     status = JobStatus(began_at=call.backend.now(), is_stopped=True)
     return replace(
         command, service=replace(command.service, job_status=status), keeps_execution=True
@@ -159,8 +158,7 @@ def _as_stopped_job(call: ApiCall, command: PutService) -> PutService:
 
 
 def _as_stopped_service(call: ApiCall, command: PutService) -> PutService:
-    if call.backend.view().format < formats.V0_5:
-        raise formats.older_manager("would start the service")
+    call.backend.view().require(capabilities.IDLE_CREATION)
     # A sidecar runs whenever its main service does. Its own mark would outlast that one's start.
     return replace(command, is_stopped=not is_sidecar(command.service.spec))
 
@@ -282,8 +280,7 @@ async def _set_stopped(call: ApiCall, *, stops: bool, force: bool = False) -> No
     is_temporary = is_held(view, service) or service.id in view.held_for_jobs
     if is_stopped(view, service) == stops and not (stops and is_temporary):
         return Nothing()
-    if view.format < formats.V0_5:
-        raise formats.older_manager("cannot keep a service stopped")
+    view.require(capabilities.STOPPED_SERVICES)
     if main := main_of(view, service):
         raise admission.follows_main(service, main, "stop" if stops else "start")
     if not (stops or force):

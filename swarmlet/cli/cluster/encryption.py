@@ -5,11 +5,11 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.following import follow_work
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.diagnostics import ChecksFailed, check_networks, list_check_targets
 from swarmlet.cli.errors import CliError
-from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.client.system import get_editable_swarm, get_swarm, write_swarm
-from swarmlet.client.typed import ask
+from swarmlet.client.typed import ask_if_supported
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.host.core.network_checks import TUNNEL_TRIES, CheckResult, tunnel_failures
 from swarmlet.model.api.encryption import CHANGE, EncryptionRequest
@@ -23,7 +23,7 @@ _GOES_ON: Final = "the change goes on in the cluster; follow it: swarmlet work f
 
 def require_support(app: App) -> None:
     """Refuse an older daemon, which would store the setting but encrypt nothing."""
-    if "Reach" not in (app.client.find("/swarmlet/host") or {}):
+    if manager_lacks(app, LABEL):
         raise FailedPrecondition(
             "this swarmletd is an older release, which cannot encrypt all traffic",
             advice="upgrade all nodes, and restart swarmletd",
@@ -35,11 +35,8 @@ def set_encryption(app: App, *, enabled: bool) -> None:
     if enabled:
         require_support(app)
     goal = Encryption.ON if enabled else Encryption.OFF
-    try:
-        work = ask(app.client, CHANGE, EncryptionRequest(enabled=enabled))
-    except RemoteError as error:
-        if error.status != 501 and not is_unknown_route(error):
-            raise
+    work = ask_if_supported(app.client, CHANGE, EncryptionRequest(enabled=enabled))
+    if work is None:
         _step_for_older_managers(app, goal)
     else:
         _watch(app, work)

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 
 from swarmlet.cli.app import App
-from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
+from swarmlet.client.api import RemoteError, is_unsupported, quote_segment
 from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import capabilities, newer_settings
@@ -14,7 +14,7 @@ from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.newer_settings import NewerSetting
 from swarmlet.model.publish_addresses import names_single_ports
 from swarmlet.model.secret_files import UNPACK
-from swarmlet.model.since import Introduced, format_of_version, knows
+from swarmlet.model.since import FORMATS, Introduced, format_of_version, knows
 from swarmlet.model.specs import ServiceSpec
 
 
@@ -23,9 +23,10 @@ def has_older_manager(app: App, stack: str) -> bool:
     try:
         app.client.get(f"/swarmlet/stacks/{quote_segment(stack)}/deployments")
     except RemoteError as error:
-        if error.status not in {404, 501}:
+        if is_unsupported(error):
+            return True
+        if error.status != 404:  # a new stack has no history
             raise
-        return error.status == 501 or is_unknown_route(error)
     return False
 
 
@@ -56,6 +57,13 @@ def require_known(app: App, settings: Iterable[NewerSetting]) -> None:
     for setting in wanted:
         if not knows(level, setting):
             raise _refusal(f"would ignore {setting.name}")
+
+
+def require_known_after(app: App, answered: Introduced, specs: Iterable[ServiceSpec]) -> None:
+    """Check only the labels that are younger than a route which the manager has ``answered``."""
+    proven = FORMATS[answered.since]
+    settings = (setting for spec in specs for setting in newer_settings.of_service(spec))
+    require_known(app, (setting for setting in settings if not knows(proven, setting)))
 
 
 def _require_unpacking(app: App, container: Json) -> None:

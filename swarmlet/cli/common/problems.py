@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
-from swarmlet.client.api import RemoteError
+from swarmlet.client.api import is_unknown_route
 from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.problems import LIST_PROBLEMS, ApiProblem
@@ -73,9 +73,8 @@ def fetch_problems(app: App, *, is_older: bool = False) -> ProblemReport:
 
 
 def fetch_problems_or_doubt(app: App) -> ProblemReport:
-    """Fetch the problems; on failure, ``doubt`` has the reason, except for a 0.2 manager."""
+    """Fetch the problems; on failure, ``doubt`` has the reason, unless there is no such list."""
     try:
         return fetch_problems(app)
     except SwarmletError as error:
-        has_no_list = isinstance(error, RemoteError) and error.status == 404
-        return ProblemReport(doubt="" if has_no_list else error.message)
+        return ProblemReport(doubt="" if is_unknown_route(error) else error.message)

@@ -3,8 +3,7 @@
 from collections.abc import Collection
 
 from swarmlet.cli.app import App
-from swarmlet.client.api import RemoteError, is_unknown_route
-from swarmlet.client.typed import ask
+from swarmlet.client.typed import ask_if_supported
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
 
@@ -13,12 +12,9 @@ def require_none(app: App, services: Collection[str]) -> None:
     """Refuse new containers for services with such files. Compose would hand the volumes on."""
     if not services:
         return
-    try:
-        report = ask(app.client, LIST_ANONYMOUS, AnonymousQuery(",".join(services)))
-    except RemoteError as error:
-        if is_unknown_route(error):
-            return  # the check by the image's declaration remains
-        raise
+    report = ask_if_supported(app.client, LIST_ANONYMOUS, AnonymousQuery(",".join(services)))
+    if report is None:
+        return  # the check by the image's declaration remains
     if report.silent_nodes:
         raise FailedPrecondition(
             f"node {report.silent_nodes[0]} does not tell whether its containers have files that "

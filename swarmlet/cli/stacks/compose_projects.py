@@ -4,9 +4,9 @@ from collections.abc import Mapping
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
-from swarmlet.client.api import RemoteError, encode_filters
+from swarmlet.client.api import encode_filters
 from swarmlet.client.objects import list_objects
-from swarmlet.client.typed import ask, find
+from swarmlet.client.typed import ask_if_supported, find
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.clients import WHOAMI
 from swarmlet.model.api.docker.files import CONFIGS
@@ -29,11 +29,7 @@ def require_harmless(
     claiming = [spec for name, spec in desired.items() if _may_claim(spec, current.get(name))]
     if not claiming or not _is_admin(app):
         return  # the cluster checks each service of a deployer when it is sent
-    try:
-        ask(app.client, CHECK_COMPOSE, ComposeCheck(claiming, imported))
-    except RemoteError as error:
-        if error.status != 404:  # an older manager has no such check
-            raise
+    ask_if_supported(app.client, CHECK_COMPOSE, ComposeCheck(claiming, imported))
 
 
 def require_no_begun_import(app: App, name: str) -> None:

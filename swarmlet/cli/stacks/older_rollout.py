@@ -38,7 +38,7 @@ from swarmlet.cli.stacks.reruns import has_final_exit
 from swarmlet.cli.stacks.secrets import list_stack_files, remove_files
 from swarmlet.cli.stacks.steps import StackChange, writing_order
 from swarmlet.cli.stacks.watching import Outcome
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, is_unsupported, quote_segment
 from swarmlet.client.typed import ask, decode, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
@@ -195,7 +195,7 @@ class RecordedDeployment:
         try:
             self.id = ask(self._app.client, BEGIN_DEPLOYMENT, body, name=self.stack).id
         except RemoteError as error:
-            if error.status not in {404, 501}:
+            if not is_unsupported(error):
                 raise
             if self.atomic:
                 raise FailedPrecondition(

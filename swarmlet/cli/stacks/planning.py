@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
-from swarmlet.cli.common.older_managers import has_older_manager
+from swarmlet.cli.common.older_managers import has_older_manager, require_known_after
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.https.stack_checks import RouteMoves, plan_routes
 from swarmlet.cli.stacks import (
@@ -44,6 +44,7 @@ from swarmlet.client.typed import decode
 from swarmlet.model.api.docker.base import ApiObject
 from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.api.docker.services import EditableService
+from swarmlet.model.api.plan_routes import TURNS
 from swarmlet.model.dependencies import DEPENDS_ON, Dependency, label_text
 from swarmlet.model.json_types import Json
 from swarmlet.model.publish_addresses import ADDRESS
@@ -212,9 +213,11 @@ class Planner:
         app = self._app
         options = self._options
         changes.require_platforms(app, desired, detach=options.goal is Goal.WRITTEN)
-        # Managers that take plans know all settings, and the check costs a request per service.
+        # The full check costs a request per service.
         if options.turns is None:
             changes.require_known_settings(app, desired)
+        else:
+            require_known_after(app, TURNS, (change.spec for change in desired.values()))
 
     def _warn_of_changes(
         self, replaced: Mapping[str, ServiceSpec], desired: Mapping[str, changes.DesiredService]

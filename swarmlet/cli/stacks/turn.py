@@ -12,7 +12,7 @@ from swarmlet.cli.common.polling import ATTEMPTS, poll
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.client.api import RemoteError
-from swarmlet.client.typed import ask
+from swarmlet.client.typed import ask, ask_if_supported
 from swarmlet.display.changes import author_cells
 from swarmlet.errors import OutOfSequence, SwarmletError
 from swarmlet.model.api import plan_routes
@@ -34,10 +34,10 @@ _HANDOVER_TIMEOUT: Final = 120.0
 def read_turns(app: App, stack: str) -> StackTurns | None:
     """What a command must know before it plans. None if a manager is too old for plans."""
     try:
-        return ask(app.client, plan_routes.TURNS, Nothing(), name=stack)
+        return ask_if_supported(app.client, plan_routes.TURNS, Nothing(), name=stack)
     except RemoteError as error:
         # An older manager refuses a deployer every route that it does not know.
-        if error.status in {403, 404, 501}:
+        if error.status == 403:
             return None
         raise
 

@@ -28,7 +28,7 @@ from swarmlet.cli.swarm_import.project_takeover import ProjectTakeover
 from swarmlet.cli.swarm_import.restart import resume_nodes
 from swarmlet.cli.swarm_import.survey import ImportSides, MachineSides, read_swarm
 from swarmlet.cli.swarm_import.takeover import Takeover
-from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError, is_unknown_route
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model import capabilities
@@ -109,7 +109,7 @@ def _require_support(app: App) -> None:
     try:
         app.client.post("/swarmlet/services/check", {})
     except RemoteError as error:
-        if error.status == 404:
+        if is_unknown_route(error):
             raise CliError("the cluster is too old to import", advice="swarmlet upgrade") from error
         if error.status != 400:
             raise

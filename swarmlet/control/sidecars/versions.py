@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from swarmlet.control import restart, updater
 from swarmlet.control.releases.status import steps_of
+from swarmlet.model import capabilities
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, UpdateState
 from swarmlet.model.sidecars import is_companion
 from swarmlet.model.specs import decode_spec, stack_of
 from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService, SetUpdateStatus
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.stacks.deployments import is_same_version, latest
@@ -64,7 +64,8 @@ def needs_new_groups(view: StoreView, sidecar: Service, main: Service) -> bool:
     A canary release needs new groups as canaries, and a companion must outlive its main task.
     """
     is_alone = _update_state(sidecar) is UpdateState.UPDATING and not is_with_main(sidecar)
-    is_possible = view.format >= formats.V0_4 and not (main.spec.is_job or main.is_paused)
+    can_update_main = not (main.spec.is_job or main.is_paused)
+    is_possible = can_update_main and view.supports(capabilities.JOINT_SIDECAR_UPDATES)
     return (
         is_alone and is_possible and bool(steps_of(main.spec) or is_companion(sidecar.spec.labels))
     )
@@ -83,7 +84,7 @@ def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> An
     """The command that joins the two updates, or rolls one back along with the other."""
     status = sidecar.update_status
     state = _update_state(main)
-    if view.format < formats.V0_4:
+    if not view.supports(capabilities.JOINT_SIDECAR_UPDATES):
         return None
     if state in updater.ROLLBACK_STATES and _came_with_undone(view, sidecar, main):
         return DeleteService(id=sidecar.id, author=THE_CLUSTER)

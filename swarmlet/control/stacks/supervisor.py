@@ -16,6 +16,7 @@ from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_order import RollbackOrder
 from swarmlet.control.stacks.rollback_target import history_as_reported
 from swarmlet.control.stacks.verdict import Readiness, Verdict
+from swarmlet.model import capabilities
 from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.paths import name_first
@@ -24,7 +25,6 @@ from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Action, Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import formats
 from swarmlet.state.commands import (
     AnyCommand,
     BeginDeployment,
@@ -414,8 +414,8 @@ def _late_failures(
         if deployment.state is DeploymentState.SUCCEEDED and not deployment.is_rollback:
             if failure := verdict.late_failure(view, deployment, changed_later):
                 yield _fail_command(stack, deployment, failure)
-        if view.format < formats.V0_5:
-            return  # only the newest deployment can be written
+        if not view.supports(capabilities.LATE_FAILURES):
+            return
         changes = deployment.changes
         changed_later.update(name for name in changes if verdict.is_new_version(changes[name]))
 

@@ -50,10 +50,9 @@ from swarmlet.model.dashboard import (
 )
 from swarmlet.model.https.reports import NameReport
 from swarmlet.model.objects import Task
-from swarmlet.model.since import knows
+from swarmlet.model.since import FORMATS, knows
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
-from swarmlet.state import formats
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
 #: Longest interval between two lines, in seconds: the period of usage samples.
@@ -122,7 +121,7 @@ async def stream_board(call: ApiCall, query: BoardQuery) -> ApiResponse:
 def _format_of_client(query: BoardQuery) -> int:
     if query.format.isdecimal():
         return int(query.format)
-    return formats.V0_4 if query.problems == "2" else formats.V0_3
+    return FORMATS["0.4" if query.problems == "2" else "0.3"]
 
 
 class _BoardStream:

@@ -9,12 +9,12 @@ from swarmlet.control.encryption import begin_change
 from swarmlet.control.work.cluster import encryption_work
 from swarmlet.errors import NotSupported
 from swarmlet.features.base import Feature
+from swarmlet.model import capabilities
 from swarmlet.model.api.encryption import CHANGE, EncryptionRequest
 from swarmlet.model.api.work import Work
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.encryption_changes import ROW
 from swarmlet.runtime.backoff import retry_on_conflict
-from swarmlet.state import formats
 
 
 async def change_encryption(call: ApiCall, request: EncryptionRequest) -> Work:
@@ -23,7 +23,7 @@ async def change_encryption(call: ApiCall, request: EncryptionRequest) -> Work:
 
     async def begin() -> Work:
         view = await fresh_view(call)
-        if view.format < formats.V0_6:
+        if not view.supports(capabilities.STAGED_ENCRYPTION):
             raise NotSupported(
                 "a manager with an older release of swarmlet cannot go through the stages itself",
                 advice="upgrade swarmlet on all managers",

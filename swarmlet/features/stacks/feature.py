@@ -31,6 +31,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFou
 from swarmlet.features.base import Feature
 from swarmlet.features.stacks import plans
 from swarmlet.features.stacks.host_paths import PathFinder, check_paths
+from swarmlet.model import capabilities
 from swarmlet.model.api import stacks as declared
 from swarmlet.model.api.stacks import (
     BegunDeployment,
@@ -55,7 +56,6 @@ from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
-from swarmlet.state import formats
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
 from swarmlet.state.stacks.deployments import earlier_specs, is_removed, stack_services
 from swarmlet.state.stopping import held_for_job
@@ -89,7 +89,7 @@ def _history(view: StoreView, call: ApiCall) -> tuple[Deployment, ...]:
 
 
 def _require_supported(view: StoreView) -> None:
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.STACK_HISTORIES):
         raise NotSupported(
             "a manager with an older release of swarmlet cannot store the history of stacks",
             advice="upgrade swarmlet on all managers; until then, use service history and "

@@ -21,6 +21,7 @@ from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, NotSupported, OutOfSequence
 from swarmlet.features.stacks.handover import admit_plan
 from swarmlet.features.stacks.removals import admit_cleanup, require_replaceable
+from swarmlet.model import capabilities
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api import plan_routes
 from swarmlet.model.api.plan_routes import (
@@ -48,7 +49,6 @@ from swarmlet.model.stack_plans import (
 )
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.pacing import run_steps
-from swarmlet.state import formats
 from swarmlet.state.commands import BeginPlan, EndPlan, JoinLine
 from swarmlet.state.plans import find_plan, open_plans
 from swarmlet.state.stacks.deployments import latest, service_versions, stack_services
@@ -190,7 +190,7 @@ async def cancel_plan(call: ApiCall, _: Nothing) -> Nothing:
 
 async def _supported_view(call: ApiCall) -> StoreView:
     view = await fresh_view(call)
-    if view.format < formats.V0_6:
+    if not view.supports(capabilities.PLANS):
         raise NotSupported(
             "a manager with an older release of swarmlet cannot carry out plans",
             advice="upgrade swarmlet on all managers",

@@ -5,6 +5,7 @@ from typing import Final
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import ApiQuery, Lines, TypedRoute
 from swarmlet.model.dashboard import Board
+from swarmlet.model.since import NEWEST_FORMAT
 
 
 class BoardQuery(ApiQuery, frozen=True, kw_only=True):
@@ -16,8 +17,8 @@ class BoardQuery(ApiQuery, frozen=True, kw_only=True):
     eager: bool = False
 
 
-#: The query for all problems that this release knows; the number is the newest format of the log.
-ALL_PROBLEMS: Final = BoardQuery(problems="2", format="10")
+#: The query for all problems that this release knows.
+ALL_PROBLEMS: Final = BoardQuery(problems="2", format=str(NEWEST_FORMAT))
 
 STREAM_BOARD: Final = TypedRoute(
     "GET", "/swarmlet/board", Permission.VIEW, BoardQuery, Lines[Board], "0.1"

@@ -2,13 +2,14 @@
 
 import json
 import re
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 from swarmlet.cli.service.convergence import fetch_all_progress, fetch_progress
 from swarmlet.cli.stacks import rollback
 from swarmlet.client.api import RemoteError
+from swarmlet.model import capabilities
+from swarmlet.model.since import FORMATS
 
 from tests.commands.stacks.releases import release
 from tests.commands.stacks.shop import Shop, error_of
@@ -193,7 +194,8 @@ def test_a_rollback_without_a_version_to_go_to_changes_nothing(shop):
 
 def test_managers_of_an_older_release_refuse_only_an_atomic_deployment(shop, monkeypatch):
     shop.refuse_plans()
-    monkeypatch.setattr("swarmlet.features.stacks.feature.formats", SimpleNamespace(V0_3=99))
+    monkeypatch.setitem(FORMATS, "9.9", 99)
+    monkeypatch.setattr(capabilities, "STACK_HISTORIES", capabilities.Capability("9.9", ""))
     refused = shop.deploy(release(worker="app:2"), "--atomic", status=1)
     assert "--no-atomic" in error_of(refused)
     assert shop.images()["worker"] == "app:1"

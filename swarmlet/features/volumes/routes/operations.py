@@ -44,6 +44,7 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
     survey_volumes,
     volume_name,
 )
+from swarmlet.model import capabilities
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.api.volume_operations import (
     AcceptedRequest,
@@ -122,7 +123,7 @@ async def _submit(
 
     async def write() -> VolumeGroup:
         view = await fresh_view(call)
-        if view.format < formats.V0_2:
+        if not view.supports(capabilities.MANAGED_VOLUMES):
             raise FailedPrecondition(notes.NEEDS_UPGRADE, advice="upgrade the other managers")
         _require_allowed(call, name)
         group = view.volumes.get(name) or await _locate(call, name)
@@ -220,7 +221,7 @@ async def _locate(call: ApiCall, name: str) -> VolumeGroup:
 
 
 def _require_upgraded(view: StoreView, action: str) -> None:
-    if view.format < formats.V0_3:
+    if not view.supports(capabilities.FURTHER_RESTORES):
         raise formats.older_manager(f"does not support {action}")
 
 
@@ -303,8 +304,7 @@ def _restore_spec(call: ApiCall, group: VolumeGroup, body: VolumeBackupRequest) 
     spec = _backup_spec(view, group, body)
     if not body.until:
         return spec
-    if view.format < formats.V0_6:
-        raise formats.older_manager("does not support volume restore --at")
+    view.require(capabilities.RESTORES_TO_A_TIME)
     if body.backup or labels.is_archive(spec.repository):
         raise InvalidInput("a restore to a moment needs a repository, and picks its backup itself")
     if not 0 < body.until * SECOND <= call.backend.now():
@@ -509,7 +509,7 @@ async def restore_volume(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRe
     if body.name:
         return await _restore_as(call, stored, body, node_id)
     saved: tuple[str, ...] = ()
-    if view.format >= formats.V0_3:
+    if view.supports(capabilities.FURTHER_RESTORES):
         with suppress(SwarmletError):  # the restore fails for the same reason, or names the rest
             backup = _backup_spec(view, stored, body)
             saved = await _volumes_in_backup(call, stored, backup, body, _PREVIEW_TIMEOUT)
