@@ -454,7 +454,10 @@ def _check_restore_options(options: _RestoreOptions) -> None:
 
 
 def _without_overlooked(app: App, volume: str, options: _RestoreOptions) -> _RestoreOptions:
-    """Drop the options that have no effect, with a warning. Scripts may always pass them."""
+    """Drop the options that have no effect, with a warning.
+
+    They are no error, because a script may pass them every time.
+    """
     kept = options.copy()
     if kept["name"] == "":
         app.warn("--as is empty, so no new volume is made")

@@ -1,4 +1,4 @@
-"""What other replicas mean for the ports that a task must open, and warnings about serving."""
+"""Derives from a task's other replicas which ports it must open, and warns about serving."""
 
 from collections import Counter
 from collections.abc import Iterator

@@ -695,7 +695,7 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
 
 
 class HostShutdown(enum.StrEnum):
-    """How a machine goes down in order: after a reboot it comes back by itself."""
+    """The kind of a machine's orderly shutdown. Only after a reboot does it return by itself."""
 
     REBOOT = "reboot"
     POWER_OFF = "power-off"

@@ -187,7 +187,7 @@ def _loosened_guards(
 
 
 def _stays_stopped(call: ApiCall, old: Service | None) -> list[SpecNotice]:
-    """A warning that a change does not start a service. ``stack deploy`` starts it afterwards."""
+    """Warn that an updated service stays stopped, unless a deployment is about to start it."""
     view = call.backend.view()
     if old is None or not is_stopped(view, old) or call.query.get("deployment"):
         return []
@@ -202,7 +202,10 @@ def _stays_stopped(call: ApiCall, old: Service | None) -> list[SpecNotice]:
 
 
 def _may_be_undone(call: ApiCall, spec: ServiceSpec) -> list[SpecNotice]:
-    """A deployment names the changes that it undoes, but knows none from after its handover."""
+    """Warn if a running deployment has yet to write this service, and may undo the change.
+
+    The deployment cannot warn itself, since it knows of no change after its handover.
+    """
     stack = stack_of(spec)
     plan = running_plan(call.unfiltered.view(), stack)
     if plan is None or plan.kind is not PlanKind.DEPLOYMENT:

@@ -54,7 +54,10 @@ def _request_volumes(app: App, watch: BackupWatch, names: Iterable[str]) -> dict
 
 
 def _await_idle(app: App, watch: BackupWatch, names: Sequence[str]) -> None:
-    """Wait for earlier requests. A backup among them may lack the latest writes."""
+    """Wait until these volumes have no earlier request under way.
+
+    An earlier backup would not do, since it may lack the latest writes.
+    """
     with app.note_if_slow(f"waiting for an earlier request for {name_first(names)} …"):
         for overview in watch.overviews():
             if set(names).isdisjoint(_busy_volumes(overview)):

@@ -105,7 +105,10 @@ def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None
 
 
 def removed_headers_note(app: App) -> Iterator[str]:
-    """Say how to keep the headers of trusted proxies that 0.4 passed on, until one chooses."""
+    """A note on how to keep the headers that 0.4 passed on from trusted proxies.
+
+    It is shown until the cluster has a setting for them.
+    """
     try:
         labels = app.client.get("/swarm")["Spec"].get("Labels") or {}
     except SwarmletError:

@@ -67,7 +67,10 @@ def stop_in_order(app: App, project: ComposeProject, names: Iterable[str]) -> No
 
 
 def _warn_of_failed_hooks(app: App, services: Iterable[ApiService]) -> None:
-    """A script may rely on a ``pre_stop`` that saves data, and the stop goes on without it."""
+    """Warn of each container that has stopped although its ``pre_stop`` hook failed.
+
+    A script may rely on that hook to save data.
+    """
     hooked = [each for each in services if hooks_of(each.spec.task_template, PRE_STOP)]
     for container in list_containers(app.client, hooked):
         if container.task.status.state == "shutdown" and container.task.error:
@@ -150,7 +153,10 @@ def rm(app: App, names: tuple[str, ...], *, stops: bool) -> None:
 
 
 class _Choice(NamedTuple):
-    """What goes. With the whole project, that is also its history, files and networks."""
+    """The services and the volumes to remove.
+
+    With ``is_whole``, the project's history, files and networks are removed too.
+    """
 
     leaving: Sequence[str]
     volumes: Sequence[str] = ()
@@ -190,7 +196,10 @@ def _is_active(app: App, project: ComposeProject, name: str) -> bool:
 
 
 def _record_images(app: App, project: ComposeProject) -> None:
-    """Without their digests, the next ``up`` would upgrade the services that are removed."""
+    """Store the digests of the images that the project's services run.
+
+    Without them, the next ``up`` would upgrade the services that are removed.
+    """
     services = project.deployed.values()
     pulled = pulled_images.read_pulled(app, project.name, project.deployed.values())
     pushed = pulled_images.pushed_tags(app)
@@ -201,7 +210,7 @@ def _record_images(app: App, project: ComposeProject) -> None:
 
 
 def _prepare(app: App, project: ComposeProject, choice: _Choice) -> Removal:
-    """Record what the next ``up`` needs, and warn of what else ends with these services."""
+    """Build the removal, after recording the images for the next ``up`` and giving warnings."""
     stack = project.name
     kept = () if choice.forgets_images else (pulled_images.record_name(stack),)
     if kept:
@@ -255,14 +264,17 @@ def _is_removable(mount: Mount, stack: str) -> bool:
 
 
 def _name_kept_folders(app: App, specs: Iterable[ServiceSpec]) -> None:
-    """Under Compose, ``rm -r data`` ends a reset. Here, the next ``up`` would find the old data."""
+    """Say that the data of mounted folders stays in the cluster, and how to remove it.
+
+    Under Compose, ``rm -r data`` would do that. Here, the next ``up`` would find the old data.
+    """
     if kept := sorted({mount.source for mount in _mounts(specs) if is_path_volume(mount.source)}):
         command = " ".join(["swarmlet volume rm", *kept])
         app.note(f"the data of mounted folders stays in the cluster; to remove it: {command}")
 
 
 def _name_absent_data(app: App, project: ComposeProject, names: Iterable[str]) -> None:
-    """Say that the folders here lack their data, since guides often archive them next."""
+    """Tell the user to fetch the data folders, which guides often archive after ``down``."""
     specs = [project.deployed[name].details.spec for name in names if name in project.deployed]
     if any(is_path_volume(mount.source) for mount in _mounts(specs)):
         app.note(Advice(project.name, project.found.folder).fetch_first())
@@ -276,7 +288,10 @@ def _listed_volumes(app: App) -> set[str]:
 
 
 def _confirm_removal(app: App, volumes: Sequence[str], *, assume_yes: bool) -> None:
-    """Name the cluster: people type this in the folder in which they also develop."""
+    """Ask before volumes are removed, and name the cluster that they are in.
+
+    People type this command in the folder in which they also develop.
+    """
     if manager_lacks(app, capabilities.STACK_VOLUMES):
         raise UnsupportedCommand(
             "this manager's release of swarmlet cannot remove only some volumes of a stack",

@@ -121,13 +121,13 @@ def is_in_node_folder(notes: Notes, path: str) -> bool:
 
 
 def _folder_of(key: str, near: Path) -> str:
-    """The path of an anchor, whose key has only that path's last words and its hash; or ""."""
+    """Guess the path from which an anchor's key was made; "" if no guess has its hash."""
     tried = islice(_spellings(_words_in(key), near), _MOST_SPELLINGS)
     return next((path for path in tried if anchor_of(path).key == key), "")
 
 
 def _spellings(words: list[str], near: Path) -> Iterator[str]:
-    """The paths with these words that begin with a part of ``near``, the longest part first."""
+    """Yield the paths that an anchor's words could stand for, those closest to ``near`` first."""
     for first, top in product(range(len(words), -1, -1), map(str, (near, *near.parents))):
         rest = words[first:]
         if _words_in(anchor_of("/".join([top, *rest])).key) != words:
@@ -172,7 +172,10 @@ def local_changes(app: App, script_folder: Path) -> list[str]:
 
 
 def _was_filled_since(folder: str, time_ns: int) -> bool:
-    """An empty folder does not count, since install scripts create it for Docker."""
+    """Whether a folder has got new or changed files since a time.
+
+    An empty folder does not count, since install scripts create it for Docker.
+    """
     for file in files_in(folder):
         # The files of a backup that is moved into place keep their times, but its folder does not.
         for path in (file, *(above for above in file.parents if is_within(str(above), folder))):

@@ -93,7 +93,10 @@ def with_mounts(
 
 
 def _in_cluster(project: ComposeProject, own: ServiceSpec, asked: Mount) -> Mount:
-    """The mount of a volume that leads the one-off to its node. Any other would be empty."""
+    """Turn a requested volume into the cluster's mount of it.
+
+    It must be a volume that leads the one-off to its node, since any other would be empty.
+    """
     if asked.type == "bind" or not asked.source:
         return asked
     deployed = (each.details.spec for each in project.deployed.values())
@@ -125,7 +128,10 @@ def _local_source(mount: Mount) -> Path:
 
 
 def _require_outside(mount: Mount, others: Sequence[str]) -> None:
-    """A single file is copied, so inside a volume it would replace the service's own for good."""
+    """Refuse to lend a single file at a path inside another mount.
+
+    The file is copied, so it would replace the service's own file in that volume for good.
+    """
     if outer := next((other for other in others if is_within(mount.target, other)), None):
         raise UnsupportedCommand(
             f"the file {mount.source} cannot be lent inside the mount {outer}",
@@ -144,7 +150,10 @@ def _keepings(app: App, project: ComposeProject) -> dict[Path, Keeping]:
 
 
 def _data_below(app: App, source: Path, keepings: dict[Path, Keeping]) -> list[Path]:
-    """The folders in ``source`` whose data is in the cluster: a backup of them would be empty."""
+    """The data folders inside a lent path, which are left out with a warning.
+
+    Their data is in the cluster, so a backup of them would be empty.
+    """
     below = []
     for path, keeping in keepings.items():
         is_around = source.is_relative_to(path)

@@ -43,7 +43,7 @@ def look_up(app: App, question: Question, lookups: Sequence[Lookup]) -> list[Ans
 
 
 def look_up_one(client: Client, question: Question, lookup: Lookup) -> Answer:
-    """Raises DaemonUnreachable."""
+    """Ask the daemon for one image's digest or ``VOLUME`` paths. Raises DaemonUnreachable."""
     if question is Question.DIGEST:
         path = f"/distribution/{quote(lookup.image, safe='/:@')}/json"
         query = lookup.query

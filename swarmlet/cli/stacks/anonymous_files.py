@@ -9,7 +9,10 @@ from swarmlet.model.api.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
 
 
 def require_none(app: App, services: Collection[str]) -> None:
-    """Refuse new containers for services with such files. Compose would hand the volumes on."""
+    """Refuse to replace containers that have files in anonymous volumes.
+
+    Compose would hand those volumes on to the new containers, but the cluster does not.
+    """
     if not services:
         return
     report = ask_if_supported(app.client, LIST_ANONYMOUS, AnonymousQuery(",".join(services)))

@@ -100,7 +100,10 @@ def local_facts(project: Project, stack: str, absolute: Mapping[str, str] = {}) 
 
 
 def _require_room_in_name(facts: ComposeFacts) -> None:
-    """Else the error would be about the names of our own secrets, and blame the user's file."""
+    """Refuse a project name that is too long for the secrets that carry its mounted files.
+
+    Otherwise the error would be about the names of our own secrets, and blame the user's file.
+    """
     if len(facts.stack) > MAX_STACK_NAME and (facts.paths.mounted or facts.secret_files):
         raise BadValue(
             f"the name {facts.stack} has {len(facts.stack)} characters; "
@@ -116,7 +119,7 @@ def _looked_at(local: LocalPath, place: str) -> LocalPath:
 def with_memory(
     paths: PathFacts, project: Project, remembered: Mapping[str, PathRecord]
 ) -> PathFacts:
-    """Add what a stack remembers, and which of the files that it got are not here."""
+    """Add the stack's records to the facts, and which files sent earlier are missing here."""
     mounted = dict(paths.mounted)
     for name, record in remembered.items():
         if (path := paths.path_named(name)) in mounted:
@@ -151,7 +154,11 @@ def with_path_options(
 
 
 def _mounted_path(option: str, typed: str, paths: PathFacts) -> str:
-    """A path starts at the working directory, or as in messages at the Compose file's folder."""
+    """The mounted path that an option's value names.
+
+    Raises BadValue if there is none. A relative value starts at the working directory, or else at
+    the Compose file's folder.
+    """
     for start in (os.getcwd(), paths.folder):  # noqa: PTH109
         if (path := absolute_path(typed, start)) in paths.mounted:
             return path
@@ -183,7 +190,7 @@ def _with_volumes(app: App, facts: ComposeFacts) -> ComposeFacts:
 
 
 def _never_started(app: App, services: Mapping[str, EditableService]) -> set[str]:
-    """The services that were deployed without the option, and never had a container."""
+    """The services that were deployed without ``--as-compose``, and never had a container."""
     names = {
         service.details.id: name
         for name, service in services.items()

@@ -149,7 +149,11 @@ def deploy(
 
 
 def _deploy_files(app: App, sources: StackInputs, name: str, options: DeployOptions) -> None:
-    """The cluster is asked first: it knows how the files are read, and may have their variables."""
+    """Load a stack's files, and deploy them.
+
+    The cluster is asked first, because it knows how the files are to be read, and may have their
+    variables.
+    """
     load = partial(load_stack, app, name=name, after="nothing was deployed.", deploys=True)
     try:
         existing = editable_services(app, name)
@@ -198,9 +202,10 @@ def deploy_stack(
 
 
 def _only_prepares_one_off(existing: Mapping[str, EditableService], options: DeployOptions) -> bool:
-    """Whether no service is to change, so that somebody can look into a deployment that hangs.
+    """Whether a deployment only prepares a one-off, and changes no service.
 
-    The one-off of a job waits for its turn, or it might run beside that job.
+    It then need not wait for its turn, so that somebody can look into a deployment that hangs. The
+    one-off of a job does wait, or it might run beside that job.
     """
     services = {name for name, service in existing.items() if not service.details.spec.is_job}
     is_idle = set(options.treatments.values()) == {Treatment.IDLE}

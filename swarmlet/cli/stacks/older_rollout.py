@@ -643,7 +643,10 @@ class Patience:
         self._converged_at: dict[str, float] = {}
 
     def wait(self, rollout: Rollout, ids: Sequence[str], *, follow: str) -> list[ServiceProgress]:
-        """Raises DidNotConverge if a service cannot start, or was rolled back."""
+        """Wait for these services, and return their last progress.
+
+        Raises DidNotConverge if a service cannot start, or was rolled back.
+        """
         latest: dict[str, ServiceProgress] = {}
         awaited = list(ids)
         # A wait fails with its first service that has exited, so another begins without that one.

@@ -53,7 +53,7 @@ def tag_of(spec: ServiceSpec) -> str:
 def known_images(
     specs: Iterable[ServiceSpec], existing: Mapping[str, EditableService], pulled: PulledTags
 ) -> dict[str, PinnedImage | None]:
-    """By service: the image that its tag stands for without a look-up; None to keep its own."""
+    """The images that services get without a look-up, by service; None to keep its present one."""
     present = present_images(existing.values(), pulled)
     known: dict[str, PinnedImage | None] = {}
     for spec in specs:
@@ -90,7 +90,7 @@ def _successor(service: EditableService, pulled: PulledTags) -> PinnedImage | No
 def as_pulled(
     images: Mapping[str, PinnedImage], services: Collection[EditableService]
 ) -> dict[str, PulledTag]:
-    """The record of images, by tag, that these services are to get at their next deployment."""
+    """Build the record of pulled images, by tag, which the next deployment will use."""
 
     def running(tag: str) -> list[str]:
         specs = (service.details.spec for service in services)
@@ -102,7 +102,7 @@ def as_pulled(
 
 
 def pushed_tags(app: App) -> set[str]:
-    """The tags that were built or pushed for the cluster. They count at once, without a pull."""
+    """The tags that were built or pushed into the cluster's store, and so need no pull."""
     pushed = (image for image in find(app.client, LIST_IMAGES) or () if not image.cached)
     return {registry.full_name(name) for image in pushed for name in image.tagged_names}
 

@@ -43,7 +43,7 @@ def read_turns(app: App, stack: str) -> StackTurns | None:
 
 
 class Turn:
-    """One command's turn to change a stack."""
+    """A command's place in a stack's queue, through which it hands its plan to the leader."""
 
     def __init__(self, app: App, stack: str, kind: PlanKind, turns: StackTurns) -> None:
         self.stack = stack
@@ -91,7 +91,10 @@ class Turn:
         )
 
     def _send(self, request: PlanRequest) -> PlanProgress | None:
-        """None if somebody else was first. The plan's ID makes a repetition harmless."""
+        """Hand a plan to the leader, and return the answer; None if somebody else was first.
+
+        The plan's ID makes a repeated request harmless.
+        """
         client = self._app.client
         usual = client.timeout
         client.timeout = max(usual, _HANDOVER_TIMEOUT)
@@ -112,7 +115,10 @@ class Turn:
 
     @property
     def follows_removal(self) -> bool:
-        """A stop or a removal in the place of that one would keep what it was asked to remove."""
+        """Whether a removal of the stack's services is ahead of this command.
+
+        It must not be replaced, or what it was asked to remove would stay.
+        """
         return any(other.kind == PlanKind.REMOVAL for other in self.ahead)
 
     @property
@@ -160,7 +166,10 @@ class Turn:
             raise
 
     def _leave_line(self) -> None:
-        """Spare those behind this command the time in which the leader finds it gone."""
+        """Give up this command's place in the stack's queue.
+
+        Those behind it then need not wait until the leader notices that it is gone.
+        """
         if self._is_in_line:
             self._is_in_line = False
             with suppress(SwarmletError):
@@ -168,7 +177,7 @@ class Turn:
 
 
 def describe(work: PlanSummary) -> str:
-    """Such as ``the deployment by ann (2 minutes ago)``."""
+    """Describe another's work on a stack, such as ``the deployment by ann (2 minutes ago)``."""
     return (
         f"the {work.kind} by {author_cells(work.author)['Who']} ({ago.describe_age(work.began_at)})"
     )

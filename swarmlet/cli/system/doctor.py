@@ -323,7 +323,10 @@ def _manager_findings(
 
 
 def _ask_optional(app: App, route: TypedRoute[Nothing, Reply]) -> Reply | None:
-    """None on any error, as from an older daemon, a worker, or for a non-admin."""
+    """Ask a route, and return None on any error.
+
+    Errors are expected from an older daemon, from a worker, and for a caller who is no admin.
+    """
     client = app.client_with_timeout(timeout=ALIVE_WITHIN)
     with suppress(SwarmletError), closing(client):
         return ask(client, route)

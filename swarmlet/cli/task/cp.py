@@ -190,7 +190,10 @@ def _resolve(app: App, remote: _RemotePath) -> tuple[str, int | None]:
 
 
 def _require_on_disk(running: ApiTask | None, task: str, path: str, way_out: str) -> None:
-    """Docker would copy to or from the folder that a tmpfs hides, and report success."""
+    """Raise CliError for a path in a task that lies on a tmpfs or in the kernel's folders.
+
+    Docker would copy to or from the folder that the mount hides, and report success.
+    """
     mounts = running.spec.container.mounts if running else ()
     in_memory = dict.fromkeys(_KERNEL_FOLDERS, True)
     in_memory |= {_absolute(mount.target): mount.type == "tmpfs" for mount in mounts}
@@ -261,7 +264,10 @@ def _require_no_terminal(app: App, destination: str) -> None:
 
 
 class _Copied(NamedTuple):
-    """What an archive holds: the copy's ``name``, and whether its entries begin with a name."""
+    """What is being copied out: its source and its name.
+
+    ``is_named`` says whether the archive's entries begin with a top-level name.
+    """
 
     source: _RemotePath
     name: str
@@ -375,7 +381,10 @@ def _remote_place(app: App, remote: _RemotePath, name: str, *, is_folder: bool) 
 
 
 def _require_folder(app: App, remote: _RemotePath) -> None:
-    """Podman would create it, and so hide a typing mistake."""
+    """Raise NoSuchObject unless a path in a task is a folder.
+
+    Podman would create it, and so hide a typing mistake.
+    """
     _, mode = _resolve(app, remote)
     if mode is None or not mode & _IS_FOLDER:
         raise NoSuchObject(f"there is no folder {remote}", advice="check the name, or create it")

@@ -98,7 +98,7 @@ def other_users(
 
 
 def has_other_data(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
-    """Whether a node's volume of a group's names is no place for a move that nobody asked for."""
+    """Whether a node has its own data under a group's names, which rules out an automatic move."""
     if any(not mount.read_only for _, mount in other_users(view, group.names, node_id)):
         return True  # its writer would block the install, after the tasks have stopped for it
     # Data that was left behind may be the better one. A user has yet to choose.

@@ -22,7 +22,10 @@ _ROUTINE: Final = frozenset({OperationKind.COPY, OperationKind.PROTECT, Operatio
 
 
 def volume_work(view: StoreView, group: VolumeGroup) -> Iterator[Work]:
-    """Work that no user has requested has the same ID as the last result of its kind."""
+    """Yield the running, waiting and ended operations of a volume group as work.
+
+    Work that no user has requested has the same ID as the last result of its kind.
+    """
     operations = notes.shown_operations(group)
     for op in filter(_is_listed, operations):
         state = WorkState.RUNNING if op in group.operations else WorkState.WAITING

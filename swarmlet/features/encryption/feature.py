@@ -1,4 +1,4 @@
-"""``/swarmlet/encryption``: takes the goal for the leader."""
+"""``/swarmlet/encryption``: records whether the leader is to turn encryption on or off."""
 
 from typing import Final
 

@@ -177,7 +177,10 @@ async def _declared_volumes(call: ApiCall, name: str, query: LookupQuery) -> Dec
 
 
 async def _volumes_after_pull(images: NodeImages, name: str, login: str) -> DeclaredVolumes:
-    """The engine may reach a registry that this daemon does not, as through a proxy of its own."""
+    """Have the engine pull an image, and read its ``VOLUME`` paths.
+
+    The engine may reach a registry that this daemon does not, as through a proxy of its own.
+    """
     reason = f"the pull has not ended within {_PULL_PATIENCE:g} s"
     with trio.move_on_after(_PULL_PATIENCE):
         try:
@@ -227,7 +230,11 @@ async def look_up_several(call: ApiCall, request: LookupRequest) -> LookupReply:
 
 
 async def _digest_in_time(call: ApiCall, name: str, query: LookupQuery) -> Json:
-    """A silent registry must not hold back the answers of the others."""
+    """Look up an image's digest within a time limit.
+
+    Raises Unavailable after that, so that a silent registry does not hold back the answers of the
+    others.
+    """
     deadline = trio.current_time() + REGISTRY_PATIENCE
     with trio.move_on_after(DIGEST_TIMEOUT):
         stored = await _inspect_stored(call, name, query)

@@ -199,7 +199,7 @@ async def _supported_view(call: ApiCall) -> StoreView:
 
 
 def _require_new_id(call: ApiCall, view: StoreView) -> None:
-    """Refuse an ID that would take another's place in line, or pass for an earlier version."""
+    """Refuse a plan's ID that is malformed, belongs to another's plan, or was used before."""
     stack, ident = call.params["name"], call.params["id"]
     require_own_stack(call.caller, stack)
     if known := find_plan(view, stack, ident):

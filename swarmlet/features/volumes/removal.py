@@ -153,7 +153,10 @@ async def _forget_uses(cluster: ClusterAccess, node_id: str, name: str) -> None:
 
 
 class StackVolumes(NamedTuple):
-    """Of a stack's volumes, the ``names`` go; with ``takes_all``, also all that have its label."""
+    """Which volumes of a stack to remove.
+
+    These are the ``names`` and, with ``takes_all``, all that have the stack's label.
+    """
 
     stack: str
     names: Collection[str]
@@ -174,7 +177,7 @@ def require_own(view: StoreView, caller: Caller, volume: str, label: str) -> Non
 
 
 async def remove_of_stack(cluster: ClusterAccess, volumes: StackVolumes) -> list[VolumeRemoval]:
-    """Try once on each node."""
+    """Try once to remove a stack's volumes on each node, and return the outcomes."""
     outcomes: list[VolumeRemoval] = []
 
     async def clear(node: Node) -> None:

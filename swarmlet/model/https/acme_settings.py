@@ -59,7 +59,7 @@ class DnsDomain(NamedTuple):
 
 
 def lego_name(image: str) -> str:
-    """What messages call the lego in an image, or the installed one for ""."""
+    """How messages name the lego in ``image``, or the installed one if that is ""."""
     return f"the image {image}" if image else "the installed lego"
 
 

@@ -54,7 +54,7 @@ def written_sources(spec: ServiceSpec) -> list[str]:
 
 
 def follows_one_of(spec: ServiceSpec, others: Sequence[ServiceSpec]) -> bool:
-    """Whether a service of several replicas mounts a volume that one of the others is kept with."""
+    """Whether a service of several replicas mounts a volume that another ties to a node."""
     if most_replicas(spec) <= 1:
         return False
     return any(_keeps(other, mount.source) for mount in _local_mounts(spec) for other in others)
@@ -119,7 +119,7 @@ _IF_FINE: Final = f"if that is fine, set the service label {labels.POLICY.name} 
 def warnings(
     spec: ServiceSpec, others: Sequence[ServiceSpec], parted: Conflict = conflict
 ) -> Iterator[str]:
-    """What the default does not do for a service's data, or does that its owner may not expect."""
+    """Warn where the default policy does not protect a service's data, or may surprise."""
     if labels.has_settings(spec):
         return
     if SIDECAR_LABEL in spec.labels:
@@ -139,7 +139,11 @@ def warnings(
 
 
 def start_first_warnings(spec: ServiceSpec) -> Iterator[str]:
-    """Without the default, warn that an update prefers the node on which the old task writes."""
+    """Warn that a start-first update makes two tasks write to one volume.
+
+    This is for clusters without the default policy, where an update prefers the node on which the
+    old task writes.
+    """
     sources = written_sources(spec)
     if sources and _starts_first(spec) and is_single(spec) and not labels.has_settings(spec):
         yield (
@@ -191,7 +195,7 @@ def _sharing_warnings(
 
 
 def _unkept_warnings(spec: ServiceSpec, mounts: list[Mount]) -> Iterator[str]:
-    """Warn of local volumes that no service is kept with."""
+    """Warn of local volumes whose data may be left behind, since no task is tied to them."""
     if spec.is_global:
         if written := [mount.source for mount in mounts if not mount.read_only]:
             yield (

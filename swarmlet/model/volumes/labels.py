@@ -235,7 +235,10 @@ def wants_no_backup(labels: Mapping[str, str]) -> bool:
 
 
 def missing_place(spec: ServiceSpec, old: ServiceSpec | None = None) -> str:
-    """Says which new setting has no effect unless the cluster's backups are on; "" if none."""
+    """A message if a newly set backup label needs a repository that the spec lacks; else "".
+
+    Such a label has an effect only while the cluster's backups are on.
+    """
     if REPOSITORY.name in spec.labels:
         return ""
     # What a service had while the cluster's backups were on must not block its other changes.
@@ -353,7 +356,7 @@ def unmanaged_warnings(spec: ServiceSpec) -> Iterator[str]:
 
 
 def empty_elsewhere(sources: list[str]) -> str:
-    """The warning for local volumes that tasks do not follow, with the way out."""
+    """The warning that a task on another node would find these local volumes empty."""
     names = ", ".join(dict.fromkeys(sources))
     return (
         f"a task that starts on another node finds local volume {names} empty; "

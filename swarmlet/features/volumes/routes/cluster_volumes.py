@@ -60,9 +60,9 @@ _LIST_ALL: Final = "swarmlet volume ls lists all volumes"
 
 
 async def volume_name(call: ApiCall, name: str = "", *, reaches_data: bool = True) -> str:
-    """Check a volume of a request, by default that in its path.
+    """Validate and return the name of a request's volume, by default the one in its path.
 
-    Raises InvalidInput; NotFound for a foreign one.
+    Raises InvalidInput, or NotFound for a volume of another stack.
     """
     name = name or call.params["name"]
     if not re.fullmatch(labels.VOLUME_NAME, name):

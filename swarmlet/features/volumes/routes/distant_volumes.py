@@ -24,7 +24,7 @@ from swarmlet.model.volumes.requests import ASIDE_LABEL
 
 
 async def other_node_of(call: ApiCall, name: str) -> str:
-    """The other node whose volume a client means by this name; "" if it means this node's."""
+    """The other node that has the data of the volume with this name; "" to use this node's."""
     with suppress(Unavailable):
         found = await locate(call, name)
         # Each node has an unmanaged volume of its own, which admins create and remove one by one.

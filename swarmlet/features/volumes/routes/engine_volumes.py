@@ -79,7 +79,10 @@ def _protected_volumes(call: ApiCall) -> Collection[str]:
 
 
 async def _is_protected(call: ApiCall, name: str, protected: Collection[str]) -> bool:
-    """If the node's list is incomplete, a stamp shows that a volume has the cluster's data."""
+    """Whether a volume holds the cluster's data, and so must not be removed.
+
+    If the ``protected`` list is incomplete, the volume's stamp decides.
+    """
     if name in protected:
         return True
     if INCOMPLETE not in protected:

@@ -419,7 +419,7 @@ def _reading_node(call: ApiCall, group: VolumeGroup, body: VolumeBackupRequest) 
 
 
 def _spare_node(call: ApiCall, group: VolumeGroup) -> str:
-    """This node; or a worker, if a deployer's data may not come to a manager."""
+    """The node for a volume that has none: this one, or a worker if it must avoid managers."""
     own_id = call.backend.local_state().node_id
     view = call.unfiltered.view()
     if call.caller.is_admin or not avoids_managers(view, Owners(view).owner(VOLUME, group.id)):

@@ -115,7 +115,7 @@ class RouteSurvey:
         return Misdirected(names, owners)
 
     def remember(self, earlier: Misdirected) -> None:
-        """Add an earlier survey's findings, so that only a remedy ends a site's outage.
+        """Keep an earlier survey's addresses, so that a site's outage ends only when it is mended.
 
         It would otherwise seem to end when a lookup fails, or the dead node is removed.
         """
@@ -214,7 +214,7 @@ class RouteSurvey:
                 yield node
 
     def name_report(self, host: str, *, without: str = "") -> NameReport:
-        """Where a name points; as if the node named ``without`` were off."""
+        """Report to which nodes a host name points, counting the node ``without`` as failing."""
         failing = self.failing | {without}
         return name_report(host, self._addresses.get(host), self._nodes_by_address, failing)
 
