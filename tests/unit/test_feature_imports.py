@@ -105,7 +105,7 @@ def test_the_core_imports_no_further_feature(present, listed):
     assert sorted(present - listed) == [], "move this code into the feature (docs/architecture.md)"
 
 
-def test_an_import_that_is_gone_has_left_the_list(present, listed):
+def test_the_list_of_allowed_imports_has_no_import_that_no_longer_exists(present, listed):
     assert sorted(listed - present) == [], f"delete these lines from {LISTED.name}"
 
 

@@ -49,7 +49,7 @@ def problems(shop):
     return {problem["ID"]: problem for problem in shop.cluster.get("/swarmlet/problems")}
 
 
-def test_a_deployment_is_followed_to_its_end_and_its_held_service_is_not_stopped_on_purpose(shop):
+def test_work_follows_a_deployment_and_status_says_that_its_service_is_stopped_for_a_job(shop):
     leave_in_migration(shop)
     [row] = listed(shop)
     assert (row["Name"], row["Kind"], row["State"]) == ("shop", "deployment", "running")
@@ -92,7 +92,7 @@ def test_a_cancelled_deployment_is_a_problem_until_it_is_mended(shop, cure):
         ("--env-add V=2 --label-rm swarmlet.depends-on", True),  # as docker stack deploy does
     ],
 )
-def test_half_a_deployment_is_mended_by_a_new_release_and_not_by_a_variable_set_by_hand(
+def test_an_unfinished_deployment_is_resolved_by_a_new_release_but_not_by_a_manual_variable(
     shop, change, mends, is_during
 ):
     leave_in_migration(shop)
@@ -104,7 +104,7 @@ def test_half_a_deployment_is_mended_by_a_new_release_and_not_by_a_variable_set_
     assert mends or found[HALFWAY]["Reason"].count("shop_web") == 1
 
 
-def test_half_a_deployment_stays_a_problem_until_a_rollback_returns_to_a_version_before_it(shop):
+def test_an_unfinished_deployment_stays_a_problem_until_a_rollback_to_an_earlier_version(shop):
     leave_in_migration(shop)
     shop.run("work cancel shop")
     end_migration(shop)
@@ -174,7 +174,7 @@ def test_a_rollback_that_a_job_holds_names_the_way_out_everywhere(shop, is_autom
 
 
 @pytest.mark.parametrize("is_automatic", [False, True])
-def test_a_rollback_outlasts_a_change_by_hand_and_does_not_claim_success(shop, is_automatic):
+def test_a_rollback_continues_after_a_manual_change_and_does_not_report_success(shop, is_automatic):
     command = hold_rollback(shop, is_automatic=is_automatic)
     for version in (3, 4):
         shop.run(f"service update -d --image app:{version} shop_worker")
@@ -185,7 +185,7 @@ def test_a_rollback_outlasts_a_change_by_hand_and_does_not_claim_success(shop, i
     assert shop.images() == {"migrate": "completes:1", "web": "app:1", "worker": "app:4"}
 
 
-def test_a_place_in_line_is_cancelled_by_its_id_and_does_not_hide_the_outcome(shop):
+def test_a_queued_deployment_is_cancelled_by_its_id_and_follow_still_shows_the_first_one(shop):
     leave_in_migration(shop)
     second = shop.start_deploying(release(3), "--as-compose")
     shop.cluster.until(lambda: "waiting for" in second.err)
@@ -223,7 +223,7 @@ def test_a_deployment_that_lasts_for_hours_is_a_warning(shop):
         ("removal", "remove", "service rm shop_b"),
     ],
 )
-def test_half_a_start_stop_or_removal_is_a_problem_that_a_later_stop_does_not_bring_back(
+def test_an_unfinished_start_stop_or_removal_is_a_problem_only_until_it_is_completed(
     shop, kind, action, cure
 ):
     shop.deploy(

@@ -25,5 +25,5 @@ def test_warnings_and_errors_have_local_times(cli, api):
 
 
 @pytest.mark.parametrize("text", ["2027-13-45 08:00:00 UTC", "0001-01-01 00:00:00 UTC"])
-def test_what_is_no_time_here_stays(text):
+def test_text_without_a_valid_time_is_not_changed_by_the_conversion_to_local_time(text):
     assert in_local_zone(text) == text

@@ -97,7 +97,7 @@ def test_reclaimable_image_space_never_exceeds_the_size_of_all_layers():
 
 
 @pytest.mark.parametrize("kind", OwnerKind)
-def test_each_kind_of_owner_has_advice_that_never_removes_a_services_volume(kind):
+def test_the_advice_for_freeing_disk_space_never_removes_a_services_volume(kind):
     owner = DiskOwner(kind=kind, name="data", services=("db",))
     advice = how_to_free(owner, "w1")
     assert bool(advice) == (kind not in {OwnerKind.STATE, OwnerKind.OTHER})

@@ -49,7 +49,7 @@ def test_nodes_of_0_4_get_the_options_that_they_can_read_and_newer_nodes_all():
     assert route.labels == world.store.routes.of("web")[0].labels
 
 
-def test_a_limit_does_not_hide_routes_from_nodes_of_0_3():
+def test_a_route_with_a_rate_limit_is_still_readable_by_nodes_of_0_3():
     world = routing_world()
     world.service(routed("web", "a.test", path="/login", rate_limit="1/s"))
     assert forwarding.find_record(world.store, "web").routes[0].port == 8080
