@@ -1,4 +1,4 @@
-"""The OpenAPI document of the routes below ``/swarmlet/`` that are declared with their types."""
+"""The OpenAPI document of the routes below ``/swarmlet/``, from their declarations."""
 
 import inspect
 import json
@@ -7,16 +7,16 @@ from collections.abc import Iterator
 from typing import Any, Final, get_args, get_origin
 
 import msgspec
-from scripts.reference_pages.routes import meaning_of, own_routes, roles_of
+from scripts.reference_pages.routes import declared_routes, meaning_of, roles_of
 from swarmlet import __version__
 from swarmlet.api.routing import Route
 from swarmlet.model.api_routes import (
+    AnyRoute,
     ApiQuery,
     Lines,
     Nothing,
     RawReply,
     TarArchive,
-    TypedRoute,
     Upgraded,
     UploadQuery,
 )
@@ -28,16 +28,24 @@ _REFERENCE: Final = "#/components/schemas/{name}"
 _MARKUP: Final = re.compile(r"(?::\w+:`|``)([^`]+)``?")
 
 
+class MissingObjects(msgspec.Struct):
+    """What a request has named, and was not found."""
+
+    kind: str
+    names: list[str]
+
+
 class Error(msgspec.Struct):
     """Why a request has failed. Programs decide by the code, and show the texts."""
 
     message: str
     code: str = ""
     advice: str = ""
+    missing: MissingObjects | msgspec.UnsetType = msgspec.UNSET
 
 
 def document() -> str:
-    routes = [(route, route.declared) for route in own_routes() if route.declared]
+    routes = declared_routes()
     kinds = [Error, *(kind for _, each in routes for kind in _json_types(each))]
     references, components = msgspec.json.schema_components(
         kinds, ref_template=_REFERENCE, schema_hook=_any_value
@@ -82,7 +90,7 @@ def _is_query(kind: object) -> bool:
     return _is_a(kind, ApiQuery)
 
 
-def _json_types(declared: TypedRoute[Any, Any]) -> Iterator[type]:
+def _json_types(declared: AnyRoute) -> Iterator[type]:
     """The types of a route that have a schema."""
     yield from (declared.request, declared.query)
     if get_origin(declared.reply) is Lines:
@@ -93,7 +101,7 @@ def _json_types(declared: TypedRoute[Any, Any]) -> Iterator[type]:
 
 def _operation(
     route: Route,
-    declared: TypedRoute[Any, Any],
+    declared: AnyRoute,
     schemas: dict[Any, JsonObject],
     components: JsonObject,
 ) -> JsonObject:
@@ -113,7 +121,7 @@ def _operation(
     return operation
 
 
-def _success(declared: TypedRoute[Any, Any], schemas: dict[Any, JsonObject]) -> JsonObject:
+def _success(declared: AnyRoute, schemas: dict[Any, JsonObject]) -> JsonObject:
     reply = declared.reply
     if reply is Nothing:
         return {"description": "Success."}
@@ -127,7 +135,7 @@ def _success(declared: TypedRoute[Any, Any], schemas: dict[Any, JsonObject]) -> 
     return {"description": "Success.", **_content(schemas[reply])}
 
 
-def _parameters(declared: TypedRoute[Any, Any], components: JsonObject) -> Iterator[JsonObject]:
+def _parameters(declared: AnyRoute, components: JsonObject) -> Iterator[JsonObject]:
     for name in re.findall(r"\{(\w+)\}", declared.path):
         yield {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
     for query in filter(_is_query, (declared.request, declared.query)):

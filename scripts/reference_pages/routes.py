@@ -3,12 +3,14 @@
 import inspect
 import re
 from collections.abc import Iterator
+from itertools import starmap
 from typing import Final
 
 from scripts.reference_pages.markdown import Undescribed, code, prose, table
 from swarmlet.api.routes.table import ROUTES
 from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, Route
 from swarmlet.features.all import FEATURE_ROUTES
+from swarmlet.model.api_routes import AnyRoute
 
 _ROLES: Final = {
     VIEW: "any",
@@ -33,15 +35,19 @@ def page() -> Iterator[str]:
         "http://localhost/swarmlet/problems\n```"
     )
     yield (
-        "[openapi.json](openapi.json) has the requests and replies of the routes that name a "
-        "release here, so that you can generate a client."
+        "[openapi.json](openapi.json) has the requests and replies of all these routes, "
+        "so that you can generate a client."
     )
-    yield table(("request", "role", "since", "meaning"), map(_row, own_routes()))
+    yield table(("request", "role", "since", "meaning"), starmap(_row, declared_routes()))
 
 
 def own_routes() -> list[Route]:
     own = (route for route in (*ROUTES, *FEATURE_ROUTES) if route.pattern[0] == "swarmlet")
     return sorted(own, key=lambda route: (route.pattern, route.method))
+
+
+def declared_routes() -> list[tuple[Route, AnyRoute]]:
+    return [(route, route.declared) for route in own_routes() if route.declared]
 
 
 def roles_of(route: Route) -> str:
@@ -61,6 +67,5 @@ def _line(route: Route) -> str:
     return f"{route.method} /{'/'.join(route.pattern)}"
 
 
-def _row(route: Route) -> tuple[str, str, str, str]:
-    since = route.declared.since if route.declared else ""
-    return code(_line(route)), roles_of(route), since, prose(meaning_of(route))
+def _row(route: Route, declared: AnyRoute) -> tuple[str, str, str, str]:
+    return code(_line(route)), roles_of(route), declared.since, prose(meaning_of(route))

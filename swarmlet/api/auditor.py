@@ -16,7 +16,7 @@ from swarmlet.api.access.ownership import noun_of, written_object
 from swarmlet.api.access.view import ScopedView
 from swarmlet.api.backend import Backend
 from swarmlet.api.core import audit_actions, bodies, filters, shapes
-from swarmlet.api.core.audit_actions import RequestAction, changed_fields
+from swarmlet.api.core.audit_actions import AuditRules, RequestAction, changed_fields
 from swarmlet.api.core.versions import split_version
 from swarmlet.api.handler import parse_query
 from swarmlet.api.http.exchange import ClientGone, Exchange
@@ -86,10 +86,13 @@ class AuditedRequest:
     The proxy records the names and fields of all proposed changes, whichever handler makes them.
     """
 
-    def __init__(self, entry: AuditEntry, backend: Backend, audit_log: AuditLog) -> None:
+    def __init__(
+        self, entry: AuditEntry, backend: Backend, audit_log: AuditLog, rules: AuditRules
+    ) -> None:
         self.entry = entry
         self._backend = backend
         self._log = audit_log
+        self._rules = rules
 
     def record_step(
         self, action: str, name: str, *, refused: bool = False, details: Iterable[str] = ()
@@ -129,7 +132,7 @@ class AuditedRequest:
             changes: dict[str, object] = {"TaskTemplate.ForceUpdate": None}
             if spec is not None:
                 changes = dict(changed_fields(old.spec if old else None, spec))
-            details = _limited(audit_actions.details(action, changes))
+            details = _limited(self._rules.details(action, changes))
             fields = _limited(changes) if old else ()
             yield replace(entry, action=action, fields=fields, details=details)
         if step.starts:
@@ -162,7 +165,7 @@ class AuditedRequest:
 
     def _note_fields(self, changes: Mapping[str, object]) -> None:
         self.entry.fields = _limited(changes)
-        self.entry.details = _limited(audit_actions.details(self.entry.action, changes))
+        self.entry.details = _limited(self._rules.details(self.entry.action, changes))
         self._log.begin(self.entry)
 
 
@@ -171,6 +174,7 @@ class Auditor:
         self._log = audit_log
         self._backend = backend
         self._router = router
+        self._rules = AuditRules(router.declarations())
         self._pid = os.getpid()
         self._running: dict[Exchange, AuditedRequest] = {}
         #: The container and the stack of the latest execs, by their IDs.
@@ -190,10 +194,11 @@ class Auditor:
         request, is_begun = None, False
         if caller.serial and not exchange.request.target.endswith((b"/_ping", b"/whoami")):
             self._log.note_use(caller.serial, self._backend.now())
-        if audit_actions.may_be_recorded(exchange.request.method, exchange.request.target):
+        if self._rules.may_be_recorded(exchange.request.method, exchange.request.target):
             entry = await self._new_entry(exchange, caller)
-            request = self._running[exchange] = AuditedRequest(entry, self._backend, self._log)
-            is_begun = entry.action not in audit_actions.HARMLESS_ACTIONS
+            request = AuditedRequest(entry, self._backend, self._log, self._rules)
+            self._running[exchange] = request
+            is_begun = entry.action not in self._rules.harmless
         error: BaseException | None = None
         try:
             if request and is_begun and not self._log.begin(request.entry) and not caller.is_admin:
@@ -233,8 +238,8 @@ class Auditor:
     ) -> None:
         has_refused_step = entry.result is AuditResult.REFUSED
         _set_result(entry, exchange, error)
-        _add_from_body(entry, exchange.buffered_body)
-        is_routine = entry.action in audit_actions.ROUTINE_ACTIONS and entry.result == "ok"
+        _add_from_body(entry, exchange.buffered_body, self._rules)
+        is_routine = entry.action in self._rules.routine and entry.result == "ok"
         is_routine &= "State=failed" not in entry.details  # that may start a rollback
         if refused or has_refused_step:
             entry.result = AuditResult.REFUSED
@@ -297,7 +302,9 @@ class Auditor:
         ):
             node, segments = segments[2], segments[3:]
         if matched := self._router.find(method, segments):
-            action = audit_actions.route_action(method, matched[0].pattern, matched[1])
+            route, params = matched
+            name = audit_actions.route_action(method, route.pattern, route.declared)
+            action = RequestAction(name, next(iter(params.values()), ""))
         elif is_swarm_path(segments):
             action = RequestAction("unknown")
         else:
@@ -425,7 +432,7 @@ def _limited(fields: Iterable[str]) -> tuple[str, ...]:
     return (*names[:MAX_FIELDS], "…") if len(names) > MAX_FIELDS else tuple(names)
 
 
-def _add_from_body(entry: AuditEntry, body: bytes | None) -> None:
+def _add_from_body(entry: AuditEntry, body: bytes | None, rules: AuditRules) -> None:
     """Fill in an audit entry's missing object name, fields and details from the request body."""
     if not body or len(body) > _BODY_BYTES:
         return
@@ -433,7 +440,7 @@ def _add_from_body(entry: AuditEntry, body: bytes | None) -> None:
     if is_update and entry.action.startswith(_COMPARED_KINDS):
         return
     lacks_name = not entry.object and entry.action.endswith(".create")
-    if not (is_update or lacks_name or audit_actions.has_details(entry.action)):
+    if not (is_update or lacks_name or rules.has_details(entry.action)):
         return
     with suppress(SwarmletError, RecursionError):
         if not isinstance(document := bodies.parse(body), dict):
@@ -444,7 +451,7 @@ def _add_from_body(entry: AuditEntry, body: bytes | None) -> None:
         if is_update:
             names = (name for name, value in document.items() if value)
             entry.fields = _limited(filter(_FIELD_NAME.fullmatch, names))
-        entry.details = entry.details or _limited(audit_actions.details(entry.action, values))
+        entry.details = entry.details or _limited(rules.details(entry.action, values))
         if entry.action == "stack.rollback" and bodies.convert(document, _Body).dry_run:
             entry.action += ".dry-run"
 

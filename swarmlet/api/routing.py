@@ -11,7 +11,7 @@ import msgspec
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.errors import InvalidInput
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiQuery, Nothing, Reply, Request, TypedRoute
+from swarmlet.model.api_routes import AnyRoute, ApiQuery, Nothing, Reply, Request, TypedRoute
 
 Query = TypeVar("Query", bound=ApiQuery)
 
@@ -42,8 +42,13 @@ class Route(msgspec.Struct, frozen=True):
     pattern: tuple[str, ...]
     permission: Permission
     handler: RouteHandler
-    #: None for a route of Docker's API, and for one whose handler reads and writes plain JSON.
-    declared: TypedRoute[Any, Any] | None = None
+    #: None for a route of Docker's API.
+    declared: AnyRoute | None = None
+
+    def __post_init__(self) -> None:
+        # Without a declaration, its readers would be untyped and the OpenAPI document incomplete.
+        if self.pattern[0] == "swarmlet" and self.declared is None:
+            raise TypeError(f"/{'/'.join(self.pattern)} needs a TypedRoute in swarmlet/model/api/")
 
     @property
     def resource(self) -> str:
@@ -58,7 +63,7 @@ class Route(msgspec.Struct, frozen=True):
 
 
 def routes(*rows: tuple[str, str, Permission, RouteHandler] | Route) -> tuple[Route, ...]:
-    """Build a table. A plain row has a method, a path, a permission and a handler.
+    """Build a table. A row for Docker's API has a method, a path, a permission and a handler.
 
     ``{x}`` in a path matches any segment.
     """
@@ -66,7 +71,11 @@ def routes(*rows: tuple[str, str, Permission, RouteHandler] | Route) -> tuple[Ro
 
 
 def _route(method: str, path: str, permission: Permission, handler: RouteHandler) -> Route:
-    return Route(method, tuple(path.split("/")[1:]), permission, handler)
+    return Route(method, _pattern(path), permission, handler)
+
+
+def _pattern(path: str) -> tuple[str, ...]:
+    return tuple(path.split("/")[1:])
 
 
 def typed_route(
@@ -98,8 +107,7 @@ def typed_reply(
             return reply
         return ApiResponse(None if isinstance(reply, Nothing) else reply, declared.status)
 
-    route = _route(declared.method, declared.path, declared.permission, handler)
-    return msgspec.structs.replace(route, declared=declared)
+    return Route(declared.method, _pattern(declared.path), declared.permission, handler, declared)
 
 
 async def _read_request(call: ApiCall, kind: type[Request]) -> Request:
@@ -127,6 +135,10 @@ class Router:
         self._by_first_segment = defaultdict[tuple[str, ...], list[Route]](list)
         for route in table:
             self._by_first_segment[route.pattern[:1]].append(route)
+
+    def declarations(self) -> list[AnyRoute]:
+        own = self._by_first_segment.get(("swarmlet",), ())
+        return [route.declared for route in own if route.declared]
 
     def find(self, method: str, segments: tuple[str, ...]) -> tuple[Route, dict[str, str]] | None:
         """Find a request's route and its path parameters. HEAD matches routes for GET."""

@@ -1,6 +1,7 @@
 """Declares a route of swarmlet's own API once, for its handler, its clients and the reference."""
 
-from typing import ClassVar, Generic, NamedTuple, TypeVar
+import enum
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -54,6 +55,29 @@ class Upgraded:
     """Stands for the reply of a route that takes over the connection, with the status 101."""
 
 
+class Recording(enum.Enum):
+    """Which requests of a route the audit log keeps. It keeps refusals in any case."""
+
+    #: All requests, unless the method is GET.
+    BY_METHOD = enum.auto()
+    #: For a GET that hands out keys or files.
+    ALWAYS = enum.auto()
+    #: For a POST that changes nothing.
+    REFUSALS = enum.auto()
+    #: For a step of a command whose changes have entries of their own.
+    FAILURES = enum.auto()
+
+
+class Audit(NamedTuple):
+    """What the audit log makes of a route."""
+
+    #: "" for a name that is made of the path, such as ``service.stop``.
+    action: str = ""
+    keeps: Recording = Recording.BY_METHOD
+    #: The fields of the request whose values an entry shows. None of them may hold a secret.
+    shows: tuple[str, ...] = ()
+
+
 class TypedRoute(NamedTuple, Generic[Request, Reply]):
     """The declaration of a route: its method, path, permission, request and reply.
 
@@ -70,6 +94,7 @@ class TypedRoute(NamedTuple, Generic[Request, Reply]):
     status: int = 200
     #: The parameters of the URL, for a route that takes them beside a request in JSON.
     query: type[ApiQuery] = Nothing
+    audit: Audit = Audit()
 
     def on_node(self, node_id: str) -> "TypedRoute[Request, Reply]":
         """This route as a manager passes it on to a node. ``OF_NODES`` lists those that it does."""
@@ -80,6 +105,9 @@ class TypedRoute(NamedTuple, Generic[Request, Reply]):
         path = self.path.format_map({key: quote(text, safe="") for key, text in segments.items()})
         parameters = parameters_of(request)
         return f"{path}?{urlencode(parameters)}" if parameters else path
+
+
+AnyRoute = TypedRoute[Any, Any]
 
 
 def parameters_of(request: object) -> dict[str, str]:

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.commands.cluster import simulated_cluster
+from tests.commands.documented_answers import documented_answers  # noqa: F401 - a fixture
 from tests.commands.polls import rare_polls  # noqa: F401 - a fixture
 
 

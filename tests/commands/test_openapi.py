@@ -1,33 +1,31 @@
-"""What daemons really answer is what the OpenAPI document says."""
+"""What daemons really answer is what the OpenAPI document says.
 
-import json
+The fixture ``documented_answers`` checks that after every test of this folder.
+"""
 
-import jsonschema
-from scripts import reference_pages
+import pytest
 
+from tests.commands.documented_answers import document, require_documented
 from tests.sim.cluster.archivist import PLACE
 
-DOCUMENT = json.loads((reference_pages.FOLDER / "openapi.json").read_text())
-
 #: A query for each route that needs one.
-QUERIES = {"/swarmlet/network/why": "?from=web&to=web"}
+QUERIES = {
+    "/swarmlet/network/why": "?from=web&to=web",
+    "/swarmlet/images/volumes": "?image=app",
+}
 
-#: These take over the connection, or need a deployment under way.
-NOT_ASKED = {"/swarmlet/as-docker", "/swarmlet/stacks/{name}/plans/{id}"}
-
-
-def closed(schema):
-    """A schema that also refuses the fields which the document does not name."""
-    if isinstance(schema, list):
-        return list(map(closed, schema))
-    if not isinstance(schema, dict):
-        return schema
-    is_struct = schema.get("type") == "object" and "properties" in schema
-    inner = {key: closed(value) for key, value in schema.items()}
-    return inner | {"additionalProperties": False} if is_struct else inner
+#: These take over the connection, or need a stack or a volume. Tests of their commands ask them.
+NOT_ASKED = (
+    "/swarmlet/as-docker",
+    "/swarmlet/stacks/{name}/deployments",
+    "/swarmlet/stacks/{name}/plans/",
+    "/swarmlet/volumes/",
+)
 
 
-def test_each_answer_to_a_get_has_the_documented_fields_and_no_others(cluster, tmp_path):
+def test_each_answer_to_a_get_has_the_documented_fields_and_no_others(
+    cluster, tmp_path, documented_answers
+):
     cluster.ok("service", "create", "--name=web", "--route=shop.localhost,port=80", "-d", "app")
     cluster.ok(
         "service",
@@ -46,10 +44,34 @@ def test_each_answer_to_a_get_has_the_documented_fields_and_no_others(cluster, t
     cluster.ok("backup", "enable", "--env-file", "keys", PLACE)
     cluster.sleep(3)
     names = {"jobs": "nightly", "services": "web", "nodes": "n1", "stacks": "shop"}
-    components = closed(DOCUMENT["components"])
-    for path, operations in DOCUMENT["paths"].items():
-        if "get" in operations and path not in NOT_ASKED:
+    asked = set()
+    for path, operations in document()["paths"].items():
+        if "get" not in operations or path.startswith(NOT_ASKED):
+            continue
+        if "application/json" in operations["get"]["responses"]["200"]["content"]:
             name = names.get(path.split("/")[2])
-            answer = cluster.get(path.format(id=name, name=name) + QUERIES.get(path, ""))
-            schema = operations["get"]["responses"]["200"]["content"]["application/json"]["schema"]
-            jsonschema.validate(answer, schema | {"components": components})
+            target = path.format(id=name, name=name) + QUERIES.get(path, "")
+            cluster.get(target)
+            asked.add(target.encode())
+    assert asked <= {target for _, target, status, _ in documented_answers if status == 200}
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "body", "complaint"),
+    [
+        (
+            "POST /swarmlet/stacks/a/deployments",
+            201,
+            '{"ID":"x","More":1}',
+            "'More' was unexpected",
+        ),
+        ("POST /swarmlet/stacks/a/deployments", 200, '{"ID":"x"}', "the status 200"),
+        ("POST /swarmlet/stacks/a/deployments", 409, "{}", "'message' is a required"),
+        ("DELETE /swarmlet/stacks/a/deployments", 200, "{}", "with a body"),
+        ("GET /swarmlet/audit?last=2", 200, '{"Status":1}\n{"Status":"1"}', "not of type"),
+    ],
+)
+def test_an_answer_that_the_document_does_not_allow_is_found(line, status, body, complaint):
+    method, target = line.split()
+    with pytest.raises(AssertionError, match=complaint):
+        require_documented(method, target.encode(), status, f"{body}\n".encode())

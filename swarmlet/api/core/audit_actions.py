@@ -1,56 +1,33 @@
 """Names the action and the object of a request for the audit log, and the fields that it changes.
 
-Words of an action come from the tables of routes, never from a client's text.
+Words of an action come from the tables of routes, never from a client's text. The tables here are
+for Docker's API; a route of swarmlet's own says the same in its declaration.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 import msgspec
 
+from swarmlet.model.api_routes import AnyRoute, Recording
 from swarmlet.model.stack_plans import PlanKind
 
-# The paths of GET requests that hand out keys or files, or open a terminal.
-_RECORDED_GET: Final = re.compile(
-    rb"/(?:swarm|swarm/unlockkey|swarmlet/backup|archive|export|get|attach/ws)/*$"
-)
+#: The ends of the paths of GET requests that hand out keys or files, or open a terminal.
+_RECORDED_GETS: Final = ("/swarm", "/swarm/unlockkey", "/archive", "/export", "/get", "/attach/ws")
 
-#: POST requests that change nothing. Only their refusals are kept.
-HARMLESS_ACTIONS: Final = frozenset(
-    {
-        "container.resize", "container.wait", "exec.resize", "service.autoscale.dry-run",
-        "service.check", "service.check-compose", "service.check-platform", "stack.check",
-        "service.check-paths", "change.check", "image.lookup",
-    }
-)  # fmt: skip
-
-#: Steps of a command whose changes have entries of their own. They are not kept if they succeed.
-ROUTINE_ACTIONS: Final = frozenset({"image.connect", "stack.progress", "stack.wait"})
+#: POST requests that change nothing.
+_HARMLESS: Final = ("container.resize", "container.wait", "exec.resize")
 
 #: The fields of requests and specs whose values an entry shows, by action. None holds a secret.
 _SHOWN: Final = {
-    "change.check": "Services Replicas Networks Secrets Configs Volumes Stacks StackVolumes",
-    "cluster-backup.check": "ForgetDamaged",
-    "cluster-backup.enable": "Place Schedule Keep",
     "container.exec": "User Privileged",
     "network.connect": "Container",
     "network.disconnect": "Container",
     "node.update": "Role Availability",
     "service.create": "TaskTemplate.ContainerSpec.Image",
-    "encryption.change": "Enabled",
-    "service.forward": "Port",
-    "service.run": "User WriteVolumes",
     "service.update": "Mode.Replicated.Replicas TaskTemplate.ContainerSpec.Image",
-    "stack.deploy": "Kind Obsolete Replaces",
-    "stack.grants": "Add Remove RemoveAll",
-    "stack.progress": "State",
-    "stack.rollback": "To",
-    "task.exec": "Image User Privileged",
-    "volume.move": "Node Source Force",
-    "volume.restore": "Name Replace Discard Backup Node",
-    "web-session.create": "Role Stacks",
 }
 
 #: Actions whose response has status 200, and reports a failure in its last line.
@@ -95,22 +72,11 @@ _ENGINE_PATHS: Final = {
 _RENAMED: Final = {
     "GET swarm": READ_TOKENS,
     "GET swarm.unlockkey": "unlock-key.read",
-    "GET backup": "swarm.backup",
-    "POST restore": "swarm.restore",
-    "POST daemon-port": "swarm.ports",
-    "POST rebalance": "rebalance.start",
-    "DELETE rebalance": "rebalance.cancel",
     "GET container.archive": "container.cp.out",
     "HEAD container.archive": "container.cp.stat",
     "PUT container.archive": "container.cp.in",
-    "GET volume.archive": "volume.cp.out",
     "POST image.create": "image.pull",
     "GET image.get": "image.save",
-    "POST stack.deployments": "stack.deploy",
-    "POST stack.plans": "stack.deploy",
-    "POST stack.plans.wait": "stack.wait",
-    "POST stack.plans.cancel": "stack.cancel",
-    "POST network.check": "network.repair",
 }
 
 _DEFAULT_VERBS: Final = {"GET": "read", "HEAD": "read", "DELETE": "remove"}
@@ -132,20 +98,54 @@ class RequestAction(NamedTuple):
     reference: str = ""
 
 
-def may_be_recorded(method: str, target: bytes) -> bool:
-    """Whether a request may need an audit entry even if it is allowed. Runs for every request."""
-    if method != "GET":
-        return method != "HEAD"
-    path = target.partition(b"?")[0]
-    return _RECORDED_GET.search(unquote_to_bytes(path)) is not None
+class AuditRules:
+    """Which requests are kept and what their entries show, for Docker's API and declared routes."""
+
+    def __init__(self, routes: Iterable[AnyRoute]) -> None:
+        #: The actions of which only refusals are kept.
+        self.harmless = set(_HARMLESS)
+        #: The actions that are not kept if they succeed.
+        self.routine = set[str]()
+        self._shown = {action: names.split() for action, names in _SHOWN.items()}
+        recorded_gets = list(_RECORDED_GETS)
+        for route in routes:
+            action = route_action(route.method, route.path.split("/")[1:], route)
+            self._shown.setdefault(action, []).extend(route.audit.shows)
+            if route.audit.keeps is Recording.ALWAYS:
+                recorded_gets.append(re.sub(r"\{\w+\}", "[^/]+", route.path))
+            elif route.audit.keeps is Recording.REFUSALS:
+                self.harmless.add(action)
+            elif route.audit.keeps is Recording.FAILURES:
+                self.routine.add(action)
+        self._recorded_get = re.compile(f"(?:{'|'.join(recorded_gets)})/*$".encode())
+
+    def may_be_recorded(self, method: str, target: bytes) -> bool:
+        """Whether a request may need an entry even if it is allowed. Runs for every request."""
+        if method != "GET":
+            return method != "HEAD"
+        path = target.partition(b"?")[0]
+        return self._recorded_get.search(unquote_to_bytes(path)) is not None
+
+    def has_details(self, action: str) -> bool:
+        """Whether the entries of an action show any values."""
+        return bool(self._shown.get(action))
+
+    def details(self, action: str, changes: Mapping[str, object]) -> Iterator[str]:
+        """``FIELD=VALUE`` for each change whose value may be shown, and each item of a list."""
+        shown = tuple(f"{name.lower()}." for name in self._shown.get(action, ()))
+        for path, value in changes.items():
+            if f"{path.lower()}.".startswith(shown) and value is not False:
+                name = path.rpartition("Spec.")[2]
+                items = value if isinstance(value, list) else [value]
+                yield from (f"{name}={item}" for item in items if item not in ("", None))
 
 
-def route_action(method: str, pattern: tuple[str, ...], params: Mapping[str, str]) -> RequestAction:
-    """The action of a request that has a route."""
+def route_action(method: str, pattern: Iterable[str], declared: AnyRoute | None) -> str:
+    """The name of the action of a request that has a route."""
+    if declared and declared.audit.action and method == declared.method:  # a HEAD hands out nothing
+        return declared.audit.action
     words = [word for word in pattern if word != "swarmlet" and not word.startswith("{")]
-    if words == ["stacks", "deployments"] and method == "POST" and len(params) > 1:
-        words = ["stacks", "progress"]
-    return RequestAction(_name(method, words), next(iter(params.values()), ""))
+    return _name(method, words)
 
 
 def engine_action(method: str, segments: tuple[str, ...]) -> RequestAction:
@@ -169,22 +169,6 @@ def _name(method: str, words: list[str]) -> str:
     if verbs and method != "DELETE":
         return name
     return f"{name}.{_DEFAULT_VERBS.get(method, 'update')}"
-
-
-def has_details(action: str) -> bool:
-    """Whether the entries of an action show any values."""
-    return action in _SHOWN
-
-
-def details(action: str, changes: Mapping[str, object]) -> Iterator[str]:
-    """``FIELD=VALUE`` for the changes whose values may be shown; one for each item of a list."""
-    shown = tuple(f"{name}." for name in _SHOWN.get(action, "").lower().split())
-    for path, value in changes.items():
-        if f"{path.lower()}.".startswith(shown) and value is not False:
-            items = value if isinstance(value, list) else [value]
-            yield from (
-                f"{path.rpartition('Spec.')[2]}={item}" for item in items if item not in ("", None)
-            )
 
 
 def changed_fields(before: object, after: object, path: str = "") -> Iterator[tuple[str, object]]:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import TypedRoute
+from swarmlet.model.api_routes import Audit, Recording, TypedRoute
 from swarmlet.model.autoscaling import ScalingReport
 from swarmlet.model.specs import ServiceSpec
 
@@ -14,4 +14,5 @@ TRY_AUTOSCALING: Final = TypedRoute(
     ServiceSpec,
     ScalingReport,
     "0.2",
+    audit=Audit(keeps=Recording.REFUSALS),
 )

@@ -5,7 +5,7 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Nothing, TypedRoute
 from swarmlet.model.cluster_backups.settings import FullBackup
 
 
@@ -138,8 +138,24 @@ _PATH: Final = "/swarmlet/cluster-backups"
 
 SHOW: Final = TypedRoute("GET", _PATH, _ADMIN, Nothing, BackupOverview, "0.5")
 STATES: Final = TypedRoute("GET", f"{_PATH}/states", _ADMIN, Nothing, StateList, "0.5")
-ENABLE: Final = TypedRoute("POST", f"{_PATH}/enable", _ADMIN, EnableRequest, EnabledBackups, "0.5")
+ENABLE: Final = TypedRoute(
+    "POST",
+    f"{_PATH}/enable",
+    _ADMIN,
+    EnableRequest,
+    EnabledBackups,
+    "0.5",
+    audit=Audit(shows=("Place", "Schedule", "Keep")),
+)
 CONFIRM: Final = TypedRoute("POST", f"{_PATH}/confirm", _ADMIN, PasswordReceipt, Nothing, "0.6")
 NOW: Final = TypedRoute("POST", f"{_PATH}/now", _ADMIN, BackupQuery, RequestedBackup, "0.5")
-CHECK: Final = TypedRoute("POST", f"{_PATH}/check", _ADMIN, BackupCheckRequest, Nothing, "0.6")
+CHECK: Final = TypedRoute(
+    "POST",
+    f"{_PATH}/check",
+    _ADMIN,
+    BackupCheckRequest,
+    Nothing,
+    "0.6",
+    audit=Audit(shows=("ForgetDamaged",)),
+)
 DISABLE: Final = TypedRoute("POST", f"{_PATH}/disable", _ADMIN, Nothing, Nothing, "0.5")

@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, Audit, Nothing, Recording, TypedRoute
 
 
 class ReplicatedState(ApiBody, frozen=True):
@@ -48,8 +48,20 @@ class RestoreResult(ApiBody, frozen=True):
 
 
 SAVE_STATE: Final = TypedRoute(
-    "GET", "/swarmlet/backup", Permission.ADMIN, Nothing, ReplicatedState, "0.1"
+    "GET",
+    "/swarmlet/backup",
+    Permission.ADMIN,
+    Nothing,
+    ReplicatedState,
+    "0.1",
+    audit=Audit("swarm.backup", keeps=Recording.ALWAYS),
 )
 RESTORE_STATE: Final = TypedRoute(
-    "POST", "/swarmlet/restore", Permission.ADMIN, RestoreRequest, RestoreResult, "0.1"
+    "POST",
+    "/swarmlet/restore",
+    Permission.ADMIN,
+    RestoreRequest,
+    RestoreResult,
+    "0.1",
+    audit=Audit("swarm.restore"),
 )

@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, ApiQuery, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, TypedRoute
 
 
 class PortQuery(ApiQuery, frozen=True):
@@ -40,5 +40,11 @@ _PATH: Final = "/swarmlet/daemon-ports"
 #: Both reply with a report for each port's name.
 SHOW: Final = TypedRoute("GET", _PATH, Permission.ADMIN, PortQuery, dict[str, PortReport], "0.3")
 CHANGE: Final = TypedRoute(
-    "POST", _PATH, Permission.ADMIN, PortLabels, dict[str, PortReport], "0.3"
+    "POST",
+    _PATH,
+    Permission.ADMIN,
+    PortLabels,
+    dict[str, PortReport],
+    "0.3",
+    audit=Audit("swarm.ports"),
 )

@@ -4,7 +4,7 @@ from typing import Final
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.work import Work
-from swarmlet.model.api_routes import ApiBody, TypedRoute
+from swarmlet.model.api_routes import ApiBody, Audit, TypedRoute
 
 
 class EncryptionRequest(ApiBody, frozen=True, kw_only=True):
@@ -12,5 +12,11 @@ class EncryptionRequest(ApiBody, frozen=True, kw_only=True):
 
 
 CHANGE: Final = TypedRoute(
-    "POST", "/swarmlet/encryption/change", Permission.ADMIN, EncryptionRequest, Work, "0.6"
+    "POST",
+    "/swarmlet/encryption/change",
+    Permission.ADMIN,
+    EncryptionRequest,
+    Work,
+    "0.6",
+    audit=Audit(shows=("Enabled",)),
 )

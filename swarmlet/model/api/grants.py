@@ -5,7 +5,7 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Nothing, Recording, TypedRoute
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
@@ -94,9 +94,42 @@ LIST: Final = TypedRoute(
     "GET", "/swarmlet/grants", Permission.VIEW, GrantsQuery, list[GrantReport], "0.3"
 )
 CHANGE: Final = TypedRoute(
-    "POST", f"{_STACK}/grants", Permission.ADMIN, GrantChange, ChangedGrants, "0.3"
+    "POST",
+    f"{_STACK}/grants",
+    Permission.ADMIN,
+    GrantChange,
+    ChangedGrants,
+    "0.3",
+    audit=Audit(shows=("Add", "Remove", "RemoveAll")),
 )
-CHECK_STACK: Final = TypedRoute("POST", f"{_STACK}/check", _DEPLOY, PlannedStack, StackCheck, "0.3")
+CHECK_STACK: Final = TypedRoute(
+    "POST",
+    f"{_STACK}/check",
+    _DEPLOY,
+    PlannedStack,
+    StackCheck,
+    "0.3",
+    audit=Audit(keeps=Recording.REFUSALS),
+)
 CHECK_CHANGES: Final = TypedRoute(
-    "POST", "/swarmlet/changes/check", _DEPLOY, Changes, Nothing, "0.4", 204
+    "POST",
+    "/swarmlet/changes/check",
+    _DEPLOY,
+    Changes,
+    Nothing,
+    "0.4",
+    204,
+    audit=Audit(
+        keeps=Recording.REFUSALS,
+        shows=(
+            "Services",
+            "Replicas",
+            "Networks",
+            "Secrets",
+            "Configs",
+            "Volumes",
+            "Stacks",
+            "StackVolumes",
+        ),
+    ),
 )

@@ -6,7 +6,7 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, ApiQuery, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Recording, TypedRoute
 from swarmlet.model.json_types import Json
 
 #: Timeout in seconds for a registry to name a digest. The engine's own is far longer.
@@ -101,5 +101,11 @@ DECLARED_VOLUMES: Final = TypedRoute(
 )
 #: Several look-ups in one request, since each further connection is slow over ssh.
 LOOK_UP: Final = TypedRoute(
-    "POST", "/swarmlet/images/lookup", Permission.ADMIN, LookupRequest, LookupReply, "0.6"
+    "POST",
+    "/swarmlet/images/lookup",
+    Permission.ADMIN,
+    LookupRequest,
+    LookupReply,
+    "0.6",
+    audit=Audit(keeps=Recording.REFUSALS),
 )

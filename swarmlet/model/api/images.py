@@ -3,7 +3,15 @@
 from typing import Final
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute, Upgraded
+from swarmlet.model.api_routes import (
+    ApiBody,
+    ApiQuery,
+    Audit,
+    Nothing,
+    Recording,
+    TypedRoute,
+    Upgraded,
+)
 
 
 class ImageHolder(ApiBody, frozen=True):
@@ -108,7 +116,14 @@ STORE_USAGE: Final = TypedRoute(
 )
 STORE_LOGIN: Final = TypedRoute("POST", f"{_IMAGES}/login", _ADMIN, Nothing, StoreLogin, "0.2")
 CONNECT_TO_STORE: Final = TypedRoute(
-    "POST", f"{_IMAGES}/connect", Permission.DEPLOY, Nothing, Upgraded, "0.2", 101
+    "POST",
+    f"{_IMAGES}/connect",
+    Permission.DEPLOY,
+    Nothing,
+    Upgraded,
+    "0.2",
+    101,
+    audit=Audit(keeps=Recording.FAILURES),
 )
 CHECK_MIRRORED: Final = TypedRoute(
     "GET", f"{_IMAGES}/mirrored", _VIEW, MirrorQuery, MirrorReport, "0.5"

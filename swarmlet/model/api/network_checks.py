@@ -6,7 +6,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Nothing, TypedRoute
 from swarmlet.model.json_types import JsonObject
 
 
@@ -85,7 +85,9 @@ NETWORK_PLAN: Final = TypedRoute(
     "GET", "/swarmlet/network/plan", _ADMIN, Nothing, PlannedNetwork, "0.1"
 )
 CHECK_NETWORK: Final = TypedRoute("GET", _CHECK, _ADMIN, NetworkCheckQuery, NetworkReport, "0.1")
-REPAIR_NETWORK: Final = TypedRoute("POST", _CHECK, _ADMIN, NetworkCheckQuery, NetworkReport, "0.1")
+REPAIR_NETWORK: Final = TypedRoute(
+    "POST", _CHECK, _ADMIN, NetworkCheckQuery, NetworkReport, "0.1", audit=Audit("network.repair")
+)
 COUNT_CONNECTIONS: Final = TypedRoute(
     "GET",
     "/swarmlet/services/{id}/connections",

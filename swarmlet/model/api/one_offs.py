@@ -3,17 +3,38 @@
 from typing import Final
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import TypedRoute, Upgraded
+from swarmlet.model.api_routes import Audit, TypedRoute, Upgraded
 from swarmlet.model.one_offs import ForwardRequest, OneOffRequest
 
 _OPERATE: Final = Permission.OPERATE
 
 RUN_ONE_OFF: Final = TypedRoute(
-    "POST", "/swarmlet/services/{id}/run", _OPERATE, OneOffRequest, Upgraded, "0.5", 101
+    "POST",
+    "/swarmlet/services/{id}/run",
+    _OPERATE,
+    OneOffRequest,
+    Upgraded,
+    "0.5",
+    101,
+    audit=Audit(shows=("User", "WriteVolumes")),
 )
 RUN_TOOLS: Final = TypedRoute(
-    "POST", "/swarmlet/tasks/{id}/exec", _OPERATE, OneOffRequest, Upgraded, "0.5", 101
+    "POST",
+    "/swarmlet/tasks/{id}/exec",
+    _OPERATE,
+    OneOffRequest,
+    Upgraded,
+    "0.5",
+    101,
+    audit=Audit(shows=("Image", "User", "Privileged")),
 )
 FORWARD_PORT: Final = TypedRoute(
-    "POST", "/swarmlet/services/{id}/forward", _OPERATE, ForwardRequest, Upgraded, "0.5", 101
+    "POST",
+    "/swarmlet/services/{id}/forward",
+    _OPERATE,
+    ForwardRequest,
+    Upgraded,
+    "0.5",
+    101,
+    audit=Audit(shows=("Port",)),
 )

@@ -6,7 +6,7 @@ import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.service_history import AuthorReport
-from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Nothing, Recording, TypedRoute
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.json_types import Json
 from swarmlet.model.notices import SpecNotice
@@ -149,8 +149,30 @@ _PLAN: Final = _PLANS + "/{id}"
 
 TURNS: Final = TypedRoute("GET", _PLANS, Permission.VIEW, Nothing, StackTurns, "0.6")
 JOIN_LINE: Final = TypedRoute(
-    "POST", f"{_PLAN}/wait", Permission.DEPLOY, TurnRequest, PlanProgress, "0.6"
+    "POST",
+    f"{_PLAN}/wait",
+    Permission.DEPLOY,
+    TurnRequest,
+    PlanProgress,
+    "0.6",
+    audit=Audit("stack.wait", keeps=Recording.FAILURES),
 )
-HAND_OVER: Final = TypedRoute("POST", _PLAN, Permission.DEPLOY, PlanRequest, PlanProgress, "0.6")
+HAND_OVER: Final = TypedRoute(
+    "POST",
+    _PLAN,
+    Permission.DEPLOY,
+    PlanRequest,
+    PlanProgress,
+    "0.6",
+    audit=Audit("stack.deploy", shows=("Kind", "Obsolete", "Replaces")),
+)
 PROGRESS: Final = TypedRoute("GET", _PLAN, Permission.VIEW, ProgressQuery, PlanProgress, "0.6")
-CANCEL: Final = TypedRoute("POST", f"{_PLAN}/cancel", Permission.DEPLOY, Nothing, Nothing, "0.6")
+CANCEL: Final = TypedRoute(
+    "POST",
+    f"{_PLAN}/cancel",
+    Permission.DEPLOY,
+    Nothing,
+    Nothing,
+    "0.6",
+    audit=Audit("stack.cancel"),
+)

@@ -3,7 +3,7 @@
 from typing import Final
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, Audit, Nothing, TypedRoute
 
 
 class RebalanceRequest(ApiBody, frozen=True, kw_only=True):
@@ -44,6 +44,22 @@ class CancelledMoves(ApiBody, frozen=True, kw_only=True):
 
 _PATH: Final = "/swarmlet/rebalance"
 
-START: Final = TypedRoute("POST", _PATH, Permission.ADMIN, RebalanceRequest, PlannedMoves, "0.2")
+START: Final = TypedRoute(
+    "POST",
+    _PATH,
+    Permission.ADMIN,
+    RebalanceRequest,
+    PlannedMoves,
+    "0.2",
+    audit=Audit("rebalance.start"),
+)
 SHOW: Final = TypedRoute("GET", _PATH, Permission.VIEW_ALL, Nothing, RebalanceProgress, "0.2")
-CANCEL: Final = TypedRoute("DELETE", _PATH, Permission.ADMIN, Nothing, CancelledMoves, "0.2")
+CANCEL: Final = TypedRoute(
+    "DELETE",
+    _PATH,
+    Permission.ADMIN,
+    Nothing,
+    CancelledMoves,
+    "0.2",
+    audit=Audit("rebalance.cancel"),
+)

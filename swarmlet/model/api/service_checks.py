@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Nothing, Recording, TypedRoute
 from swarmlet.model.notices import SpecNotice, texts_of
 from swarmlet.model.specs import ServiceSpec
 
@@ -61,7 +61,14 @@ class ListedPortConflict(ApiBody, frozen=True):
 _CHECK: Final = "/swarmlet/services/check"
 
 CHECK_SERVICE: Final = TypedRoute(
-    "POST", _CHECK, Permission.ADMIN, ServiceSpec, SpecWarnings, "0.3", query=PlatformQuery
+    "POST",
+    _CHECK,
+    Permission.ADMIN,
+    ServiceSpec,
+    SpecWarnings,
+    "0.3",
+    query=PlatformQuery,
+    audit=Audit(keeps=Recording.REFUSALS),
 )
 CHECK_PLATFORM: Final = TypedRoute(
     "POST",
@@ -71,9 +78,17 @@ CHECK_PLATFORM: Final = TypedRoute(
     PlatformCheck,
     "0.3",
     query=PlatformQuery,
+    audit=Audit(keeps=Recording.REFUSALS),
 )
 CHECK_COMPOSE: Final = TypedRoute(
-    "POST", f"{_CHECK}-compose", Permission.ADMIN, ComposeCheck, Nothing, "0.5", 204
+    "POST",
+    f"{_CHECK}-compose",
+    Permission.ADMIN,
+    ComposeCheck,
+    Nothing,
+    "0.5",
+    204,
+    audit=Audit(keeps=Recording.REFUSALS),
 )
 PORT_CONFLICTS: Final = TypedRoute(
     "GET", "/swarmlet/port-conflicts", Permission.VIEW, Nothing, list[ListedPortConflict], "0.2"

@@ -6,7 +6,7 @@ import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.service_history import AuthorReport
-from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, Audit, Nothing, Recording, TypedRoute
 from swarmlet.model.origins import Origin
 from swarmlet.model.spec_diff import FieldDiff
 
@@ -129,14 +129,41 @@ _DEPLOYMENT: Final = _HISTORY + "/{id}"
 STACK_HISTORY: Final = TypedRoute("GET", _HISTORY, _VIEW, Nothing, list[HistoryEntry], "0.3")
 DELETE_HISTORY: Final = TypedRoute("DELETE", _HISTORY, _DEPLOY, Nothing, Nothing, "0.3")
 BEGIN_DEPLOYMENT: Final = TypedRoute(
-    "POST", _HISTORY, _DEPLOY, DeploymentBody, BegunDeployment, "0.3", 201
+    "POST",
+    _HISTORY,
+    _DEPLOY,
+    DeploymentBody,
+    BegunDeployment,
+    "0.3",
+    201,
+    audit=Audit("stack.deploy", shows=("Obsolete",)),
 )
 SHOW_DEPLOYMENT: Final = TypedRoute("GET", _DEPLOYMENT, _VIEW, Nothing, DeploymentProgress, "0.3")
-REPORT_PROGRESS: Final = TypedRoute("POST", _DEPLOYMENT, _DEPLOY, ProgressBody, Nothing, "0.3")
+REPORT_PROGRESS: Final = TypedRoute(
+    "POST",
+    _DEPLOYMENT,
+    _DEPLOY,
+    ProgressBody,
+    Nothing,
+    "0.3",
+    audit=Audit("stack.progress", keeps=Recording.FAILURES, shows=("State",)),
+)
 NEEDED_FILES: Final = TypedRoute("GET", f"{_STACK}/files", _DEPLOY, Nothing, list[str], "0.3")
 ROLL_BACK: Final = TypedRoute(
-    "POST", f"{_STACK}/rollback", _DEPLOY, RollbackBody, RollbackPlan, "0.3"
+    "POST",
+    f"{_STACK}/rollback",
+    _DEPLOY,
+    RollbackBody,
+    RollbackPlan,
+    "0.3",
+    audit=Audit(shows=("To",)),
 )
 CHECK_PATHS: Final = TypedRoute(
-    "POST", "/swarmlet/services/check-paths", Permission.ADMIN, HostPaths, MissingPaths, "0.5"
+    "POST",
+    "/swarmlet/services/check-paths",
+    Permission.ADMIN,
+    HostPaths,
+    MissingPaths,
+    "0.5",
+    audit=Audit(keeps=Recording.REFUSALS),
 )

@@ -8,7 +8,9 @@ from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import (
     ApiBody,
     ApiQuery,
+    Audit,
     Nothing,
+    Recording,
     TarArchive,
     TypedRoute,
     UploadQuery,
@@ -124,13 +126,25 @@ _VOLUME: Final = "/swarmlet/volumes/{name}"
 _DEPLOY: Final = Permission.DEPLOY
 
 MOVE: Final = TypedRoute(
-    "POST", f"{_VOLUME}/move", _DEPLOY, VolumeMoveRequest, AcceptedRequest, "0.2"
+    "POST",
+    f"{_VOLUME}/move",
+    _DEPLOY,
+    VolumeMoveRequest,
+    AcceptedRequest,
+    "0.2",
+    audit=Audit(shows=("Node", "Source", "Force")),
 )
 BACK_UP: Final = TypedRoute(
     "POST", f"{_VOLUME}/backup", _DEPLOY, VolumeBackupRequest, AcceptedRequest, "0.2"
 )
 RESTORE: Final = TypedRoute(
-    "POST", f"{_VOLUME}/restore", _DEPLOY, VolumeBackupRequest, AcceptedRequest, "0.2"
+    "POST",
+    f"{_VOLUME}/restore",
+    _DEPLOY,
+    VolumeBackupRequest,
+    AcceptedRequest,
+    "0.2",
+    audit=Audit(shows=("Name", "Replace", "Discard", "Backup", "Node")),
 )
 VERIFY: Final = TypedRoute(
     "POST", f"{_VOLUME}/verify", _DEPLOY, VolumeBackupRequest, AcceptedRequest, "0.3"
@@ -143,10 +157,22 @@ LIST_BACKUPS: Final = TypedRoute(
     "GET", f"{_VOLUME}/backups", _DEPLOY, RepositoryQuery, VolumeBackups, "0.3"
 )
 READ_BACKUP_FILES: Final = TypedRoute(
-    "GET", f"{_VOLUME}/archive", Permission.OPERATE, BackupFilesQuery, TarArchive, "0.5"
+    "GET",
+    f"{_VOLUME}/archive",
+    Permission.OPERATE,
+    BackupFilesQuery,
+    TarArchive,
+    "0.5",
+    audit=Audit("volume.cp.out", keeps=Recording.ALWAYS),
 )
 EXPORT: Final = TypedRoute(
-    "GET", f"{_VOLUME}/export", Permission.OPERATE, VolumeExportQuery, TarArchive, "0.6"
+    "GET",
+    f"{_VOLUME}/export",
+    Permission.OPERATE,
+    VolumeExportQuery,
+    TarArchive,
+    "0.6",
+    audit=Audit(keeps=Recording.ALWAYS),
 )
 UPLOAD: Final = TypedRoute(
     "PUT", f"{_VOLUME}/upload", Permission.ADMIN, VolumeUploadQuery, UploadedVolumes, "0.5"

@@ -5,7 +5,7 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.api_routes import ApiBody, Audit, Nothing, TypedRoute
 
 _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
 
@@ -50,6 +50,15 @@ _ALL: Final = "/swarmlet/web-sessions"
 
 LIST: Final = TypedRoute("GET", _ALL, _VIEW, Nothing, list[SessionReport], "0.3")
 END_ALL: Final = TypedRoute("DELETE", _ALL, _VIEW, Nothing, list[str], "0.3")
-CREATE_LINK: Final = TypedRoute("POST", f"{_ALL}/create", _VIEW, LinkRequest, WebLink, "0.3", 201)
+CREATE_LINK: Final = TypedRoute(
+    "POST",
+    f"{_ALL}/create",
+    _VIEW,
+    LinkRequest,
+    WebLink,
+    "0.3",
+    201,
+    audit=Audit(shows=("Role", "Stacks")),
+)
 LOG_IN: Final = TypedRoute("POST", _ALL + "/{id}/login", _VIEW, LoginRequest, SessionReport, "0.3")
 END: Final = TypedRoute("DELETE", _ALL + "/{id}", _VIEW, Nothing, Nothing, "0.3")
