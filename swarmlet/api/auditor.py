@@ -121,7 +121,11 @@ class AuditedRequest:
             self._log.end(entry, _series(entry, None))
 
     def _entries_of(self, step: PlanStep) -> Iterator[AuditEntry]:
-        """What a plan asks of one service. The leader's writes are no requests, and leave none."""
+        """Yield the audit entries for one step of a plan.
+
+        They are written at the handover, because the leader's later writes are no requests, and are
+        not audited.
+        """
         entry = replace(self.entry, object=clip(step.service), result=AuditResult.OK)
         old = self._backend.view().service(step.service_id)
         if step.action in {StepAction.STOP, StepAction.REMOVE}:
