@@ -1,5 +1,6 @@
 """One HTTP request and its response, as handlers see them."""
 
+import math
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
@@ -71,14 +72,19 @@ class HttpConnection:
         self.http.receive_data(data)
         return bool(data)
 
-    async def next_event(self) -> h11.Event | type[h11.PAUSED]:
-        """Wait for the next h11 event of the request. Raises h11.RemoteProtocolError."""
+    async def next_event(self, deadline: float = math.inf) -> h11.Event | type[h11.PAUSED]:
+        """Wait for the next h11 event of the request.
+
+        Raises h11.RemoteProtocolError, or trio.TooSlowError if its bytes miss the deadline.
+        """
         while True:
             if self.http.their_state is h11.IDLE:
                 self._count_lines()
             if (event := self.http.next_event()) is not h11.NEED_DATA:
                 return event  # type: ignore[return-value]  # the other sentinel was handled
-            await self.receive()
+            # A timer only for the wait: most requests arrive in one piece, and need none.
+            with trio.fail_at(deadline):
+                await self.receive()
 
     def begin(self, head: h11.Request) -> "HttpRequest":
         """Build a request from its head, and consume its end if it has no body."""
@@ -185,9 +191,9 @@ class Exchange:
         """The next chunk of the request's body, b"" at its end. Raises RequestTooSlow."""
         if self._connection.http.their_state is not h11.SEND_BODY:
             return b""
-        with trio.move_on_after(self._silence_seconds):
-            await trio.lowlevel.checkpoint()  # many chunks may be buffered
-            event = await self._connection.next_event()
+        await trio.lowlevel.checkpoint()  # many chunks may be buffered
+        with suppress(trio.TooSlowError):
+            event = await self._connection.next_event(trio.current_time() + self._silence_seconds)
             return bytes(event.data) if isinstance(event, h11.Data) else b""
         raise RequestTooSlow(
             f"no part of the request's body arrived for {self._silence_seconds:g} s"
@@ -205,15 +211,16 @@ class Exchange:
         """Read the whole body, and cache it. Raises RequestTooLarge or RequestTooSlow."""
         if self.buffered_body is not None:
             return self.buffered_body
-        with trio.move_on_after(seconds):
-            self.buffered_body = await self._receive_whole_body(limit)
+        deadline = trio.current_time() + seconds
+        with suppress(trio.TooSlowError):
+            self.buffered_body = await self._receive_whole_body(limit, deadline)
             return self.buffered_body
         raise RequestTooSlow(f"the request's body did not arrive within {seconds:g} s")
 
-    async def _receive_whole_body(self, limit: int) -> bytes:
+    async def _receive_whole_body(self, limit: int, deadline: float) -> bytes:
         body = bytearray()
         while self._connection.http.their_state is h11.SEND_BODY:
-            event = await self._connection.next_event()
+            event = await self._connection.next_event(deadline)
             if not isinstance(event, h11.Data):
                 break
             if body:  # many chunks may be buffered; a usual body has one, and need not wait

@@ -204,9 +204,9 @@ class HttpServer:
             return None
         await self.gate.wait()
         try:
-            with trio.move_on_after(self._limits.header_seconds):
-                event = await connection.next_event()
-                return connection.begin(event) if isinstance(event, h11.Request) else None
+            event = await connection.next_event(trio.current_time() + self._limits.header_seconds)
+            return connection.begin(event) if isinstance(event, h11.Request) else None
+        except trio.TooSlowError:
             await self._reject(connection, 408, "the request's headers did not arrive in time")
         except h11.RemoteProtocolError as exc:
             await self._reject(connection, exc.error_status_hint, f"malformed request: {exc}")
