@@ -5,6 +5,7 @@ It uses netlink, the programs ip, bridge and iptables, and the files below /proc
 
 import contextlib
 import errno
+import io
 import json
 import os
 import re
@@ -491,8 +492,9 @@ def _write_settings(sysctls: Iterable[tuple[str, str]]) -> list[str]:
 def _settings(keys: Iterable[str]) -> dict[str, str]:
     values: dict[str, str] = {}
     for key in keys:
-        with contextlib.suppress(OSError):
-            values[key] = (_SYSCTLS / key).read_bytes().decode().strip()
+        # An idle node reads them again and again. A Path and a buffer cost more than the read.
+        with contextlib.suppress(OSError), io.FileIO(f"{_SYSCTLS}/{key}") as file:
+            values[key] = file.readall().decode().strip()
     return values
 
 
