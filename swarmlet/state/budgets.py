@@ -34,7 +34,9 @@ def serving_slots(
 
 def overdraws(view: StoreView, command: Command) -> bool:
     """Whether a command's stops would leave fewer serving members than the leader planned for."""
-    planned = [c for c in command.changes if c.leaves] if isinstance(command, ChangeTasks) else []
+    if not isinstance(command, ChangeTasks):
+        return False
+    planned = [c for c in command.changes if c.leaves]
     stopped = {member_of(view, task).id for c in planned if (task := view.task(c.id))}
     floors = dict(c.leaves for c in planned if c.leaves)  # a budget's last floor is the lowest
     return any(len(serving_slots(view, ids, stopped)) < floor for ids, floor in floors.items())
