@@ -5,6 +5,8 @@ import threading
 from contextlib import ExitStack
 
 from swarmlet.cli.swarm_import.helper_program import FrameStream, HelperSession
+from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.nodes import ApiNode
 
 IMAGE = {"Config": {"Env": ["PATH=/bin", "VERSION=1"], "Cmd": ["serve"]}}
 
@@ -40,6 +42,10 @@ def node(name, state="ready", **labels):
         "Description": {"Hostname": name, "Platform": platform},
         "Status": {"State": state},
     }
+
+
+def api_node(name, state="ready", **labels):
+    return decode(node(name, state, **labels), ApiNode)
 
 
 def start_program(stack: ExitStack) -> FrameStream:

@@ -24,9 +24,11 @@ from swarmlet.cli.machines.machine import (
     run_on_each,
 )
 from swarmlet.cli.machines.traffic import TrafficCheck
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import WARNING
 from swarmlet.model import encryption
+from swarmlet.model.api.docker.system import ApiSwarm, ApiVersions
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import is_public
 
@@ -150,7 +152,7 @@ class Enrolment:
         """Refuse machines that cannot join a cluster with these nodes, or with none yet."""
         if nodes:
             address = next(node.manager_address for node in nodes if node.manager_address)
-            data_port = read("/swarm").get("DataPathPort") or plan.ClusterPorts().data
+            data_port = decode(read("/swarm"), ApiSwarm).data_path_port or plan.ClusterPorts().data
             self.ports = plan.ClusterPorts(int(address.rpartition(":")[2]), data_port)
         for machine in self.new:
             plan.check_ports_beside_swarm(
@@ -234,20 +236,20 @@ class Enrolment:
         self, read: ClusterReader, managers: Sequence[Machine], addresses: Mapping[str, str]
     ) -> None:
         """Join the new machines: ``managers`` one at a time, then the others as workers."""
-        tokens = read("/swarm")["JoinTokens"]
+        tokens = decode(read("/swarm"), ApiSwarm).join_tokens
         nodes = parse_nodes(read("/nodes"))
         remotes = [n.manager_address for n in nodes if n.manager_address and n.is_reachable]
 
         def join(machine: Machine) -> None:
-            role = "Manager" if machine in managers else "Worker"
+            role = "manager" if machine in managers else "worker"
             body = {
                 "ListenAddr": f"0.0.0.0:{self.ports.control}",
                 "AdvertiseAddr": addresses.get(machine.name, ""),
                 "RemoteAddrs": remotes,
-                "JoinToken": tokens[role],
+                "JoinToken": tokens.manager if machine in managers else tokens.worker,
             }
             machine.call_api("POST", "/swarm/join", body)
-            machine.report(f"joined as a {role.lower()}")
+            machine.report(f"joined as a {role}")
 
         joining = [machine for machine in self.new if not machine.node.is_member]
         for machine in joining:
@@ -314,7 +316,8 @@ def is_encrypted(swarm: Json) -> bool:
 
     In the stages before the last one, nodes still send or accept plain packets.
     """
-    return encryption.encryption_of(swarm["Spec"].get("Labels") or {}) is encryption.Encryption.ON
+    labels = decode(swarm, ApiSwarm).spec.labels
+    return encryption.encryption_of(labels) is encryption.Encryption.ON
 
 
 def check_encrypted_if_public(read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:
@@ -330,7 +333,7 @@ def check_encrypted_if_public(read: ClusterReader, nodes: Sequence[plan.ClusterN
 
 def check_version(app: App, read: ClusterReader) -> None:
     """Refuse a client that is older than the cluster, and warn of a newer one."""
-    version = next(c["Version"] for c in read("/version")["Components"] if c["Name"] == "swarmlet")
+    version = decode(read("/version"), ApiVersions).version_of("swarmlet")
     if plan.is_newer(version, __version__):
         raise CliError(
             f"the cluster runs swarmlet {version}, but this client would install {__version__}",

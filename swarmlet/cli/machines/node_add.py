@@ -27,7 +27,7 @@ from swarmlet.cli.machines.machine import (
     run_on_each,
 )
 from swarmlet.cli.node.change import edit_node, set_spec
-from swarmlet.cli.node.show import resolve_node
+from swarmlet.cli.node.show import get_node
 from swarmlet.client.dial import SshAddress
 from swarmlet.model.json_types import Json
 from swarmlet.model.reboots import PROGRESS
@@ -147,15 +147,15 @@ def _log_in_to_manager(app: App, machines: Sequence[Machine]) -> list[Machine]:
 
 def _take_place(app: App, machine: Machine, old: plan.ClusterNode, *, force: bool) -> None:
     """Give a new node the labels and the role of an old one, then remove the old one."""
-    former = resolve_node(app, old.id)["Spec"]
-    labels = {k: v for k, v in (former.get("Labels") or {}).items() if k != PROGRESS.name}
+    former = get_node(app, old.id).spec
+    labels = {k: v for k, v in former.labels.items() if k != PROGRESS.name}
 
     def inherit(spec: Json) -> bool:
         spec["Labels"] = labels | (spec.get("Labels") or {})
         return True
 
     edit_node(app, machine.node.node_id, inherit)
-    if former["Role"] == "manager":
+    if former.role == "manager":
         set_spec(app, machine.node.node_id, "Role", "manager")
         set_spec(app, old.id, "Role", "worker")
     removal.delete_node(app, old, force=force)

@@ -28,8 +28,9 @@ from swarmlet.cli.machines.ssh import LoginFailed, last_line
 from swarmlet.cli.node.change import edit_node, wait_for_load_balancers, wait_until_drained
 from swarmlet.cli.node.reports import reboot_outlook, visitors
 from swarmlet.cli.node.show import get_node
-from swarmlet.client.typed import ask
+from swarmlet.client.typed import ask, decode
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.system import UnlockKey
 from swarmlet.model.api.nodes import LEAD
 from swarmlet.model.json_types import Json
 from swarmlet.model.reboots import PROGRESS, Outlook, Reboot
@@ -387,7 +388,7 @@ class RollingReboot:
 
     def _read_unlock_key(self) -> str:
         if any(node.manager_address for node in self._pending):
-            self._unlock_key = self._get("/swarm/unlockkey")["UnlockKey"]
+            self._unlock_key = decode(self._get("/swarm/unlockkey"), UnlockKey).unlock_key
         return self._unlock_key
 
     def _outlook(self, node: ClusterNode) -> Outlook:

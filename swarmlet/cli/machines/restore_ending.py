@@ -11,6 +11,7 @@ from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.https.route import fetch_report
 from swarmlet.cli.service import wait
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
+from swarmlet.client.system import get_swarm
 from swarmlet.client.typed import ask
 from swarmlet.display.cells import HALTED
 from swarmlet.model import rehearsal
@@ -248,7 +249,7 @@ def _access_chores(app: App) -> Iterator[Chore]:
             text=f"give the new managers' addresses to the clients: {name_first(names, _NAMED)}",
             advice="for each: swarmlet client renew NAME --credential",
         )
-    if (app.client.get("/swarm")["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
+    if get_swarm(app.client).has_autolock:
         yield Chore(
             text="keep the key that unlocks the managers after a restart",
             advice="swarmlet unlock-key",

@@ -27,11 +27,14 @@ from swarmlet.cli.machines.machine import Machine, closing_all, parse_nodes, run
 from swarmlet.cli.machines.ssh import LoginFailed, login_name, parse_destination
 from swarmlet.cli.machines.traffic import TrafficCheck
 from swarmlet.cli.machines.upgrade_record import note_nodes_left
-from swarmlet.cli.node.show import resolve_node
+from swarmlet.cli.node.show import get_node
 from swarmlet.cli.system.backup import read_passphrase, save_backup
 from swarmlet.client.api import quote_segment
 from swarmlet.client.dial import DaemonUnreachable, SshAddress
+from swarmlet.client.system import get_swarm, get_unlock_key
+from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.system import UnlockKey
 from swarmlet.model.api.nodes import LEAD
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import utc_now
@@ -89,7 +92,7 @@ def upgrade(
     """
     passphrase = read_passphrase(passphrase_file, confirm=False) if passphrase_file else ""
     was_repaired = _repair_silent_nodes(app, machine, skip, allow_older=allow_older)
-    skipped = {resolve_node(app, name)["ID"] for name in skip}
+    skipped = {get_node(app, name).id for name in skip}
     within = _WELL_WITHIN if was_repaired else _UP_WITHIN
     nodes = wait_until_up(app, app.client.get, lambda node: node.id not in skipped, within)
     wanted = [node for node in nodes if node.id not in skipped]
@@ -144,7 +147,7 @@ def _repair_silent_nodes(
     context = current_context.selected_context(app)
     logins = context.machines if context else {}
     try:
-        skipped = {resolve_node(app, name)["ID"] for name in skip}
+        skipped = {get_node(app, name).id for name in skip}
         down = {node.id for node in parse_nodes(app.client.get("/nodes")) if not node.is_up}
         if down <= skipped:
             return False
@@ -166,7 +169,7 @@ def _repair_silent_nodes(
         run_on_each(app, machines, repair)
         for machine in machines:
             if machine.node.is_locked and machine.node.node_id in down:
-                key = app.client.get("/swarm/unlockkey")["UnlockKey"]
+                key = get_unlock_key(app.client)
                 machine.call_api("POST", "/swarm/unlock", {"UnlockKey": key})
                 machine.was_repaired = True
                 machine.report("unlocked")
@@ -269,7 +272,7 @@ def _back_up(app: App, passphrase: str, file: str | None, node: ClusterNode, url
         raise CliError(f"cannot create {exc.filename}", why=exc.strerror or "") from exc
     if not passphrase and not stored.exists():
         write_private_file(stored, f"{secrets.token_urlsafe(24)}\n".encode())
-    cluster = quote_segment(app.client.get("/swarm")["ID"])[:12]
+    cluster = quote_segment(get_swarm(app.client).id)[:12]
     path = folder / f"{cluster}-{utc_now():%Y%m%d-%H%M%S}.swarm"
     save_backup(app, path, lambda: passphrase or read_passphrase(str(stored), confirm=False))
     app.note(f" ✓ saved the cluster's state in {path}")
@@ -345,7 +348,9 @@ class RollingUpgrade:
         earlier = {problem.check for problem in before.problems}
         machine.refuse(plan.upgrade_problems(before, earlier), "is not well")
         plan.check_quorum_without(node, parse_nodes(self._get("/nodes")))
-        unlock_key = self._get("/swarm/unlockkey")["UnlockKey"] if node.manager_address else ""
+        unlock_key = ""
+        if node.manager_address:
+            unlock_key = decode(self._get("/swarm/unlockkey"), UnlockKey).unlock_key
         others = [n for n in nodes if n.manager_address and n.is_up and n.id != node.id]
         if node.is_leader and others:
             machine.call_api(LEAD.method, LEAD.target(id=others[0].id))

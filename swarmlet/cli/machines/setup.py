@@ -30,7 +30,9 @@ from swarmlet.cli.machines.machine import (
 )
 from swarmlet.cli.system import backup
 from swarmlet.client.api import Client
+from swarmlet.client.typed import decode
 from swarmlet.model import encryption
+from swarmlet.model.api.docker.system import ApiSwarm
 from swarmlet.model.json_types import Json
 from swarmlet.model.recovery import RecoveryRequest
 
@@ -205,7 +207,9 @@ def _recover(
         # Before the checks, which then run while the data is loaded.
         restore.load(first)
         run.verify(read)
-        cluster = read("/swarm")["Spec"]["Name"] + ("-rehearsal" if is_rehearsal else "")
+        cluster = decode(read("/swarm"), ApiSwarm).spec.name + (
+            "-rehearsal" if is_rehearsal else ""
+        )
         context = context or saved_context.name_after(cluster, machines)
         saved_context.save_and_use(app, context, machines)
         run.check_traffic(read, machines, is_skipped=options["skip_traffic_check"])

@@ -10,7 +10,11 @@ from typing import Final
 from urllib.parse import urlencode
 
 from swarmlet.client.api import encode_filters
+from swarmlet.client.objects import (
+    as_editable,
+)
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.files import CONFIGS
 from swarmlet.model.command_records import LEFT_LABEL, STOPPED_LABEL, UPGRADE_CONFIG
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
@@ -26,7 +30,8 @@ def note_nodes_left(call: CallApi, names: Sequence[str], *, has_stopped: bool = 
     labels = {LEFT_LABEL: name_first(names)} | ({STOPPED_LABEL: ""} if has_stopped else {})
     with suppress(SwarmletError):
         named = call("GET", f"/configs?{urlencode(encode_filters(name=[UPGRADE_CONFIG]))}", None)
-        config = next((each for each in named if each["Spec"]["Name"] == UPGRADE_CONFIG), None)
+        configs = (as_editable(CONFIGS, document) for document in named)
+        config = next((each for each in configs if each.details.spec.name == UPGRADE_CONFIG), None)
         if config is None:
             if names:
                 data = base64.b64encode(_TEXT).decode()
@@ -35,10 +40,10 @@ def note_nodes_left(call: CallApi, names: Sequence[str], *, has_stopped: bool = 
                     "/configs/create",
                     {"Name": UPGRADE_CONFIG, "Data": data, "Labels": labels},
                 )
-        elif LEFT_LABEL not in (config["Spec"].get("Labels") or {}):
+        elif LEFT_LABEL not in config.details.spec.labels:
             return  # a user's own config has this name
         elif names:
-            path = f"/configs/{config['ID']}/update?version={config['Version']['Index']}"
-            call("POST", path, config["Spec"] | {"Labels": labels})
+            path = f"/configs/{config.details.id}/update?version={config.details.version.index}"
+            call("POST", path, config.spec_json | {"Labels": labels})
         else:
-            call("DELETE", f"/configs/{config['ID']}", None)
+            call("DELETE", f"/configs/{config.details.id}", None)

@@ -22,7 +22,12 @@ from swarmlet.cli.swarm_import.survey import (
     read_swarm,
 )
 from swarmlet.client.api import RemoteError
+from swarmlet.client.objects import (
+    get_object,
+)
 from swarmlet.client.typed import find
+from swarmlet.model.api.docker.nodes import NO_MANAGER, NODES
+from swarmlet.model.api.docker.services import SERVICES
 from swarmlet.model.api.volumes import SHOW_VOLUME
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
@@ -207,7 +212,7 @@ class WayBack(DataWayBack[ImportSides]):
         record.done -= self._names & present.keys()
         sides.store.save()
         self._app.note("stopping the imported services in the cluster")
-        idents = [present[name]["ID"] for name in self._names & present.keys()]
+        idents = [present[name].id for name in self._names & present.keys()]
         for ident in idents:
             remove_if_present(client, f"/services/{ident}")
         self._wait_for_stop(idents)
@@ -233,17 +238,22 @@ class WayBack(DataWayBack[ImportSides]):
         self._wait_until_running(awaited := [service for service in stopped if service.places])
         self._app.note(f"services that run in the Swarm again: {len(awaited)}")
 
-    def _remove_objects(self) -> list[tuple[str, Json]]:
+    def _remove_objects(self) -> list[tuple[str, dict[str, str]]]:
         """Remove what the import has created, unless it is still needed; returns all others."""
         client, others = self._app.client, []
         cluster, own = read_cluster(client), () if self._record.started else self._record.objects
-        for kind in ("service", "network", "secret", "config"):
-            for name, item in getattr(cluster, f"{kind}s").items():
-                with suppress(RemoteError):  # another service uses it
-                    if f"{kind} {name}" in own:
-                        remove_if_present(client, f"/{kind}s/{item.get('ID') or item['Id']}")
-                        continue
-                others.append((f"{kind} {name}", item.get("Spec", item).get("Labels") or {}))
+        objects = [
+            *(("service", name, s.id, s.spec.labels) for name, s in cluster.services.items()),
+            *(("network", name, n.id, n.labels or {}) for name, n in cluster.networks.items()),
+            *(("secret", name, s.id, s.spec.labels) for name, s in cluster.secrets.items()),
+            *(("config", name, c.id, c.spec.labels) for name, c in cluster.configs.items()),
+        ]
+        for kind, name, ident, labels in objects:
+            with suppress(RemoteError):  # another service uses it
+                if f"{kind} {name}" in own:
+                    remove_if_present(client, f"/{kind}s/{ident}")
+                    continue
+            others.append((f"{kind} {name}", labels))
         return others
 
     def _tidy(self, swarm: SwarmState) -> None:
@@ -274,13 +284,13 @@ class WayBack(DataWayBack[ImportSides]):
         limit = self._sides.limit
         if limit is not None:
             limit += _STEADY
-        for tasks in poll(app, lambda: self._sides.swarm.get("/tasks"), limit):
+        for tasks in poll(app, lambda: services.list_tasks(self._sides.swarm), limit):
             now = app.monotonic()
             steady = Counter(
-                task.get("ServiceID")
+                task.service_id
                 for task in tasks
-                if task["Status"]["State"] == task["DesiredState"] == "running"
-                if now - since.setdefault(task["ID"], now) >= _STEADY
+                if task.status.state == task.desired_state == "running"
+                if now - since.setdefault(task.id, now) >= _STEADY
             )
             late = (s.name for s in awaited if steady[s.id] < min(len(s.places), s.replicas or 1))
             if not (names := " ".join(late)):
@@ -305,7 +315,7 @@ def require_complete(sides: ImportSides, swarm: SwarmState) -> None:
                 advice=f"run swarmlet import, or docker service rm {service.name}",
             )
         if service.places and service.name in cluster.services:
-            require_converged(sides.app, cluster.services[service.name]["ID"], service.name)
+            require_converged(sides.app, cluster.services[service.name].id, service.name)
     kinds = (
         ("secret", swarm.plain_secrets, cluster.secrets),
         ("config", swarm.configs, cluster.configs),
@@ -320,18 +330,18 @@ def require_complete(sides: ImportSides, swarm: SwarmState) -> None:
 
 
 def _demote(sides: ImportSides, node_id: str) -> None:
-    client, path = sides.swarm, f"/nodes/{node_id}"
+    client = sides.swarm
     services.update_node(client, node_id, {"Role": "worker"})
     for _ in range(300):
         with suppress(RemoteError):  # the Swarm may have to elect a leader
-            if not client.get(path).get("ManagerStatus"):
+            if get_object(client, NODES, node_id).manager_status == NO_MANAGER:
                 return
         sides.app.sleep(POLL)
     raise CliError(f"the Swarm's manager {node_id} was not demoted")
 
 
 def require_converged(app: App, ident: str, name: str) -> None:
-    if not app.client.get(f"/services/{ident}", {"health": "1"})["Health"]["Converged"]:
+    if not get_object(app.client, SERVICES, ident, {"health": "1"}).health.converged:
         raise CliError(
             f"service {name} does not run as asked in the cluster",
             advice=f"swarmlet service why {name} has the reason",
@@ -345,7 +355,7 @@ def finish(sides: ImportSides, swarm: SwarmState) -> None:
     sides.store.record.last_engine = sides.swarm.get("/info")["ID"]
     sides.store.save()
     for node_id in shared:
-        if node_id != swarm.manager_id and swarm.nodes[node_id].get("ManagerStatus"):
+        if node_id != swarm.manager_id and swarm.nodes[node_id].manager_status != NO_MANAGER:
             _demote(sides, node_id)  # the rest keeps its quorum, should this run be interrupted
         machine = by_old[node_id]
         machine.engine("/swarm/leave?force=1", {})
@@ -354,7 +364,7 @@ def finish(sides: ImportSides, swarm: SwarmState) -> None:
         sides.app.note(f"{machine.title} has left the Swarm")
     sides.disconnect()
     sides.store.remove()
-    up = {ident for ident, node in swarm.nodes.items() if node["Status"]["State"] != "down"}
+    up = {ident for ident, node in swarm.nodes.items() if node.status.state != "down"}
     if others := sorted(map(swarm.name_of, up - set(shared))):
         sides.app.note(f"still in the Swarm: {', '.join(others)}; docker swarm leave ends that")
 

@@ -20,12 +20,26 @@ from swarmlet.cli.common.polling import POLL, poll
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import helper_program, images
-from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmState, hostname, is_usable
+from swarmlet.cli.swarm_import.core.swarm import (
+    HELPER_LABEL,
+    ImportTask,
+    SwarmState,
+    is_usable,
+)
 from swarmlet.cli.swarm_import.helper_program import FrameStream
+from swarmlet.cli.swarm_import.services import list_tasks
 from swarmlet.client.api import Client, RemoteError, encode_filters
 from swarmlet.client.duplex import DuplexStream
+from swarmlet.client.objects import (
+    list_objects,
+)
+from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.base import ApiObject, Created
+from swarmlet.model.api.docker.networks import NETWORKS
+from swarmlet.model.api.docker.nodes import ApiNode
+from swarmlet.model.api.docker.tasks import ApiTaskStatus
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import SECOND, Instant, wall_clock
 from swarmlet.security import ca
@@ -115,10 +129,6 @@ def _connect(
     return MachineSession(title, FrameStream(file, file), streams.errors)
 
 
-def _architecture(node: Json) -> str:
-    return str(node["Description"]["Platform"]["Architecture"])
-
-
 def _mounts(architecture: str, *, writes: bool) -> list[Json]:
     folders = ["/usr", "/lib"]
     if architecture in {"x86_64", "amd64"}:
@@ -128,7 +138,7 @@ def _mounts(architecture: str, *, writes: bool) -> list[Json]:
     return [*mounts, root]
 
 
-def _service_spec(node: Json, image: str, mode: str, *, writes: bool) -> Json:
+def _service_spec(node: ApiNode, image: str, mode: str, *, writes: bool) -> Json:
     container = {
         "Image": image,
         "Command": _command(mode),
@@ -138,7 +148,7 @@ def _service_spec(node: Json, image: str, mode: str, *, writes: bool) -> Json:
         "Init": False,
         "Healthcheck": {"Test": ["NONE"]},
         "Privileges": {"SELinuxContext": {"Disable": True}},
-        "Mounts": _mounts(_architecture(node), writes=writes),
+        "Mounts": _mounts(node.description.platform.architecture, writes=writes),
     }
     return {
         "Name": f"swarmlet-import-{os.urandom(5).hex()}",
@@ -146,7 +156,7 @@ def _service_spec(node: Json, image: str, mode: str, *, writes: bool) -> Json:
         "TaskTemplate": {
             "ContainerSpec": container,
             "RestartPolicy": {"Condition": "none"},
-            "Placement": {"Constraints": [f"node.id=={node['ID']}"]},
+            "Placement": {"Constraints": [f"node.id=={node.id}"]},
         },
         "EndpointSpec": {"Mode": "dnsrr"},
     }
@@ -154,24 +164,27 @@ def _service_spec(node: Json, image: str, mode: str, *, writes: bool) -> Json:
 
 def _run_tasks(
     app: App, client: Client, specs: Mapping[str, Iterator[Json]]
-) -> tuple[dict[str, Json], dict[str, str]]:
+) -> tuple[dict[str, ImportTask], dict[str, str]]:
     """Try each node's specs until a task runs. Returns the tasks and the failures by node."""
-    tasks: dict[str, Json] = {}
+    tasks: dict[str, ImportTask] = {}
     failures = dict.fromkeys(specs, "no image is known to be on it")
     while tries := {n: spec for n in failures if (spec := next(specs[n], None))}:
-        nodes = {client.post("/services/create", spec)["ID"]: n for n, spec in tries.items()}
-        query, listed = encode_filters(service=list(nodes)), {}
-        for answer in poll(app, partial(client.get, "/tasks", query), _PATIENCE):
-            listed = {task["ServiceID"]: task for task in answer}
-            if sum(task["Status"]["State"] in {"running", *ENDED} for task in answer) >= len(nodes):
+        nodes = {
+            decode(client.post("/services/create", spec), Created).id: n
+            for n, spec in tries.items()
+        }
+        listed: dict[str, ImportTask] = {}
+        for answer in poll(app, partial(list_tasks, client, *nodes), _PATIENCE):
+            listed = {task.service_id: task for task in answer}
+            if sum(task.status.state in {"running", *ENDED} for task in answer) >= len(nodes):
                 break
         for ident, node_id in nodes.items():
-            status = listed.get(ident, {}).get("Status", {})
-            if status.get("State") == "running":
+            status = listed[ident].status if ident in listed else ApiTaskStatus()
+            if status.state == "running":
                 tasks[node_id] = listed[ident]
                 del failures[node_id]
             else:
-                reason = status.get("Err") or "it did not start in time"
+                reason = status.err or "it did not start in time"
                 failures[node_id] = f"a task with the machine's {_PYTHON} failed: {reason}"
     return tasks, failures
 
@@ -179,10 +192,12 @@ def _run_tasks(
 def clean_up(app: App, client: Client) -> None:
     """Remove the temporary objects of this run, and of any run that was killed; or warn."""
     try:
-        kinds = ("services", "secrets", "networks")
         paths = [
-            f"/{k}/{i.get('ID') or i['Id']}" for k in kinds for i in client.get(f"/{k}", _OURS)
+            f"/{kind}/{item.id}"
+            for kind in ("services", "secrets")
+            for item in decode(client.get(f"/{kind}", _OURS), list[ApiObject])
         ]
+        paths += [f"/networks/{item.id}" for item in list_objects(client, NETWORKS, _OURS)]
         for path in paths + images.empty_images(app, client):
             start = app.monotonic()
             while True:
@@ -220,11 +235,11 @@ def open_swarm(
     key = _secret_reference(key_id, str(own["Name"]), helper_program.CERTIFICATE)
     secrets = [_secret_reference(s["ID"], s["Spec"]["Name"], s["ID"]) for s in swarm.plain_secrets]
 
-    def specs(node: Json) -> Iterator[Json]:
-        is_relay = node["ID"] == swarm.manager_id
-        names = swarm.likely_images(node["ID"])
+    def specs(node: ApiNode) -> Iterator[Json]:
+        is_relay = node.id == swarm.manager_id
+        names = swarm.likely_images(node.id)
         if is_relay:
-            names = [images.load_empty(client, _architecture(node))]
+            names = [images.load_empty(client, node.description.platform.architecture)]
         for image in names[:_MAX_IMAGES]:
             spec = _service_spec(node, image, "wait" if is_relay else "listen", writes=writes)
             spec["TaskTemplate"]["Networks"] = [{"Target": network}]
@@ -242,16 +257,16 @@ def open_swarm(
             why=failures.get(swarm.manager_id, "it is drained or paused"),
             advice=f"it needs {_PYTHON} and the availability active; or name another manager",
         )
-    relay = tasks[swarm.manager_id]["Status"]["ContainerStatus"]["ContainerID"]
+    relay = tasks[swarm.manager_id].status.container_status.container_id
     machines = {}
     for ident, task in tasks.items():
-        address = task["NetworksAttachments"][0]["Addresses"][0].partition("/")[0]
+        address = task.networks_attachments[0].addresses[0].partition("/")[0]
         mode = ("serve",) if ident == swarm.manager_id else ("relay", address)
         title = f"the Swarm's node {swarm.name_of(ident)}"
         machines[ident] = _connect(stack, client, relay, title, *mode)
     for ident, node in swarm.nodes.items():
         if ident not in usable:
-            is_ready = node["Status"]["State"] == "ready"
+            is_ready = node.status.state == "ready"
             failures[ident] = "it is drained or paused" if is_ready else "it is down"
     return machines, failures
 
@@ -300,16 +315,16 @@ def _remove_from_engine(app: App, engine: Client, container: str) -> None:
         app.warn(f"the image swarmlet-import stays on {engine.path}: {error.message}")
 
 
-def open_cluster(stack: ExitStack, app: App, nodes: Sequence[Json]) -> dict[str, MachineSession]:
+def open_cluster(stack: ExitStack, app: App, nodes: Sequence[ApiNode]) -> dict[str, MachineSession]:
     """Connect to nodes of the swarmlet cluster, and return them by ID."""
     stack.callback(clean_up, app, app.client)
     pushed = images.push_empty(app, nodes)
-    specs = {n["ID"]: iter([_service_spec(n, pushed[n["ID"]], "wait", writes=True)]) for n in nodes}
+    specs = {n.id: iter([_service_spec(n, pushed[n.id], "wait", writes=True)]) for n in nodes}
     tasks, failures = _run_tasks(app, app.client, specs)
-    names = {node["ID"]: hostname(node) for node in nodes}
+    names = {node.id: node.name for node in nodes}
     for ident, reason in failures.items():
         raise CliError(f"cannot run a task on node {names[ident]}", why=reason)
     return {
-        ident: _connect(stack, app.client, task["ID"], f"node {names[ident]}", "serve")
+        ident: _connect(stack, app.client, task.id, f"node {names[ident]}", "serve")
         for ident, task in tasks.items()
     }

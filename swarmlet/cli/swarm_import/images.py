@@ -9,16 +9,16 @@ from swarmlet.cli.images.upload import ImageUpload, parse_target, temporary_file
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.client.api import Client
 from swarmlet.client.typed import ask
+from swarmlet.model.api.docker.nodes import ApiNode
 from swarmlet.model.api.images import LIST_IMAGES, REMOVE_IMAGE
 from swarmlet.model.constraints import normalize_architecture
-from swarmlet.model.json_types import Json
 from swarmlet.playground.images import build_archive
 
 _EMPTY: Final = "swarmlet-import"
 
 
-def _architecture(node: Json) -> str:
-    return normalize_architecture(node["Description"]["Platform"]["Architecture"])
+def _architecture(node: ApiNode) -> str:
+    return normalize_architecture(node.description.platform.architecture)
 
 
 def _empty_archive(architecture: str) -> bytes:
@@ -44,7 +44,7 @@ def push(app: App, name: str, pieces: Iterable[bytes], stack: str = "") -> Pinne
         return PinnedImage(upload.run(archive), archive.platforms)
 
 
-def push_empty(app: App, nodes: Sequence[Json]) -> dict[str, str]:
+def push_empty(app: App, nodes: Sequence[ApiNode]) -> dict[str, str]:
     """Push an empty image for each kind of processor; returns each node's image."""
     with app.capture_output():
         app.quiet = True  # the capture restores it
@@ -52,7 +52,7 @@ def push_empty(app: App, nodes: Sequence[Json]) -> dict[str, str]:
             architecture: push(app, f"{_EMPTY}:{architecture}", [_empty_archive(architecture)])
             for architecture in set(map(_architecture, nodes))
         }
-    return {node["ID"]: pushed[_architecture(node)].image for node in nodes}
+    return {node.id: pushed[_architecture(node)].image for node in nodes}
 
 
 def empty_images(app: App, client: Client) -> list[str]:

@@ -13,6 +13,10 @@ from swarmlet.cli.swarm_import.core.facts import ImportRecord
 from swarmlet.cli.swarm_import.core.project import project_filter, source_of
 from swarmlet.cli.swarm_import.project_sides import ProjectSides
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.client.objects import (
+    find_object,
+)
+from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.sidecars import main_name_in
@@ -146,8 +150,8 @@ class ProjectWayBack(ending.DataWayBack[ProjectSides]):
             store.remove()
 
     def _cluster_network(self, name: str) -> str:
-        found = self._app.client.find(f"/networks/{quote_segment(name)}", {"scope": "swarm"})
-        return str(found["Id"]) if found else ""
+        found = find_object(self._app.client, NETWORKS, name, {"scope": "swarm"})
+        return found.id if found else ""
 
 
 def resume_stack(sides: ProjectSides) -> None:

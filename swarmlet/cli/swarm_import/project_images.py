@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from swarmlet.cli.images.upload import ImageUpload
 from swarmlet.cli.service import registry
-from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.swarm_import import images
@@ -95,7 +94,7 @@ class ProjectImages:
             name
             for name, service in cluster.services.items()
             if name not in self._used and tag not in cluster.image_tags
-            if registry.same_name(tag, image_of(service["Spec"]).partition("@")[0])
+            if registry.same_name(tag, service.spec.task_template.container.image.partition("@")[0])
         ]
 
     def _would_replace(self, tag: str, used: _UsedImage) -> bool:

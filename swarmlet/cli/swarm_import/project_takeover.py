@@ -22,7 +22,6 @@ from swarmlet.cli.swarm_import.copying import FolderCopy, MachineFolder, copy_al
 from swarmlet.cli.swarm_import.core.facts import ImportChoices, ImportFinding, differs, refused
 from swarmlet.cli.swarm_import.core.project import SOURCE
 from swarmlet.cli.swarm_import.core.project_plan import ProjectPlan, ProjectSurvey, data_moves
-from swarmlet.cli.swarm_import.core.swarm import hostname
 from swarmlet.cli.swarm_import.project_definition import DefinitionReader
 from swarmlet.cli.swarm_import.project_images import ProjectImages
 from swarmlet.cli.swarm_import.project_sides import ProjectSides
@@ -153,7 +152,7 @@ class ProjectTakeover:
         sides, plan = self._sides, self.plan
         services = count_of(len(plan.services), "service")
         images = count_of(len(self._images.to_push), "image")
-        node = hostname(plan.survey.cluster.nodes[plan.node])
+        node = plan.survey.cluster.nodes[plan.node].name
         self._app.out(f"to import: the project {sides.name}, with {services} and {images} to copy")
         same = " (the same machine)" if plan.node == plan.survey.own_node else ""
         self._app.out(f"machine {sides.machine} becomes {node}{same}")

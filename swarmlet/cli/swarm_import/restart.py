@@ -9,6 +9,10 @@ from swarmlet.cli.swarm_import.core.data import mount_source
 from swarmlet.cli.swarm_import.core.facts import DataTransfer
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides
+from swarmlet.client.objects import (
+    list_objects,
+)
+from swarmlet.model.api.docker.nodes import NODES
 from swarmlet.model.json_types import Json
 from swarmlet.model.system_paths import is_system_path
 
@@ -84,7 +88,7 @@ def _start_slots(
 
     def count_wanted() -> int:
         tasks = services.list_tasks(sides.swarm, service.id)
-        return sum(task["DesiredState"] in {"running", "ready"} for task in tasks)
+        return sum(task.desired_state in {"running", "ready"} for task in tasks)
 
     _write(sides, service, service.stopped_spec(), 0)
     services.wait_for_stop(sides.app, count_wanted, "the Swarm", None)
@@ -105,8 +109,8 @@ def _start_slots(
 @contextmanager
 def _paused(sides: ImportSides, node_ids: set[str]) -> Generator[None]:
     """Pause nodes of the Swarm during the block: they get no new tasks, and keep running ones."""
-    nodes = sides.swarm.get("/nodes")
-    active = {node["ID"] for node in nodes if node["Spec"]["Availability"] == "active"} & node_ids
+    nodes = list_objects(sides.swarm, NODES)
+    active = {node.id for node in nodes if node.spec.availability == "active"} & node_ids
     try:
         for node_id in sorted(active):
             sides.store.record.paused.add(node_id)

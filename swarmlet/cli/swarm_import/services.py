@@ -6,8 +6,15 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import count_unended, poll, retry_on_conflict, wait_until_gone
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.cli.swarm_import.core.swarm import SwarmService
+from swarmlet.cli.swarm_import.core.swarm import ImportTask, SwarmService
 from swarmlet.client.api import Client, encode_filters
+from swarmlet.client.objects import (
+    as_editable,
+    write_spec,
+)
+from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.base import ApiObject
+from swarmlet.model.api.docker.nodes import NODES
 from swarmlet.model.json_types import Json
 
 #: Seconds for a scheduler to choose nodes.
@@ -17,7 +24,7 @@ _PLACEMENT_TIMEOUT: Final = 60.0
 def update_service(client: Client, ident: str, change: Callable[[Json], Json]) -> None:
     def update() -> None:
         service = client.get(f"/services/{ident}")
-        version = {"version": str(service["Version"]["Index"])}
+        version = {"version": str(decode(service, ApiObject).version.index)}
         client.post(f"/services/{ident}/update", change(service), version)
 
     retry_on_conflict(update)
@@ -27,15 +34,17 @@ def update_node(client: Client, ident: str, fields: Json) -> None:
     """Change fields of a node's spec, unless the node was removed."""
 
     def update() -> None:
-        if node := client.find(f"/nodes/{ident}"):
-            version = {"version": str(node["Version"]["Index"])}
-            client.post(f"/nodes/{ident}/update", node["Spec"] | fields, version)
+        if document := client.find(f"/nodes/{ident}"):
+            node = as_editable(NODES, document)
+            write_spec(client, NODES, node.details, node.spec_json | fields)
 
     retry_on_conflict(update)
 
 
-def list_tasks(client: Client, ident: str) -> list[Json]:
-    return list(client.get("/tasks", encode_filters(service=[ident])))
+def list_tasks(client: Client, *service_ids: str) -> list[ImportTask]:
+    """The tasks of these services, or of all services if none is named."""
+    query = encode_filters(service=list(service_ids)) if service_ids else None
+    return decode(client.get("/tasks", query), list[ImportTask])
 
 
 def stop_in_swarm(app: App, client: Client, idents: Collection[str], limit: float | None) -> None:
@@ -65,8 +74,8 @@ def wait_for_nodes(app: App, client: Client, ident: str, count: int) -> list[tup
     """Wait until ``count`` tasks have a node, but not for ever; return their slots and nodes."""
     places: list[tuple[int, str]] = []
     for tasks in poll(app, lambda: list_tasks(client, ident), _PLACEMENT_TIMEOUT):
-        placed = (t for t in tasks if t.get("NodeID") and t["DesiredState"] in {"running", "ready"})
-        places = sorted((task.get("Slot", 0), task["NodeID"]) for task in placed)
+        placed = (t for t in tasks if t.node_id and t.desired_state in {"running", "ready"})
+        places = sorted((task.slot, task.node_id) for task in placed)
         if len(places) >= count:
             break
     return places

@@ -24,9 +24,21 @@ from swarmlet.cli.swarm_import.core.plan import is_everywhere
 from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmService, SwarmState, is_usable
 from swarmlet.cli.swarm_import.helpers import MachineSession
 from swarmlet.cli.swarm_import.images import pushed_tags
+from swarmlet.cli.swarm_import.services import list_tasks
 from swarmlet.client.api import Client, RemoteError, encode_filters
-from swarmlet.client.typed import ask
+from swarmlet.client.objects import (
+    get_editable,
+    list_objects,
+    write_spec,
+)
+from swarmlet.client.system import get_swarm
+from swarmlet.client.typed import ask, decode
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.docker.base import Created
+from swarmlet.model.api.docker.files import CONFIGS, SECRETS, ApiFile
+from swarmlet.model.api.docker.networks import ApiNetwork
+from swarmlet.model.api.docker.nodes import NODES, ApiNode
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.command_records import IMPORT_PREFIX, STOPPED_LABEL
 from swarmlet.model.compose_projects import COPYING_LABEL
@@ -44,8 +56,8 @@ def _list(client: Client, kind: str) -> list[Json]:
 
 def read_swarm(client: Client) -> SwarmState:
     services, by_service = _list(client, "services"), defaultdict(list)
-    for task in client.get("/tasks"):
-        by_service[task.get("ServiceID")].append(task)
+    for task in list_tasks(client):
+        by_service[task.service_id].append(task)
     networks = {network["Id"]: network for network in _list(client, "networks")}
     for service in services:  # the list leaves out the Swarm's host and bridge
         spec = service["Spec"]
@@ -56,7 +68,7 @@ def read_swarm(client: Client) -> SwarmState:
     return SwarmState(
         cluster=client.get("/swarm") | {"JoinTokens": None},
         manager_id=client.get("/info")["Swarm"]["NodeID"],
-        nodes={node["ID"]: node for node in client.get("/nodes")},
+        nodes={node.id: node for node in list_objects(client, NODES)},
         services=tuple(SwarmService.parse(s, by_service[s["ID"]]) for s in services),
         tasks=tuple(task for service in services for task in by_service[service["ID"]]),
         networks=networks,
@@ -66,17 +78,17 @@ def read_swarm(client: Client) -> SwarmState:
 
 
 def read_cluster(client: Client) -> ClusterState:
-    services, networks, secrets, configs = (
-        {item.get("Spec", item)["Name"]: item for item in _list(client, kind)}
-        for kind in ("services", "networks", "secrets", "configs")
-    )
+    services = {s.spec.name: s for s in decode(_list(client, "services"), list[ApiService])}
+    networks = {n.name: n for n in decode(_list(client, "networks"), list[ApiNetwork])}
+    secrets = {s.spec.name: s for s in decode(_list(client, "secrets"), list[ApiFile])}
+    configs = {c.spec.name: c for c in decode(_list(client, "configs"), list[ApiFile])}
     users = defaultdict[str, set[str]](set)
     for volume in ask(client, LIST_VOLUMES, VolumeListQuery()).volumes:
         users[volume.name].update(services.keys() & volume.services)
     tags = pushed_tags(client)
-    nodes = {node["ID"]: node for node in client.get("/nodes")}
-    cluster = client.get("/swarm") | {"JoinTokens": None}
-    return ClusterState(cluster, nodes, services, networks, secrets, configs, users, tags)
+    nodes = {node.id: node for node in list_objects(client, NODES)}
+    has_autolock = get_swarm(client).has_autolock
+    return ClusterState(nodes, has_autolock, services, networks, secrets, configs, users, tags)
 
 
 class RecordStore:
@@ -84,53 +96,52 @@ class RecordStore:
 
     def __init__(self, client: Client, source_id: str) -> None:
         self._client, self._prefix = client, f"{IMPORT_PREFIX}{source_id}."
-        self._configs = {
+        configs = {
             int(number): config
-            for config in client.get("/configs")
-            if config["Spec"]["Name"].startswith(self._prefix)
-            if (number := config["Spec"]["Name"].removeprefix(self._prefix)).isdecimal()
+            for config in list_objects(client, CONFIGS)
+            if config.spec.name.startswith(self._prefix)
+            if (number := config.spec.name.removeprefix(self._prefix)).isdecimal()
         }
         self._saved_id = ""
-        self.exists = bool(self._configs)
-        text = self._configs[max(self._configs)]["Spec"]["Data"] if self._configs else ""
-        self.record = msgspec.json.decode(base64.b64decode(text) or b"{}", type=ImportRecord)
+        self._ids = {number: config.id for number, config in configs.items()}
+        self.exists = bool(configs)
+        text = configs[max(configs)].spec.data if configs else None
+        self.record = msgspec.json.decode(base64.b64decode(text or "") or b"{}", type=ImportRecord)
 
     def save(self) -> None:
         """Store the record. Of two runs at once, the second to save fails."""
-        number = max(self._configs, default=0) + 1
+        number = max(self._ids, default=0) + 1
         text = base64.b64encode(msgspec.json.encode(self.record)).decode()
         is_copying = self.record.project and self.record.places and not self.record.started
         labels = {COPYING_LABEL: self.record.project} if is_copying else {}
         body = {"Name": f"{self._prefix}{number}", "Data": text, "Labels": labels}
-        created = self._client.post("/configs/create", body)
+        created = decode(self._client.post("/configs/create", body), Created)
         self.remove()
-        self._configs = {number: created}
-        self._saved_id = created["ID"]
+        self._ids = {number: created.id}
+        self._saved_id = created.id
 
     def note_stop(self) -> None:
         """Mark the record that this run has saved as stopped, so the cluster knows at once."""
         if not self._saved_id:
             return
         with suppress(SwarmletError):
-            config = self._client.get(f"/configs/{self._saved_id}")
-            labels = (config["Spec"].get("Labels") or {}) | {STOPPED_LABEL: ""}
-            query = {"version": str(config["Version"]["Index"])}
-            spec = config["Spec"] | {"Labels": labels}
-            self._client.post(f"/configs/{self._saved_id}/update", spec, query)
+            config = get_editable(self._client, CONFIGS, self._saved_id)
+            labels = config.details.spec.labels | {STOPPED_LABEL: ""}
+            write_spec(self._client, CONFIGS, config.details, config.spec_json | {"Labels": labels})
 
     def remove(self) -> None:
-        for _, config in sorted(self._configs.items()):
-            remove_if_present(self._client, f"/configs/{config['ID']}")
+        for _, ident in sorted(self._ids.items()):
+            remove_if_present(self._client, f"/configs/{ident}")
 
 
 def all_records(client: Client) -> list[RecordStore]:
-    names = (config["Spec"]["Name"] for config in client.get("/configs"))
+    names = (config.spec.name for config in list_objects(client, CONFIGS))
     return [
         RecordStore(client, name.split(".")[1]) for name in names if name.startswith(IMPORT_PREFIX)
     ]
 
 
-def _mounted(swarm: SwarmState, nodes: Collection[Json]) -> set[str]:
+def _mounted(swarm: SwarmState, nodes: Collection[ApiNode]) -> set[str]:
     """The volumes and paths that services may mount on these nodes."""
     names = set()
     for service in swarm.services:
@@ -183,7 +194,7 @@ class MachineSides:
         self._tasks = ExitStack()
 
     def connect_cluster(self) -> None:
-        nodes = list(filter(is_usable, self.app.client.get("/nodes")))
+        nodes = list(filter(is_usable, list_objects(self.app.client, NODES)))
         if not nodes:
             raise CliError("no node of the cluster is ready and active")
         self.app.note("starting temporary tasks in the cluster")
@@ -238,10 +249,10 @@ class ImportSides(MachineSides):
         existing = survey.cluster.secrets.get(secret["Spec"]["Name"])
         if existing is None:
             return False
-        body = existing["Spec"] | {"Data": self.secret_data(survey.swarm, secret)}
-        version = {"version": str(existing["Version"]["Index"])}
+        stored = get_editable(self.app.client, SECRETS, existing.id)
+        body = stored.spec_json | {"Data": self.secret_data(survey.swarm, secret)}
         try:
-            self.app.client.post(f"/secrets/{existing['ID']}/update", body, version)
+            write_spec(self.app.client, SECRETS, stored.details, body)
         except RemoteError as error:
             if error.status != 400:
                 raise

@@ -19,11 +19,13 @@ from swarmlet.cli.swarm_import.core.facts import (
     refused,
 )
 from swarmlet.cli.swarm_import.core.plan import ImportPlan, image_tag, with_former_ports
-from swarmlet.cli.swarm_import.core.swarm import SwarmService, hostname, only_on
+from swarmlet.cli.swarm_import.core.swarm import SwarmService, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides, MachineSides, read_cluster
 from swarmlet.client.api import RemoteError
-from swarmlet.client.typed import ask, ask_with
+from swarmlet.client.typed import ask, ask_with, decode
 from swarmlet.model import older_texts
+from swarmlet.model.api.docker.base import Created
+from swarmlet.model.api.docker.networks import CreatedNetwork
 from swarmlet.model.api.service_checks import CHECK_SERVICE, PlatformQuery, SpecWarnings
 from swarmlet.model.api.volume_operations import MOVE, VolumeMoveRequest
 from swarmlet.model.json_types import Json
@@ -65,7 +67,9 @@ class Takeover:
         self._store.save()
         # An automatic subnet must not take the place of a chosen one.
         for body in sorted(plan.networks.values(), key=lambda body: "IPAM" not in body):
-            if warning := self._client.post("/networks/create", body).get("Warning"):
+            if warning := decode(
+                self._client.post("/networks/create", body), CreatedNetwork
+            ).warning:
                 self._app.warn(f"network {body['Name']}: {warning}")
         for secret in plan.secrets.values():
             data = self._sides.secret_data(plan.survey.swarm, secret)
@@ -73,7 +77,7 @@ class Takeover:
         for spec in plan.configs.values():
             self._client.post("/configs/create", spec)
         for ident, labels in plan.nodes.labels.items():
-            if labels != plan.survey.cluster.nodes[ident]["Spec"].get("Labels"):
+            if labels != plan.survey.cluster.nodes[ident].spec.labels:
                 services.update_node(self._client, ident, {"Labels": labels})
         for place, body in plan.data.definitions.items():
             self._sides.new[place.node_id].engine("/volumes/create", body)
@@ -138,18 +142,18 @@ class Takeover:
     def start(self) -> None:
         """Create the services whose data is complete, and wait until they run."""
         record, cluster = self._record, read_cluster(self._client)
-        ids = {f"secret {name}": secret["ID"] for name, secret in cluster.secrets.items()}
-        ids |= {f"config {name}": config["ID"] for name, config in cluster.configs.items()}
+        ids = {f"secret {name}": secret.id for name, secret in cluster.secrets.items()}
+        ids |= {f"config {name}": config.id for name, config in cluster.configs.items()}
         names = record.started.keys() - record.done
         waiting = [service for service in self.plan.survey.swarm.services if service.name in names]
-        idents = {name: service["ID"] for name, service in cluster.services.items()}
+        idents = {name: service.id for name, service in cluster.services.items()}
         specs = {service.name: self.plan.spec_of(service, ids) for service in waiting}
         first = {s.name: self._first_spec(s, specs[s.name], cluster.nodes) for s in waiting}
         for service in waiting:
             if service.name not in idents:
                 login, spec = self._sides.login(service.image), first[service.name]
                 created = self._client.post("/services/create", spec, {"stopped": "1"}, login)
-                idents[service.name] = created["ID"]
+                idents[service.name] = decode(created, Created).id
                 self._app.note(f"service {service.name}  created")
         for service in waiting:
             if first[service.name] != specs[service.name] and not service.is_job:
@@ -250,10 +254,10 @@ def print_plan(app: App, plan: ImportPlan) -> None:
     for old in sorted(swarm.nodes, key=swarm.name_of):
         new = plan.nodes.target[old]
         same = " (the same machine)" if survey.is_same_machine(old, new) else ""
-        app.out(f"node {swarm.name_of(old)} becomes {hostname(nodes[new])}{same}")
+        app.out(f"node {swarm.name_of(old)} becomes {nodes[new].name}{same}")
     for transfer in plan.data.transfers:
         source, target = transfer.source, transfer.target
-        effect = f"is copied to {hostname(nodes[target.node_id])}" if transfer.copies else "stays"
+        effect = f"is copied to {nodes[target.node_id].name}" if transfer.copies else "stays"
         effect += f" as {target.name}" if target.name != source.name else ""
         size = format_bytes(transfer.size)
         app.out(f"{source.title} of {swarm.name_of(source.node_id)} ({size}) {effect}")

@@ -32,11 +32,13 @@ from swarmlet.cli.system.install import (
 )
 from swarmlet.client.api import Client, DaemonUnreachable
 from swarmlet.client.error_record import ASKS_FOR_RECORD, find_error_record
+from swarmlet.client.system import get_info, get_versions
 from swarmlet.config import DEFAULT_FILE
 from swarmlet.errors import Damaged, SwarmletError
 from swarmlet.host import repair
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
 from swarmlet.model import older_texts
+from swarmlet.model.api.docker.system import SwarmInfo
 from swarmlet.model.json_types import Json
 from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime import durable, systemd
@@ -56,12 +58,12 @@ def check() -> NodeFacts:
     if os.path.lexists(LINKS[0]) and not is_swarmlet_link(LINKS[0]):
         detail = f"{LINKS[0]} is another program"
         results.append(HostCheckResult("command", PROBLEM, detail, "remove or rename it"))
-    version, swarm = "", {}
+    version = ""
+    swarm = SwarmInfo()
     if facts.daemon:
         client = Client(socket)
-        components = client.get("/version")["Components"]
-        version = next(part["Version"] for part in components if part["Name"] == "swarmlet")
-        swarm = client.get("/info")["Swarm"]
+        version = get_versions(client).version_of("swarmlet")
+        swarm = get_info(client).swarm
     program, uses_systemd = _installed_program(daemon), _uses_systemd(daemon)
     if not _can_run(program):
         results = [_without_own_command(result, facts.engine.advice) for result in results]
@@ -84,13 +86,13 @@ def check() -> NodeFacts:
         has_engine=not facts.engine.error,
         has_state=facts.remains,
         is_in_swarm=facts.engine.swarm not in {"", "inactive"},
-        node_id=swarm.get("NodeID", node_id),
+        node_id=swarm.node_id if facts.daemon else node_id,
         was_damaged=was_damaged,
         damaged_id=identity.node_id if identity and was_damaged else "",
         cluster_id=identity.cluster_id if identity else "",
         managers=managers,
-        is_member=swarm.get("LocalNodeState", "inactive") != "inactive",
-        is_manager=bool(swarm.get("ControlAvailable")),
+        is_member=swarm.local_node_state != "inactive",
+        is_manager=swarm.control_available,
         checks=tuple(results),
     )
 
@@ -201,7 +203,7 @@ def activate(unlock_key: str = "", installed: str = "", *, restarts: bool = True
             process, file = daemon_process.start_detached(program, daemon)
             _wait_for_daemon(client, f"tail {file}", has_exited=lambda: process.poll() is not None)
     sync_installation()  # an earlier version's install does not, and the daemon has made folders
-    if unlock_key and client.get("/info")["Swarm"]["LocalNodeState"] == "locked":
+    if unlock_key and get_info(client).swarm.local_node_state == "locked":
         client.post("/swarm/unlock", {"UnlockKey": unlock_key})
 
 

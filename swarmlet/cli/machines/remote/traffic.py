@@ -25,6 +25,11 @@ from swarmlet.cli.machines.remote import daemon_process
 from swarmlet.cli.machines.ssh import last_line
 from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.client.api import Client, RemoteError, encode_filters
+from swarmlet.client.objects import (
+    list_objects,
+)
+from swarmlet.client.system import get_info
+from swarmlet.model.api.docker.services import SERVICES
 from swarmlet.model.constraints import normalize_architecture
 from swarmlet.model.json_types import Json
 from swarmlet.playground.images import build_archive
@@ -155,6 +160,6 @@ def clean_up() -> None:
 
 
 def _remove_services(client: Client) -> None:
-    if client.get("/info")["Swarm"].get("ControlAvailable"):
-        for service in client.get("/services", encode_filters(label=[LABEL])):
-            remove_if_present(client, f"/services/{service['ID']}")
+    if get_info(client).swarm.control_available:
+        for service in list_objects(client, SERVICES, encode_filters(label=[LABEL])):
+            remove_if_present(client, f"/services/{service.id}")

@@ -16,9 +16,10 @@ from swarmlet.cli.swarm_import.core.facts import (
     refused,
 )
 from swarmlet.cli.swarm_import.core.nodes import NodeMap, find_nodes
-from swarmlet.cli.swarm_import.core.swarm import SwarmService, constraints_of, hostname
+from swarmlet.cli.swarm_import.core.swarm import SwarmService, constraints_of
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS
+from swarmlet.model.api.docker.nodes import ApiNode
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Platform
@@ -47,7 +48,7 @@ def bound_path(options: Json) -> str:
     return posixpath.normpath(options.get("device", "/")) if is_bind else ""
 
 
-def mount_source(service: SwarmService, mount: Json, node: Json, slot: int) -> str:
+def mount_source(service: SwarmService, mount: Json, node: ApiNode, slot: int) -> str:
     """The volume or path of a mount for a node and slot; "" if the data does not outlive a task."""
     source, kind = mount.get("Source", ""), mount.get("Type") or "bind"
     if kind not in {"volume", "bind"} or ".Task.ID" in source or ".Task.Name" in source:
@@ -57,8 +58,8 @@ def mount_source(service: SwarmService, mount: Json, node: Json, slot: int) -> s
             service_id=service.id,
             service_name=service.name,
             labels=service.spec.get("Labels") or {},
-            node_id=node["ID"],
-            hostname=hostname(node),
+            node_id=node.id,
+            hostname=node.name,
             platform=Platform(),
             task_id="",
             task_name="",
@@ -157,7 +158,7 @@ class DataPlanner:
         return ", ".join(sorted(map(self._swarm.name_of, node_ids)))
 
     def _node(self, new: str) -> str:
-        return f"node {hostname(self._survey.cluster.nodes[new])}"
+        return f"node {self._survey.cluster.nodes[new].name}"
 
     def _refuse(self, subject: str, text: str) -> None:
         self.findings.append(refused(subject, text))

@@ -6,6 +6,10 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from swarmlet.cli.swarm_import.core.swarm import SwarmState
+from swarmlet.model.api.docker.files import ApiFile
+from swarmlet.model.api.docker.networks import ApiNetwork
+from swarmlet.model.api.docker.nodes import ApiNode
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.json_types import Json
 
 
@@ -116,12 +120,12 @@ class ImportRecord(msgspec.Struct, kw_only=True):
 class ClusterState(NamedTuple):
     """The objects of the swarmlet cluster: nodes by ID, the others by name."""
 
-    cluster: Json
-    nodes: Mapping[str, Json]
-    services: Mapping[str, Json] = {}
-    networks: Mapping[str, Json] = {}
-    secrets: Mapping[str, Json] = {}
-    configs: Mapping[str, Json] = {}
+    nodes: Mapping[str, ApiNode]
+    has_autolock: bool = False
+    services: Mapping[str, ApiService] = {}
+    networks: Mapping[str, ApiNetwork] = {}
+    secrets: Mapping[str, ApiFile] = {}
+    configs: Mapping[str, ApiFile] = {}
     #: The services that use each volume, and the names and tags in the image store.
     volume_users: Mapping[str, set[str]] = {}
     image_tags: frozenset[str] = frozenset()

@@ -3,32 +3,33 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-import msgspec
-
 from swarmlet.cli.swarm_import.core.facts import ImportSurvey, differs, refused
-from swarmlet.cli.swarm_import.core.swarm import hostname
+from swarmlet.model.api.docker.nodes import ApiNode
 from swarmlet.model.constraints import node_matches, parse_constraint
-from swarmlet.model.json_types import Json
 from swarmlet.model.naming import FORMER_LABELS
 from swarmlet.model.objects import Node, NodeDescription, NodeStatus
-from swarmlet.model.specs import NodeSpec, Platform, Resources
+from swarmlet.model.specs import Availability, NodeSpec, Resources, Role
 
 
-def find_nodes(nodes: Mapping[str, Json], name: str) -> list[str]:
-    return [ident for ident, node in nodes.items() if name in {ident, hostname(node)}]
+def find_nodes(nodes: Mapping[str, ApiNode], name: str) -> list[str]:
+    return [ident for ident, node in nodes.items() if name in {ident, node.name}]
 
 
-def meets(node: Json, constraints: Iterable[str], labels: Json = None) -> bool:
+def meets(node: ApiNode, constraints: Iterable[str], labels: dict[str, str] | None = None) -> bool:
     """Whether a node of either side meets constraints, with its own labels or with ``labels``."""
-    spec = msgspec.convert(node["Spec"] | ({"Labels": labels} if labels else {}), NodeSpec)
-    description = NodeDescription(
-        hostname=hostname(node),
-        platform=msgspec.convert(node["Description"]["Platform"], Platform),
-        resources=Resources(),
-        engine_labels=node["Description"].get("Engine", {}).get("Labels") or {},
+    spec = NodeSpec(
+        labels=labels or node.spec.labels,
+        role=Role(node.spec.role),
+        availability=Availability(node.spec.availability),
     )
-    status = NodeStatus(addr=node["Status"].get("Addr", ""))
-    model = Node(id=node["ID"], spec=spec, role=spec.role, description=description, status=status)
+    description = NodeDescription(
+        hostname=node.name,
+        platform=node.description.platform,
+        resources=Resources(),
+        engine_labels=node.description.engine.labels,
+    )
+    status = NodeStatus(addr=node.status.addr)
+    model = Node(id=node.id, spec=spec, role=spec.role, description=description, status=status)
     return node_matches(tuple(constraints), model)
 
 
@@ -39,14 +40,14 @@ class NodeMap:
         self._survey = survey
         self._old, self._new = survey.swarm.nodes, survey.cluster.nodes
         self.findings = [
-            differs(f"node {hostname(self._old[old])}", f"its data is not examined: {reason}")
+            differs(f"node {self._old[old].name}", f"its data is not examined: {reason}")
             for old, reason in sorted(survey.unreached.items())
         ]
         self.target = {o: n for o, n in survey.record.nodes.items() if n in self._new}
         self._apply_choices()
         self._match(survey.is_same_machine)
-        self._match(lambda old, new: hostname(self._old[old]) == hostname(self._new[new]))
-        self._match(lambda o, n: self._old[o]["Spec"]["Role"] == self._new[n]["Spec"]["Role"])
+        self._match(lambda old, new: self._old[old].name == self._new[new].name)
+        self._match(lambda o, n: self._old[o].spec.role == self._new[n].spec.role)
         self._match(lambda _old, _new: True)
         for old in self._unmapped():  # the cluster has fewer nodes
             load = Counter(self.target.values())
@@ -56,16 +57,16 @@ class NodeMap:
         self._replaced = {
             old: node
             for old, node in self._old.items()
-            if node["Status"]["State"] != "down"
+            if node.status.state != "down"
             or old in chosen
-            or hostname(node) == hostname(self._new[self.target[old]])
+            or node.name == self._new[self.target[old]].name
         }
         self.labels = {new: self._labels(new) for new in sorted(set(self.target.values()))}
 
     def _unmapped(self) -> list[str]:
         """The Swarm's nodes that have no target node yet; the examined ones come first."""
         idents = (ident for ident in self._old if ident not in self.target)
-        return sorted(idents, key=lambda i: (i not in self._survey.old, hostname(self._old[i]), i))
+        return sorted(idents, key=lambda i: (i not in self._survey.old, self._old[i].name, i))
 
     def _apply_choices(self) -> None:
         for old_name, new_name in self._survey.choices.nodes.items():
@@ -81,28 +82,28 @@ class NodeMap:
     def _match(self, fits: Callable[[str, str], bool]) -> None:
         for old in self._unmapped():
             free = (new for new in self._survey.new if new not in self.target.values())
-            ordered = sorted(free, key=lambda new: hostname(self._new[new]))
+            ordered = sorted(free, key=lambda new: self._new[new].name)
             if new := next((new for new in ordered if fits(old, new)), ""):
                 self.target[old] = new
 
     def _is_ambiguous(self, old: str) -> bool:
         """Whether another node of the cluster than the chosen one has an old node's host name."""
-        return bool(set(find_nodes(self._new, hostname(self._old[old]))) - {self.target[old]})
+        return bool(set(find_nodes(self._new, self._old[old].name)) - {self.target[old]})
 
     def _labels(self, new: str) -> dict[str, str]:
         node = self._new[new]
-        labels: dict[str, str] = dict(node["Spec"].get("Labels") or {})
+        labels = dict(node.spec.labels)
         olds = sorted(o for o, n in self.target.items() if n == new and o in self._replaced)
         for old in olds:
-            for name, value in (self._old[old]["Spec"].get("Labels") or {}).items():
+            for name, value in self._old[old].spec.labels.items():
                 if labels.setdefault(name, value) != value:
                     text = (
                         f"its label {name} is {labels[name]}, but {value} on the Swarm's "
-                        f"{hostname(self._old[old])}; change one, or choose nodes with --node"
+                        f"{self._old[old].name}; change one, or choose nodes with --node"
                     )
-                    self.findings.append(refused(f"node {hostname(node)}", text))
-        names = {hostname(self._old[old]) for old in olds if not self._is_ambiguous(old)}
-        for key, values in (("node.id", set(olds)), ("node.hostname", names - {hostname(node)})):
+                    self.findings.append(refused(f"node {node.name}", text))
+        names = {self._old[old].name for old in olds if not self._is_ambiguous(old)}
+        for key, values in (("node.id", set(olds)), ("node.hostname", names - {node.name})):
             values.update(filter(None, labels.get(FORMER_LABELS[key], "").split(",")))
             labels |= {FORMER_LABELS[key]: ",".join(sorted(values))} if values else {}
         return labels
@@ -113,8 +114,8 @@ class NodeMap:
         if isinstance(parsed, str) or parsed.key != "node.hostname":
             return expression
         for old, node in self._replaced.items():
-            if hostname(node).casefold() == parsed.value.casefold() and self._is_ambiguous(old):
-                name = hostname(self._new[self.target[old]])
+            if node.name.casefold() == parsed.value.casefold() and self._is_ambiguous(old):
+                name = self._new[self.target[old]].name
                 return f"node.hostname {'==' if parsed.equal else '!='} {name}"
         return expression
 

@@ -17,6 +17,8 @@ from swarmlet.cli.swarm_import.core.swarm import (
     with_constraints,
 )
 from swarmlet.display.cells import ENDED
+from swarmlet.model.api.docker.files import ApiFileSpec
+from swarmlet.model.api.docker.networks import ApiNetwork
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_LOCAL, NetworkSpec, find_overlap
@@ -40,6 +42,16 @@ def is_everywhere(survey: ImportSurvey, image: str) -> bool:
     old = {facts.images[image]["Id"] for facts in survey.old.values() if image in facts.images}
     new = {facts.images.get(image, {}).get("Id") for facts in survey.new.values()}
     return None not in new and (not old or old == new)
+
+
+def _has_settings(existing: ApiNetwork, body: Json) -> bool:
+    """Whether a network of the cluster is like the one that the request ``body`` would create."""
+    return (
+        existing.internal == bool(body.get("Internal"))
+        and existing.attachable == bool(body.get("Attachable"))
+        and (existing.options or {}) == body["Options"]
+        and (existing.labels or {}) == body.get("Labels", {})
+    )
 
 
 class ImportPlan:
@@ -74,11 +86,8 @@ class ImportPlan:
 
     def _cluster_findings(self) -> Iterator[ImportFinding]:
         survey = self.survey
-        old, new = (
-            (cluster["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers")
-            for cluster in (survey.swarm.cluster, survey.cluster.cluster)
-        )
-        if old and not new:
+        encryption = survey.swarm.cluster["Spec"].get("EncryptionConfig") or {}
+        if encryption.get("AutoLockManagers") and not survey.cluster.has_autolock:
             text = "the Swarm locks its managers' keys; run swarmlet update --autolock first"
             yield refused("autolock", text)
         for name in survey.choices.skipped - {service.name for service in survey.swarm.services}:
@@ -95,10 +104,10 @@ class ImportPlan:
     def _chosen_ranges(self, network: Json) -> list[Json]:
         """The address ranges that a user gave a network. Only its tasks show the original spec."""
         for task in self.survey.swarm.tasks:
-            for attachment in task.get("NetworksAttachments") or ():
-                if attachment["Network"]["ID"] == network["Id"]:
-                    ranges = (attachment["Network"]["Spec"].get("IPAMOptions") or {}).get("Configs")
-                    return list(network["IPAM"]["Config"]) if ranges else []
+            for attachment in task.networks_attachments:
+                if attachment.network.id == network["Id"]:
+                    chosen = attachment.network.spec.ipam_options
+                    return list(network["IPAM"]["Config"]) if chosen and chosen.configs else []
         pools = self.survey.swarm.cluster.get("DefaultAddrPool") or DEFAULT_POOLS
         return [
             config
@@ -120,15 +129,14 @@ class ImportPlan:
             body["IPAM"] = {"Driver": network["IPAM"].get("Driver", ""), "Config": ranges}
         if existing := cluster.networks.get(name):
             if subject not in self.survey.record.objects:
-                keys = ("Internal", "Attachable", "Options", "Labels")
-                if any((existing.get(key) or None) != (body.get(key) or None) for key in keys):
+                if not _has_settings(existing, body):
                     yield refused(subject, "the cluster has one with other settings; remove it")
                 else:
                     yield differs(subject, "the cluster has it already; the services join it")
             return
         spec = msgspec.convert(body, NetworkSpec)
         problems = list(map(str, network_problems(spec)))
-        taken = [c["Subnet"] for n in cluster.networks.values() for c in n["IPAM"]["Config"] or ()]
+        taken = [c.subnet for n in cluster.networks.values() for c in n.ipam.config or ()]
         if not problems and ranges and (other := find_overlap(spec.addresses.subnet, taken)):
             problems.append(f"its subnet overlaps {other}, which a network of the cluster has")
         is_used = any(name in self.network_names(service) for service in self.services)
@@ -171,7 +179,9 @@ class ImportPlan:
             problems = config_problems(msgspec.convert(spec, ConfigSpec), data)
             yield from (refused(subject, str(problem)) for problem in problems)
             self.configs[spec["Name"]] = spec
-        elif any(existing["Spec"].get(key) != spec.get(key) for key in ("Data", "Templating")):
+            return
+        wanted = msgspec.convert(spec, ApiFileSpec)
+        if existing.spec.data != wanted.data or existing.spec.templating != wanted.templating:
             yield refused(subject, "the cluster has one with other data; remove it")
 
     # --- services ---------------------------------------------------------------------------------
@@ -186,12 +196,12 @@ class ImportPlan:
                 yield differs(subject, f"{old} becomes {new}; change that in its stack file too")
         if service.places and not any(self.nodes.admits(n, constraints) for n in survey.new):
             yield refused(subject, f"no active node of the cluster meets {', '.join(constraints)}")
-        tasks = [task for task in survey.swarm.tasks if task["ServiceID"] == service.id]
-        if service.is_job and any(task["Status"]["State"] not in ENDED for task in tasks):
+        tasks = [task for task in survey.swarm.tasks if task.service_id == service.id]
+        if service.is_job and any(task.status.state not in ENDED for task in tasks):
             yield refused(subject, f"the job has not ended; wait for it, {_SKIP}")
         elif service.is_job:
             yield differs(subject, "the job does not run until its next update or deployment")
-        elif service.runs_once and any(task["Status"]["State"] == "complete" for task in tasks):
+        elif service.runs_once and any(task.status.state == "complete" for task in tasks):
             text = "its task has ended, and runs again in the cluster and after --undo"
             yield differs(subject, f"{text}; to prevent that, scale it to 0, {_SKIP}")
         elif 0 < len(service.places) < service.replicas:
@@ -200,12 +210,15 @@ class ImportPlan:
         yield from self._port_findings(service)
 
     def _port_findings(self, service: SwarmService) -> Iterator[ImportFinding]:
-        def keys(ports: Json) -> set[str]:
-            shared = (port for port in ports or () if port.get("PublishMode") != "host")
-            return {f"{port.get('PublishedPort')}/{port.get('Protocol')}" for port in shared}
-
+        shared = (port for port in service.ports if port.get("PublishMode") != "host")
+        wanted = {f"{port.get('PublishedPort')}/{port.get('Protocol')}" for port in shared}
         for name, other in self.survey.cluster.services.items():
-            for port in sorted(keys(service.ports) & keys(other["Endpoint"].get("Ports"))):
+            taken = {
+                f"{port.published_port}/{port.protocol}"
+                for port in other.endpoint.ports
+                if port.publish_mode != "host"
+            }
+            for port in sorted(wanted & taken):
                 if name != service.name:
                     text = f"the cluster's service {name} has its port {port}"
                     yield refused(f"service {service.name}", text)

@@ -23,7 +23,7 @@ from swarmlet.cli.swarm_import.core.facts import (
 from swarmlet.cli.swarm_import.core.nodes import find_nodes, meets
 from swarmlet.cli.swarm_import.core.project import SOURCE, ProjectContainer, source_of
 from swarmlet.cli.swarm_import.core.project_drift import drifted_keys, drifted_mounts
-from swarmlet.cli.swarm_import.core.swarm import hostname
+from swarmlet.model.api.docker.nodes import ApiNode
 from swarmlet.model.compose_projects import PROJECT_LABEL
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.json_types import Json
@@ -158,7 +158,7 @@ class ProjectPlan:
 
     @property
     def _node_name(self) -> str:
-        return f"node {hostname(self.survey.cluster.nodes[self.node])}"
+        return f"node {self.survey.cluster.nodes[self.node].name}"
 
     def _is_taken(self, container: ProjectContainer) -> bool:
         record = self.survey.record
@@ -205,7 +205,7 @@ class ProjectPlan:
                 text = f"the files no longer have its service; --skip {container.service} leaves it"
                 self._refuse(subject, text)
         for name, service in survey.cluster.services.items():
-            is_of_stack = service["Spec"]["Labels"].get(STACK_LABEL) == survey.name
+            is_of_stack = service.spec.labels.get(STACK_LABEL) == survey.name
             if is_of_stack and not survey.record.started:
                 text = f"the cluster has one of this name; run swarmlet stack rm {survey.name}"
                 self._refuse(f"stack {survey.name}", text)
@@ -411,7 +411,7 @@ class ProjectPlan:
                 self._note(f"volume {name}", "no imported service mounts it, so it stays behind")
 
 
-def _suits(node: Json, spec: ServiceSpec) -> bool:
+def _suits(node: ApiNode, spec: ServiceSpec) -> bool:
     return meets(node, spec.task_template.effective_placement.constraints)
 
 

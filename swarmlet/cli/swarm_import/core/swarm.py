@@ -5,7 +5,11 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.model.json_types import Json
+import msgspec
+
+from swarmlet.model.api.docker.nodes import ApiNode
+from swarmlet.model.api.docker.tasks import TaskObject
+from swarmlet.model.json_types import Json, JsonObject
 from swarmlet.model.naming import STACK_LABEL
 
 #: Label of the temporary objects of an import.
@@ -19,13 +23,14 @@ _NOWHERE: Final = "node.id==stopped-by-swarmlet-import"
 _AT_ONCE: Final = {"Parallelism": 0, "FailureAction": "continue", "Order": "stop-first"}
 
 
-def hostname(node: Json) -> str:
-    """A node's host name, or its ID if it has none."""
-    return str(node.get("Description", {}).get("Hostname") or node["ID"])
+class ImportTask(TaskObject[JsonObject], frozen=True, kw_only=True):
+    """A task of either side. Its spec stays JSON, because a Swarm accepts more than we do."""
+
+    spec: JsonObject = msgspec.field(default_factory=dict)
 
 
-def is_usable(node: Json) -> bool:
-    return bool(node["Status"]["State"] == "ready" and node["Spec"]["Availability"] == "active")
+def is_usable(node: ApiNode) -> bool:
+    return node.status.state == "ready" and node.spec.availability == "active"
 
 
 def container_of(spec: Json) -> Json:
@@ -67,13 +72,12 @@ class SwarmService(NamedTuple):
     ports: tuple[Json, ...] = ()
 
     @classmethod
-    def parse(cls, service: Json, tasks: list[Json]) -> "SwarmService":
+    def parse(cls, service: Json, tasks: list[ImportTask]) -> "SwarmService":
         spec = copy.deepcopy(service["Spec"])
         places = [
-            (task.get("Slot", 0), task["NodeID"])
+            (task.slot, task.node_id)
             for task in tasks
-            if task["DesiredState"] == "running"
-            and task["Status"]["State"] in {"starting", "running"}
+            if task.desired_state == "running" and task.status.state in {"starting", "running"}
         ]
         if saved := (spec.get("Labels") or {}).pop(STOPPED_LABEL, ""):
             constraints, update, spec["Mode"], stack, places = json.loads(saved)
@@ -82,9 +86,7 @@ class SwarmService(NamedTuple):
             spec.pop("UpdateConfig", None)
             spec |= {"UpdateConfig": update} if update else {}
         history = frozenset(
-            task["NodeID"]
-            for task in tasks
-            if task["Status"].get("ContainerStatus", {}).get("ContainerID")
+            task.node_id for task in tasks if task.status.container_status.container_id
         )
         ports = tuple(service.get("Endpoint", {}).get("Ports") or ())
         ordered = tuple(sorted((slot, node_id) for slot, node_id in places))
@@ -145,16 +147,16 @@ class SwarmState(NamedTuple):
 
     cluster: Json
     manager_id: str
-    nodes: Mapping[str, Json]
+    nodes: Mapping[str, ApiNode]
     services: tuple[SwarmService, ...]
-    tasks: tuple[Json, ...] = ()
+    tasks: tuple[ImportTask, ...] = ()
     networks: Mapping[str, Json] = {}
     secrets: tuple[Json, ...] = ()
     configs: tuple[Json, ...] = ()
 
     def name_of(self, node_id: str) -> str:
         """A node's host name; its ID if it was removed."""
-        return hostname(self.nodes[node_id]) if node_id in self.nodes else node_id
+        return self.nodes[node_id].name if node_id in self.nodes else node_id
 
     @property
     def plain_secrets(self) -> list[Json]:
@@ -167,9 +169,9 @@ class SwarmState(NamedTuple):
 
     def likely_images(self, node_id: str) -> list[str]:
         """The images that a node may have, the most likely first."""
-        own = [task for task in self.tasks if task.get("NodeID") == node_id]
-        own.sort(key=lambda task: task["Status"]["State"] != "running")
-        started = (t for t in own if t["Status"].get("ContainerStatus", {}).get("ContainerID"))
+        own = [task for task in self.tasks if task.node_id == node_id]
+        own.sort(key=lambda task: task.status.state != "running")
+        started = (t for t in own if t.status.container_status.container_id)
         services = sorted(self.services, key=lambda s: (not s.mounts, bool(s.places)))
-        names = [t["Spec"].get("ContainerSpec", {}).get("Image") for t in started]
+        names = [t.spec.get("ContainerSpec", {}).get("Image") for t in started]
         return list(filter(None, dict.fromkeys(names + [service.image for service in services])))

@@ -11,10 +11,17 @@ from swarmlet.cli.swarm_import.core.facts import (
     MachineFacts,
 )
 from swarmlet.cli.swarm_import.core.plan import ImportPlan
-from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, constraints_of
+from swarmlet.cli.swarm_import.core.swarm import (
+    ImportTask,
+    SwarmService,
+    SwarmState,
+    constraints_of,
+)
 from swarmlet.cli.swarm_import.restart import slot_nodes
+from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import ApiService
 
-from tests.fakes.import_sources import node
+from tests.fakes.import_sources import api_node
 
 DATA = {"Name": "data", "Driver": "local", "kind": "data", "size": 100, "free": 1000}
 EMPTY = DATA | {"kind": "empty", "size": 0}
@@ -42,10 +49,10 @@ def plan(db, old=None, new=None, *, down=(), swarm=None, cluster=None, record=No
     """Plan for a Swarm of the nodes a and b, and by default a cluster of x and y."""
     old = {name: MachineFacts() for name in "ab" if name not in down} | (old or {})
     new = new or {"x": MachineFacts(), "y": MachineFacts()}
-    nodes = {name: node(name, "down" if name in down else "ready") for name in "ab"}
+    nodes = {name: api_node(name, "down" if name in down else "ready") for name in "ab"}
     survey = ImportSurvey(
         SwarmState({"Spec": {}}, "a", nodes, (db,))._replace(**swarm or {}),
-        ClusterState({"Spec": {}}, {name: node(name) for name in new})._replace(**cluster or {}),
+        ClusterState({name: api_node(name) for name in new})._replace(**cluster or {}),
         record or ImportRecord(),
         ImportChoices(**choices),
         old,
@@ -124,7 +131,11 @@ PATH_ON_A = {"a": MachineFacts(paths={"/srv/db": DATA})}
             {"old": ON_A, "cluster": {"volume_users": {"data": {"other"}}}},
             "other in the cluster uses",
         ),
-        (service("a"), {"cluster": {"services": {"db": {"Endpoint": {}}}}}, "one of this name"),
+        (
+            service("a"),
+            {"cluster": {"services": {"db": decode({"Spec": {}}, ApiService)}}},
+            "one of this name",
+        ),
         (service("a", constraints=["node.id!=x"]), {"old": ON_A}, "its constraints exclude node x"),
         (service("a", source="d{{.Service.ID}}"), {}, "the service's new ID"),
         (service("a", source="d{{.Task.Slot}}")._replace(places=((3, "a"),)), {}, "have gaps"),
@@ -136,7 +147,13 @@ PATH_ON_A = {"a": MachineFacts(paths={"/srv/db": DATA})}
         (service("a"), {"record": ImportRecord(started={"db": ()})}, "runs in the Swarm again"),
         (
             service(mode={"ReplicatedJob": {}}),
-            {"swarm": {"tasks": [{"ServiceID": "s1", "Status": {"State": "running"}}]}},
+            {
+                "swarm": {
+                    "tasks": [
+                        decode({"ServiceID": "s1", "Status": {"State": "running"}}, ImportTask)
+                    ]
+                }
+            },
             "the job has not ended",
         ),
         (
@@ -181,7 +198,10 @@ def test_a_bind_mount_is_copied_and_its_tasks_start_on_the_target_node():
 def test_ended_task_that_would_run_again_is_reported(on, condition, is_reported):
     db = service(*on)
     db.spec["TaskTemplate"]["RestartPolicy"] = {"Condition": condition}
-    result = plan(db, swarm={"tasks": [{"ServiceID": "s1", "Status": {"State": "complete"}}]})
+    result = plan(
+        db,
+        swarm={"tasks": [decode({"ServiceID": "s1", "Status": {"State": "complete"}}, ImportTask)]},
+    )
     assert any("runs again" in finding.text for finding in result.findings) == is_reported
 
 
@@ -252,7 +272,7 @@ def test_constraint_is_rewritten_if_another_node_has_its_host_name():
 
 
 def test_labels_of_a_node_that_is_gone_are_left_out():
-    nodes = {"a": node("a", zone="1"), "b": node("b", "down", zone="2")}
+    nodes = {"a": api_node("a", zone="1"), "b": api_node("b", "down", zone="2")}
     result = plan(service("a"), ON_A, {"x": has()}, down="b", swarm={"nodes": nodes})
     assert not refusals(result)
     assert result.nodes.labels["x"]["zone"] == "1"
@@ -298,5 +318,5 @@ def test_an_undo_puts_a_slot_on_the_node_its_data_came_from_or_with_old_data_whe
     db = service(*taken_from, source=source)._replace(places=tuple(ran_on.items()))
     places = [DataPlace(name, f"d{slot}") for slot, name in enumerate(taken_from, 1)]
     transfers = [DataTransfer(source=p, target=p, copies=False, pins=True) for p in places]
-    swarm = SwarmState({}, "a", {name: node(name) for name in "ab"}, (db,))
+    swarm = SwarmState({}, "a", {name: api_node(name) for name in "ab"}, (db,))
     assert "".join(slot_nodes(swarm, db, transfers, old_data=old_data)) == expected

@@ -6,6 +6,8 @@ import pytest
 from swarmlet.cli.service import registry
 from swarmlet.cli.swarm_import.core.facts import MachineFacts
 from swarmlet.cli.swarm_import.project_images import ProjectImages
+from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import ApiService
 
 from tests.fakes.import_sources import IMAGE
 from tests.unit.cli.swarm_import.test_project_plan import container, plan, spec
@@ -26,7 +28,7 @@ def test_the_report_names_other_services_that_get_a_stored_image(monkeypatch, na
     services = {name: {"Spec": {"TaskTemplate": {"ContainerSpec": {"Image": image}}}}}
     planned.survey = planned.survey._replace(
         old=MachineFacts(images={"sha256:1": IMAGE | {"Id": "sha256:1"}}),
-        cluster=planned.survey.cluster._replace(services=services),
+        cluster=planned.survey.cluster._replace(services=decode(services, dict[str, ApiService])),
     )
     findings = ProjectImages(Mock(), planned, Mock(unbuilt=frozenset())).findings()
     assert any(f"{name} gets it too" in finding.text for finding in findings) is warns

@@ -16,11 +16,13 @@ from swarmlet.cli.swarm_import.core.project_plan import (
     ProjectPlan,
     ProjectSurvey,
 )
+from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.anchors import anchor_of
 
-from tests.fakes.import_sources import IMAGE, details, node
+from tests.fakes.import_sources import IMAGE, api_node, details
 from tests.unit.cli.swarm_import.test_plan import DATA, NFS, refusals
 
 ANONYMOUS = "a" * 64
@@ -49,7 +51,7 @@ def plan(db, *containers, old=(), new=None, survey=(), **choices):
         definition=ProjectDefinition({"db": db}),
         old=MachineFacts(images={"sha256:1": IMAGE}, **dict(old)),
         new=new,
-        cluster=ClusterState({}, {name: node(name) for name in new}),
+        cluster=ClusterState({name: api_node(name) for name in new}),
         record=ImportRecord(),
         choices=ImportChoices(**choices),
     )
@@ -198,7 +200,9 @@ def test_a_running_container_that_no_service_would_replace_is_refused(other, tex
 
 def test_a_stack_of_the_projects_name_is_not_deployed_over():
     services = {"shop_web": {"Spec": {"Labels": {STACK_LABEL: "shop"}}}}
-    cluster = ClusterState({}, {name: node(name) for name in "xy"}, services)
+    cluster = ClusterState(
+        {name: api_node(name) for name in "xy"}, services=decode(services, dict[str, ApiService])
+    )
     assert "stack rm shop" in refusals(plan(spec(), container(), survey={"cluster": cluster}))
 
 
