@@ -13,9 +13,11 @@ from msgspec.structs import asdict
 from swarmlet.cli.app import App
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, CliError, InvalidSpec, NoSuchObject
-from swarmlet.client.api import RemoteError, if_route_is_unknown, quote_segment
+from swarmlet.client.api import RemoteError, if_route_is_unknown
+from swarmlet.client.objects import find_object
 from swarmlet.client.typed import ask, download, find
 from swarmlet.errors import About, InvalidInput, SwarmletError
+from swarmlet.model.api.docker.services import SERVICES
 from swarmlet.model.api.volume_operations import (
     LIST_BACKUPS,
     READ_BACKUP_FILES,
@@ -202,20 +204,21 @@ def locate(app: App, owner: str, path: str) -> VolumePath:
     """Find a path of a service (``shop_db``, or a slot: ``shop_db.2``) or of a volume."""
     absolute = posixpath.normpath("/" + path.lstrip("/"))
     name, _, slot = owner.partition(".")
-    service = app.client.find(f"/services/{quote_segment(name)}")
-    if not service or service["Spec"]["Name"] != name or not (slot or "1").isdecimal():
+    service = find_object(app.client, SERVICES, name)
+    if not service or service.spec.name != name or not (slot or "1").isdecimal():
         return VolumePath(owner, absolute)
-    mounts = service["Spec"]["TaskTemplate"]["ContainerSpec"].get("Mounts") or ()
-    by_target = {posixpath.normpath(mount["Target"]): mount for mount in mounts}
+    mounts = service.spec.task_template.container.mounts
+    by_target = {posixpath.normpath(mount.target): mount for mount in mounts}
     volumes = {
-        target: name_in_slot(mount["Source"], service["ID"], name, int(slot or "1"))
+        target: name_in_slot(mount.source, service.id, name, int(slot or "1"))
         for target, mount in by_target.items()
-        if mount.get("Type") == "volume" and mount.get("Source")
+        if mount.type == "volume" and mount.source
     }
     above = [target for target in by_target if posixpath.commonpath([target, absolute]) == target]
     target = max(above, key=len, default="")
     if target in volumes:
-        subpath = (by_target[target].get("VolumeOptions") or {}).get("Subpath", "")
+        options = by_target[target].volume_options
+        subpath = options.subpath if options else ""
         inner = posixpath.join("/", subpath, posixpath.relpath(absolute, target))
         return VolumePath(volumes[target], posixpath.normpath(inner))
     if owner in volumes.values():  # a stack often gives a service and its volume one name

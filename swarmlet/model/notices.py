@@ -4,7 +4,9 @@ import enum
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from swarmlet.model.json_types import JsonObject
+from msgspec import UNSET, UnsetType
+
+from swarmlet.model.api_parts import Part
 
 
 class NoticeCause(enum.StrEnum):
@@ -44,17 +46,34 @@ def texts_of(notices: Iterable[SpecNotice]) -> list[str]:
     return [notice.text for notice in notices]
 
 
-def notices_to_json(notices: Sequence[SpecNotice]) -> JsonObject:
-    """Docker's ``Warnings``, and ``WarningCauses`` with an entry for each; {} without any."""
-    if not notices:
-        return {}
-    causes = [{"Cause": notice.cause, "About": notice.about} for notice in notices]
-    return {"Warnings": texts_of(notices), "WarningCauses": causes}
+class WarningCause(Part, frozen=True):
+    cause: str
+    about: tuple[str, ...]
 
 
-def notices_from_json(answer: JsonObject) -> list[SpecNotice] | None:
-    """The warnings of an answer; None if it has no causes, as from releases up to 0.4."""
-    if "WarningCauses" not in answer:
-        return None
-    pairs = zip(answer["Warnings"], answer["WarningCauses"], strict=True)
-    return [SpecNotice(text, cause["Cause"], tuple(cause["About"])) for text, cause in pairs]
+class WriteReply(Part, frozen=True):
+    """The answer to a write, or to the check of one. Only a creation has an ``id``."""
+
+    id: str = ""
+    #: Without any, Docker leaves the field out for a creation, and sends null for an update.
+    warnings: list[str] | UnsetType | None = UNSET
+    #: One for each warning; an extension of Docker's API. Releases up to 0.4 send none.
+    warning_causes: tuple[WarningCause, ...] = ()
+
+    def with_notices(self, notices: Sequence[SpecNotice]) -> "WriteReply":
+        if not notices:
+            return self
+        causes = tuple(WarningCause(notice.cause, notice.about) for notice in notices)
+        return WriteReply(self.id, texts_of(notices), causes)
+
+    @property
+    def texts(self) -> list[str]:
+        return self.warnings or []
+
+    @property
+    def notices(self) -> list[SpecNotice] | None:
+        """The warnings with their causes; None if the answer has no causes."""
+        if not self.warning_causes:
+            return None
+        pairs = zip(self.texts, self.warning_causes, strict=True)
+        return [SpecNotice(text, each.cause, each.about) for text, each in pairs]

@@ -25,13 +25,12 @@ from swarmlet.control.updater import (
 )
 from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
 from swarmlet.model import capabilities
-from swarmlet.model.api.service_checks import SpecWarnings
 from swarmlet.model.api.services import NoRefusal, StartQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.notices import notices_to_json
+from swarmlet.model.notices import WriteReply
 from swarmlet.model.objects import Author, JobStatus, Service
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
@@ -119,12 +118,12 @@ async def _live_notes(call: ApiCall, service: Service) -> tuple[tuple[str, str],
     return (*timed, *await call.backend.service_notes(service))
 
 
-async def check_service(call: ApiCall) -> SpecWarnings:
+async def check_service(call: ApiCall) -> WriteReply:
     """``POST /swarmlet/services/check``: validate a new service without creating it."""
     call.backend.view()  # fail first if this node is no manager
     admitted = await _admit_new(call, call.backend.new_id())
     warnings = await admission.warnings(call, admitted, None)
-    return SpecWarnings.of(warnings)
+    return WriteReply(warnings=[]).with_notices(warnings)
 
 
 async def create_service(call: ApiCall) -> ApiResponse:
@@ -146,7 +145,7 @@ async def create_service(call: ApiCall) -> ApiResponse:
         command = _as_stopped_service(call, command)
     await retry_on_conflict(lambda: policy.put_service(call, command))
     warnings = await admission.warnings(call, admitted, None)
-    return ApiResponse({"ID": service.id} | notices_to_json(warnings), 201)
+    return ApiResponse(WriteReply(service.id).with_notices(warnings), 201)
 
 
 def _as_stopped_job(call: ApiCall, command: PutService) -> PutService:
@@ -220,7 +219,7 @@ async def _write(
         ),
     )
     warnings = await admission.warnings(call, admitted, service)
-    return ApiResponse({"Warnings": None} | notices_to_json(warnings))
+    return ApiResponse(WriteReply(warnings=None).with_notices(warnings))
 
 
 def _rolled_back(call: ApiCall, service: Service, to: str) -> tuple[str, Service]:

@@ -8,9 +8,10 @@ from pathlib import Path
 from swarmlet.cli.app import App
 from swarmlet.cli.common import template
 from swarmlet.cli.errors import BadValue
+from swarmlet.client.typed import decode
 from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
-from swarmlet.model.notices import NoticeCause, SpecNotice, notices_from_json, texts_of
+from swarmlet.model.notices import NoticeCause, SpecNotice, WriteReply, texts_of
 from swarmlet.runtime import durable
 
 
@@ -64,13 +65,13 @@ def _write_error(path: Path, reason: str) -> BadValue:
 
 def print_warnings(app: App, answer: Json, *, but: NoticeCause | None = None) -> None:
     """Print the warnings in the response to a create or update, unless already printed."""
-    answer = answer or {}
-    notices = notices_from_json(answer)
+    reply = decode(answer, WriteReply)
+    notices = reply.notices
     if notices is not None:
         print_notices(app, (notice for notice in notices if notice.cause != but))
         return
     shown = texts_of(app.explained)
-    for text in answer.get("Warnings") or ():
+    for text in reply.texts:
         if not older_texts.repeats_warning(text, shown):
             app.warn(text)
 

@@ -23,9 +23,11 @@ from swarmlet.cli.stacks.config import load_stack
 from swarmlet.cli.stacks.data_advice import Advice
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove
+from swarmlet.client.typed import ask
 from swarmlet.model import capabilities
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.grants import Changes
+from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.hooks import PRE_STOP, hooks_of
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.sidecars import main_name_in
@@ -281,10 +283,10 @@ def _name_absent_data(app: App, project: ComposeProject, names: Iterable[str]) -
 
 
 def _listed_volumes(app: App) -> set[str]:
-    listing = app.client.get("/swarmlet/volumes")
-    for warning in listing.get("Warnings") or ():  # about nodes whose volumes are not known
+    listing = ask(app.client, LIST_VOLUMES, VolumeListQuery())
+    for warning in listing.warnings:  # about nodes whose volumes are not known
         app.warn(warning)
-    return {volume["Name"] for volume in listing["Volumes"]}
+    return {volume.name for volume in listing.volumes}
 
 
 def _confirm_removal(app: App, volumes: Sequence[str], *, assume_yes: bool) -> None:

@@ -8,7 +8,6 @@ from contextlib import nullcontext, suppress
 from typing import Final
 
 import click
-import msgspec
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context
@@ -35,15 +34,12 @@ from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListing, VolumeListQuery
 from swarmlet.model.ids import ENGINE_ID
+from swarmlet.model.notices import WriteReply
 from swarmlet.model.reboots import GapKind, Outlook
 from swarmlet.runtime.plain_text import one_line
 
 _FORCE: Final = "--force goes on without that data, which stays on the machine's disk"
 _FATE: Final = "tasks, logs and pushed images go; the engine with its images and volumes stays"
-
-
-class _Removal(msgspec.Struct, frozen=True, rename="pascal"):
-    warnings: tuple[str, ...] = ()
 
 
 @click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --uninstall mgr-3"))
@@ -87,7 +83,7 @@ def rm(app: App, node: tuple[str, ...], *, force: bool, uninstall: bool, yes: bo
 
 def delete_node(app: App, node: ClusterNode, *, force: bool) -> None:
     answer = app.client.delete(f"/nodes/{quote_segment(node.id)}", {"force": str(int(force))})
-    for warning in decode(answer or {}, _Removal).warnings:
+    for warning in decode(answer, WriteReply).texts:
         app.warn(warning)
     current_context.record_role(app, node.id, None)
 

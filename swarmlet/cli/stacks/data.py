@@ -6,9 +6,9 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.older_managers import manager_lacks
-from swarmlet.client.api import quote_segment
-from swarmlet.client.typed import decode
+from swarmlet.client.typed import find
 from swarmlet.model import capabilities
+from swarmlet.model.api.volumes import LIST_STACK_DATA
 from swarmlet.model.volumes.reports import DataKind, StackData
 
 #: Timeout in seconds for all nodes to list their volumes.
@@ -26,8 +26,7 @@ def list_data(app: App, stack: str) -> list[StackData]:
     if manager_lacks(app, capabilities.STACK_VOLUMES):
         return []
     with closing(app.client_with_timeout(timeout=_LIST_TIMEOUT)) as client:
-        listed = client.find(f"/swarmlet/stacks/{quote_segment(stack)}/volumes")
-    return decode(listed or [], list[StackData])
+        return find(client, LIST_STACK_DATA, name=stack) or []
 
 
 def name_what_stays(app: App, before: Sequence[StackData], after: Sequence[StackData]) -> None:

@@ -26,11 +26,11 @@ from swarmlet.client.typed import ask, ask_with, decode
 from swarmlet.model import older_texts
 from swarmlet.model.api.docker.base import Created
 from swarmlet.model.api.docker.networks import CreatedNetwork
-from swarmlet.model.api.service_checks import CHECK_SERVICE, PlatformQuery, SpecWarnings
+from swarmlet.model.api.service_checks import CHECK_SERVICE, PlatformQuery
 from swarmlet.model.api.volume_operations import MOVE, VolumeMoveRequest
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.notices import NoticeCause, SpecNotice
+from swarmlet.model.notices import NoticeCause, SpecNotice, WriteReply
 from swarmlet.model.quantities import format_bytes
 
 AFTER_FAILURE: Final = "correct that, give a longer --timeout, or leave it out with --skip"
@@ -229,11 +229,11 @@ def verdict_on(app: App, spec: Json, *, must_run: bool) -> Iterator[ImportFindin
         yield differs(subject, warning)
 
 
-def _lasting_warnings(answer: SpecWarnings) -> list[str]:
+def _lasting_warnings(answer: WriteReply) -> list[str]:
     """The warnings about a service that will still be true after the import."""
     notices = answer.notices
     if notices is None:
-        texts = answer.warnings
+        texts = answer.texts
         return [text for text in texts if not older_texts.is_settled_by_import(text)]
     return [notice.text for notice in notices if not _is_settled_by_import(notice)]
 

@@ -55,6 +55,7 @@ from swarmlet.model.api.nodes import IMAGE_COPIES, IMAGE_LOSSES
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
 from swarmlet.model.node_reports import ImageCopies, ImageLoss
+from swarmlet.model.notices import WriteReply
 from swarmlet.model.objects import Node, StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.runtime.pacing import run_steps
@@ -270,7 +271,7 @@ async def remove_node(call: ApiCall) -> ApiResponse:
     node = lookup.find_node(await fresh_view(call), call.params["id"])
     warnings = await _hand_over(call, node) if call.flag("force") else []
     await nodes.remove_node(replace(call, params={"id": node.id}))  # its name may change meanwhile
-    return ApiResponse({"Warnings": warnings} if warnings else None)
+    return ApiResponse(WriteReply(warnings=warnings) if warnings else None)
 
 
 async def _hand_over(call: ApiCall, node: Node) -> list[str]:

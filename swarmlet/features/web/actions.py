@@ -20,6 +20,7 @@ from swarmlet.model.api.work import LIST_WORK, Work, WorkQuery
 from swarmlet.model.api_routes import Nothing, read_reply
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.json_types import Json
+from swarmlet.model.notices import WriteReply
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import PROMOTE
 
@@ -160,7 +161,7 @@ async def _update_service(api: LocalApi, request: ActionRequest) -> list[str]:
         stored = _set_replicas(spec, request.value.strip())
         query["version"] = str(service.version.index)
     path = api_path("/services/{}/update", service.id, **query)
-    warnings = (await api.call("POST", path, spec)).get("Warnings") or ()
+    warnings = read_reply(await api.call("POST", path, spec), WriteReply).texts
     return [f"{stored}. The state of {service.spec.name} shows how its tasks follow.", *warnings]
 
 

@@ -1,43 +1,18 @@
 """The routes that check services, and change nothing."""
 
-from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Nothing, Recording, TypedRoute
-from swarmlet.model.notices import SpecNotice, texts_of
+from swarmlet.model.notices import WriteReply
 from swarmlet.model.specs import ServiceSpec
 
 
 class PlatformQuery(ApiQuery, frozen=True):
     #: Refuse an image that no node can run, in place of warning of it.
     require_platform: bool = msgspec.field(default=False, name="requirePlatform")
-
-
-class WarningCause(ApiBody, frozen=True):
-    cause: str
-    about: tuple[str, ...]
-
-
-class SpecWarnings(ApiBody, frozen=True, omit_defaults=True):
-    warnings: list[str]
-    #: One for each warning. Releases up to 0.4 send none.
-    warning_causes: tuple[WarningCause, ...] = ()
-
-    @classmethod
-    def of(cls, notices: Sequence[SpecNotice]) -> "SpecWarnings":
-        causes = tuple(WarningCause(notice.cause, notice.about) for notice in notices)
-        return cls(texts_of(notices), causes)
-
-    @property
-    def notices(self) -> list[SpecNotice] | None:
-        """The warnings with their causes; None if the answer has no causes."""
-        if not self.warning_causes:
-            return None
-        pairs = zip(self.warnings, self.warning_causes, strict=True)
-        return [SpecNotice(text, each.cause, each.about) for text, each in pairs]
 
 
 class PlatformCheck(ApiBody, frozen=True):
@@ -65,7 +40,7 @@ CHECK_SERVICE: Final = TypedRoute(
     _CHECK,
     Permission.ADMIN,
     ServiceSpec,
-    SpecWarnings,
+    WriteReply,
     "0.3",
     query=PlatformQuery,
     audit=Audit(keeps=Recording.REFUSALS),

@@ -6,6 +6,8 @@ import json
 import trio
 from swarmlet.cli.swarm_import.core.nodes import meets
 from swarmlet.cli.swarm_import.core.swarm import constraints_of, is_usable
+from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.nodes import ApiNode
 
 from tests.fakes.import_sources import node
 from tests.sim.cluster.users import service_spec
@@ -129,7 +131,11 @@ class Swarm(Engine):
             self._schedule(ident, body)
 
     def _schedule(self, name: str, spec: dict) -> None:
-        allowed = [ident for ident, n in self.nodes.items() if meets(n, constraints_of(spec))]
+        allowed = [
+            ident
+            for ident, n in self.nodes.items()
+            if meets(decode(n, ApiNode), constraints_of(spec))
+        ]
         slots = range(1, spec["Mode"]["Replicated"]["Replicas"] + 1)
         for (service, slot), task in list(self.tasks.items()):
             if service == name and not (slot in slots and task["NodeID"] in allowed):

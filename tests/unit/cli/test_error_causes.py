@@ -3,14 +3,16 @@
 import json
 from unittest import mock
 
+import msgspec
 import pytest
 from swarmlet.api.handler import error_response
 from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.images.upload import _store_error
 from swarmlet.cli.swarm_import.takeover import _lasting_warnings
 from swarmlet.client import api
+from swarmlet.client.typed import decode
 from swarmlet.errors import UNKNOWN_ROUTE, About, InvalidInput, NotFound
-from swarmlet.model.notices import NoticeCause, SpecNotice, notices_to_json
+from swarmlet.model.notices import NoticeCause, SpecNotice, WriteReply
 from swarmlet.model.volumes.labels import POLICY
 
 
@@ -60,7 +62,7 @@ def test_a_stale_answer_says_whether_there_is_a_leader(code, reason, lacks_leade
 
 
 def sent(*notices):
-    return json.loads(json.dumps(notices_to_json(notices)))
+    return json.loads(msgspec.json.encode(WriteReply().with_notices(notices)))
 
 
 def test_a_warning_that_the_command_has_given_is_not_repeated():
@@ -81,9 +83,9 @@ def test_an_import_hides_the_warnings_whose_cause_it_removes_itself():
         SpecNotice("two", NoticeCause.PORT_IN_USE, ("dockerd",)),
         SpecNotice("not dockerd", NoticeCause.PORT_IN_USE, ("nginx",)),
     )
-    assert _lasting_warnings(answer) == ["not dockerd"]
+    assert _lasting_warnings(decode(answer, WriteReply)) == ["not dockerd"]
     older = ["port 80/tcp is in use by dockerd", f"set the service label {POLICY.name}", "other"]
-    assert _lasting_warnings({"Warnings": older}) == ["other"]
+    assert _lasting_warnings(WriteReply(warnings=older)) == ["other"]
 
 
 def test_the_image_store_sends_its_advice_apart_from_the_message():
