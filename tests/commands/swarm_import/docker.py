@@ -131,16 +131,13 @@ class Swarm(Engine):
             self._schedule(ident, body)
 
     def _schedule(self, name: str, spec: dict) -> None:
-        allowed = [
-            ident
-            for ident, n in self.nodes.items()
-            if meets(decode(n, ApiNode), constraints_of(spec))
-        ]
+        nodes = decode(self.nodes, dict[str, ApiNode])
+        allowed = [ident for ident, n in nodes.items() if meets(n, constraints_of(spec))]
         slots = range(1, spec["Mode"]["Replicated"]["Replicas"] + 1)
         for (service, slot), task in list(self.tasks.items()):
             if service == name and not (slot in slots and task["NodeID"] in allowed):
                 del self.tasks[name, slot]
-        candidates = "".join(ident for ident in allowed if is_usable(self.nodes[ident]))
+        candidates = "".join(ident for ident in allowed if is_usable(nodes[ident]))
         for slot in slots:
             if candidates and (name, slot) not in self.tasks:
                 self.candidates.append(candidates)

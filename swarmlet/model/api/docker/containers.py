@@ -5,7 +5,7 @@ The daemon passes these answers on. Engines send null for an empty list.
 
 import msgspec
 
-from swarmlet.model.api.docker.base import Part
+from swarmlet.model.api_parts import Part
 
 
 class HostConfig(Part, frozen=True):
