@@ -24,7 +24,7 @@ from swarmlet.model.api.volume_operations import (
     BackupFilesQuery,
     RepositoryQuery,
     VolumeBackup,
-    VolumeBackups,
+    VolumeBackupListing,
 )
 from swarmlet.model.api.volumes import SHOW_VOLUME
 from swarmlet.model.quantities import quote_input
@@ -124,7 +124,7 @@ def _is_bad(backup: VolumeBackup) -> bool:
     return bool(backup.failure or backup.damaged)
 
 
-def _list_backups(app: App, volume: str, place: RepositoryQuery) -> VolumeBackups:
+def _list_backups(app: App, volume: str, place: RepositoryQuery) -> VolumeBackupListing:
     """The listing of a volume's backups, which has at least one. Raises SwarmletError."""
     with closing(app.client_with_timeout(timeout=CALL_TIMEOUT)) as client:
         failure: SwarmletError = NoSuchObject(

@@ -47,8 +47,8 @@ from swarmlet.model.api.volume_operations import (
     VERIFY,
     AcceptedRequest,
     RepositoryQuery,
+    VolumeBackupListing,
     VolumeBackupRequest,
-    VolumeBackups,
     VolumeMoveRequest,
     VolumeUploadQuery,
 )
@@ -158,7 +158,9 @@ class _RestoreOptions(_RepositoryOptions, _WaitOptions):
     no_unpack: bool
 
 
-_WithWarnings = TypeVar("_WithWarnings", bound=VolumeListing | VolumeBackups | AcceptedRequest)
+_WithWarnings = TypeVar(
+    "_WithWarnings", bound=VolumeListing | VolumeBackupListing | AcceptedRequest
+)
 
 
 def _patient_client(app: App) -> closing[Client]:

@@ -8,7 +8,7 @@ from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
-from swarmlet.model.api.docker.nodes import ApiNode, ApiNodeSpec, Connectivity, UnreachedNode
+from swarmlet.model.api.docker.nodes import ApiConnectivity, ApiNode, ApiNodeSpec, UnreachedNode
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.objects import Node
@@ -27,7 +27,7 @@ def _api_node(view: StoreView, node: Node, health: dict[str, ManagerHealth], gap
     others = filter(None, map(view.node, reasons))
     unreached = tuple(UnreachedNode(other.hostname, reasons[other.id]) for other in others)
     if unreached or node.behind_nat:
-        return replace(shown, connectivity=Connectivity(node.behind_nat, unreached))
+        return replace(shown, connectivity=ApiConnectivity(node.behind_nat, unreached))
     return shown
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from swarmlet.cli.app import App
 from swarmlet.client.api import RemoteError, is_unsupported, quote_segment
+from swarmlet.client.system import get_swarm, get_versions
 from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import capabilities, newer_settings
@@ -36,9 +37,7 @@ def manager_lacks(app: App, thing: Introduced) -> bool:
 
 
 def _format_of_manager(app: App) -> int:
-    parts = app.client.get("/version").get("Components") or ()
-    version = next((part["Version"] for part in parts if part["Name"] == "swarmlet"), "")
-    return format_of_version(version)
+    return format_of_version(get_versions(app.client).version_of("swarmlet"))
 
 
 def _refusal(effect: str, *, upgrade: str = "nodes") -> FailedPrecondition:
@@ -110,7 +109,7 @@ def removed_headers_note(app: App) -> Iterator[str]:
     It is shown until the cluster has a setting for them.
     """
     try:
-        labels = app.client.get("/swarm")["Spec"].get("Labels") or {}
+        labels = get_swarm(app.client).spec.labels
     except SwarmletError:
         return  # a worker cannot tell, and a note must not fail its command
     if TRUSTED_PROXIES.read(labels) and TRUSTED_HEADERS.name not in labels:

@@ -32,6 +32,7 @@ from swarmlet.client.api import Client, DaemonUnreachable, RemoteError, is_unkno
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model import capabilities
+from swarmlet.model.api.service_checks import CHECK_SERVICE
 from swarmlet.model.json_types import Json
 from swarmlet.stack.compose.renaming import fit_service_name
 
@@ -107,7 +108,7 @@ def _pairs(flag: str, texts: tuple[str, ...]) -> dict[str, str]:
 
 def _require_support(app: App) -> None:
     try:
-        app.client.post("/swarmlet/services/check", {})
+        app.client.post(CHECK_SERVICE.path, {})
     except RemoteError as error:
         if is_unknown_route(error):
             raise CliError("the cluster is too old to import", advice="swarmlet upgrade") from error

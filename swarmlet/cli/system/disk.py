@@ -97,7 +97,7 @@ class PruneOptions(NamedTuple):
     keep: frozenset[str] = frozenset()
 
 
-class NodeDisk(NamedTuple):
+class MeasuredNode(NamedTuple):
     """A node's ``/system/df``, and the images and the bytes of its part of the cluster's store."""
 
     engine: Json
@@ -112,7 +112,7 @@ def sum_usage(usages: Iterable[DiskUsage]) -> DiskUsage:
     return combined
 
 
-def used_space(disk: NodeDisk) -> DiskUsage:
+def used_space(disk: MeasuredNode) -> DiskUsage:
     """Compute a node's disk usage from ``/system/df``. Shared layers count once."""
     images = decode(disk.engine, DockerImages).images or ()
     return DiskUsage(
@@ -128,7 +128,9 @@ def used_space(disk: NodeDisk) -> DiskUsage:
     )
 
 
-def reclaimable_space(disk: NodeDisk, live: Collection[str], options: PruneOptions) -> DiskUsage:
+def reclaimable_space(
+    disk: MeasuredNode, live: Collection[str], options: PruneOptions
+) -> DiskUsage:
     """Compute what a prune would remove. Containers of the ``live`` task IDs are kept."""
     prunable = [
         container
@@ -204,7 +206,7 @@ def _volume(volume: DockerVolume) -> tuple[int, int]:
     return usage.ref_count, usage.size
 
 
-def _cache(disk: NodeDisk) -> Iterable[Json]:
+def _cache(disk: MeasuredNode) -> Iterable[Json]:
     return disk.engine.get("BuildCache") or ()
 
 
@@ -353,14 +355,14 @@ def _names(nodes: Sequence[CheckTarget]) -> Mapping[str, str]:
     }
 
 
-def _measure(app: App) -> tuple[dict[str, NodeDisk], dict[str, QueryFailure]]:
+def _measure(app: App) -> tuple[dict[str, MeasuredNode], dict[str, QueryFailure]]:
     """Fetch each node's ``/system/df``, plus its disk usage for the cluster's image store."""
     stored = _stored_images(app)
 
-    def measure(client: Client, prefix: str) -> NodeDisk:
+    def measure(client: Client, prefix: str) -> MeasuredNode:
         held = [i for i in stored if any(prefix.endswith(node.id) for node in i.nodes)]
         usage = _ask_store(client, STORE_USAGE, prefix) or StoreUsage(0)
-        return NodeDisk(client.get(f"{prefix}/system/df"), held, usage.size)
+        return MeasuredNode(client.get(f"{prefix}/system/df"), held, usage.size)
 
     return _query_nodes(app, measure, "measured")
 

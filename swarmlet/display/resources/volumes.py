@@ -11,7 +11,7 @@ from swarmlet.display.reads import ONCE, ApiRead
 from swarmlet.display.resources.problems import mark_of
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column
 from swarmlet.display.times import from_stamp, local_time
-from swarmlet.model.api.volume_operations import LIST_BACKUPS, VolumeBackup, VolumeBackups
+from swarmlet.model.api.volume_operations import LIST_BACKUPS, VolumeBackup, VolumeBackupListing
 from swarmlet.model.api.volumes import LIST_VOLUMES, ListedVolume, VolumeListing, VolumeProtection
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.problems import ProblemKind
@@ -159,7 +159,7 @@ def _backups_of(scope: ListScope) -> ApiRead:
 
 def _backup_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[BackupRow]:
     """The backups of the volume named in ``scope``, the newest first."""
-    listing: VolumeBackups = cluster.answer(_backups_of(scope)) or VolumeBackups()
+    listing: VolumeBackupListing = cluster.answer(_backups_of(scope)) or VolumeBackupListing()
     return [BackupRow(id=backup.id, backup=backup) for backup in reversed(listing.backups)]
 
 

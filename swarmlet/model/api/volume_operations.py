@@ -88,7 +88,7 @@ class RestorableSpan(ApiBody, frozen=True):
     to: str
 
 
-class VolumeBackups(ApiBody, frozen=True, kw_only=True):
+class VolumeBackupListing(ApiBody, frozen=True, kw_only=True):
     repository: str = ""
     #: The oldest first.
     backups: tuple[VolumeBackup, ...] = ()
@@ -154,7 +154,7 @@ SHOW_REQUEST: Final = TypedRoute(
     "GET", _VOLUME + "/requests/{id}", Permission.VIEW, Nothing, RequestProgress, "0.2"
 )
 LIST_BACKUPS: Final = TypedRoute(
-    "GET", f"{_VOLUME}/backups", _DEPLOY, RepositoryQuery, VolumeBackups, "0.3"
+    "GET", f"{_VOLUME}/backups", _DEPLOY, RepositoryQuery, VolumeBackupListing, "0.3"
 )
 READ_BACKUP_FILES: Final = TypedRoute(
     "GET",

@@ -50,7 +50,7 @@ class Engine:
                 return []
         return None
 
-    def post(self, path: str, body=None, query=None) -> None:
+    def post(self, path: str, body=None, query=None, headers=None) -> None:
         _, _, ident, verb = path.split("/")
         self.before_step(f"{verb} {ident}")
         container = self.containers[ident]
@@ -123,7 +123,7 @@ class Swarm(Engine):
             if name in services
         ]
 
-    def post(self, path: str, body=None, _query=None) -> None:
+    def post(self, path: str, body=None, _query=None, headers=None) -> None:
         _, kind, ident, verb = path.split("/")
         self.before_step(f"{verb} {ident}")
         getattr(self, kind)[ident]["Spec"] = copy.deepcopy(body)

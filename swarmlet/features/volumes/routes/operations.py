@@ -52,8 +52,8 @@ from swarmlet.model.api.volume_operations import (
     RequestProgress,
     RestorableSpan,
     VolumeBackup,
+    VolumeBackupListing,
     VolumeBackupRequest,
-    VolumeBackups,
     VolumeMoveRequest,
 )
 from swarmlet.model.api_routes import Nothing
@@ -352,7 +352,7 @@ async def volume_to_read(call: ApiCall) -> VolumeGroup:
     raise no_such_volume(name)
 
 
-async def list_backups(call: ApiCall, query: RepositoryQuery) -> VolumeBackups:
+async def list_backups(call: ApiCall, query: RepositoryQuery) -> VolumeBackupListing:
     """The complete backups, the oldest first."""
     name, backup, reader = await backup_to_read(call, query, unpacks=False)
     group = call.backend.view().volumes.get(name) or VolumeGroup(names=(name,))
@@ -387,7 +387,7 @@ async def list_backups(call: ApiCall, query: RepositoryQuery) -> VolumeBackups:
     if record and not check.is_lost(record.backup_id):
         if not backups or checks.lacks_latest(record, name, backups[-1]):
             await report_damage(call, name, backup.repository, None)
-    return VolumeBackups(
+    return VolumeBackupListing(
         repository=backup.repository,
         backups=tuple(entries),
         spans=tuple(spans),

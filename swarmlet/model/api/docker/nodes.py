@@ -61,7 +61,7 @@ class UnreachedNode(Part, frozen=True):
     reason: str = always("")
 
 
-class Connectivity(Part, frozen=True):
+class ApiConnectivity(Part, frozen=True):
     behind_nat: bool = always(default=False, name="BehindNAT")
     unreached: tuple[UnreachedNode, ...] = always(())
 
@@ -72,7 +72,7 @@ class ApiNode(Stored, frozen=True):
     status: ApiNodeStatus = ApiNodeStatus()
     manager_status: ApiManagerStatus = NO_MANAGER
     #: Only if it is behind NAT or cannot reach other nodes; an extension of Docker's API.
-    connectivity: Connectivity | None = None
+    connectivity: ApiConnectivity | None = None
 
     @property
     def name(self) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 from swarmlet.cli.system import disk as system_disk
-from swarmlet.cli.system.disk import DiskAmount, DiskUsage, NodeDisk, PruneOptions
+from swarmlet.cli.system.disk import DiskAmount, DiskUsage, MeasuredNode, PruneOptions
 from swarmlet.display.disks import how_to_free
 from swarmlet.model.disks import DiskOwner, OwnerKind
 from swarmlet.model.json_types import Json
@@ -47,10 +47,10 @@ DISK: Json = {
 
 
 def test_used_space_counts_shared_layers_and_cache_once():
-    assert system_disk.used_space(NodeDisk(DISK)) == DiskUsage(
+    assert system_disk.used_space(MeasuredNode(DISK)) == DiskUsage(
         DiskAmount(4, 40), DiskAmount(3, 900), DiskAmount(3, 150), DiskAmount(3, 15)
     )
-    assert system_disk.used_space(NodeDisk({"Images": None, "Volumes": None})) == DiskUsage()
+    assert system_disk.used_space(MeasuredNode({"Images": None, "Volumes": None})) == DiskUsage()
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_used_space_counts_shared_layers_and_cache_once():
 )
 def test_reclaimable_space_counts_only_unused_objects(options, images, volumes):
     """The stopped container of a live task stays, because it is started again."""
-    space = system_disk.reclaimable_space(NodeDisk(DISK), {"t1"}, options)
+    space = system_disk.reclaimable_space(MeasuredNode(DISK), {"t1"}, options)
     assert space == DiskUsage(DiskAmount(2, 20), images, volumes, DiskAmount(1, 8))
 
 
@@ -79,11 +79,11 @@ def test_images_and_volumes_of_stopped_containers_are_reclaimable():
         "Volumes": [{"Name": "a" * 64, "UsageData": {"RefCount": 1, "Size": 5}}],
     }
     options = PruneOptions(all_images=True, volumes=True)
-    assert system_disk.reclaimable_space(NodeDisk(disk), (), options) == DiskUsage(
+    assert system_disk.reclaimable_space(MeasuredNode(disk), (), options) == DiskUsage(
         DiskAmount(1, 10), DiskAmount(1, 100), DiskAmount(1, 5)
     )
     disk["Images"][0]["Containers"] = disk["Volumes"][0]["UsageData"]["RefCount"] = 2
-    assert system_disk.reclaimable_space(NodeDisk(disk), (), options) == DiskUsage(
+    assert system_disk.reclaimable_space(MeasuredNode(disk), (), options) == DiskUsage(
         DiskAmount(1, 10)
     )
 
@@ -91,9 +91,9 @@ def test_images_and_volumes_of_stopped_containers_are_reclaimable():
 def test_reclaimable_image_space_never_exceeds_the_size_of_all_layers():
     """The containerd store counts compressed layers in the size of an image only."""
     disk = {"LayersSize": 900, "Images": [image(1300)]}
-    assert system_disk.reclaimable_space(NodeDisk(disk), (), PruneOptions()).images == DiskAmount(
-        1, 900
-    )
+    assert system_disk.reclaimable_space(
+        MeasuredNode(disk), (), PruneOptions()
+    ).images == DiskAmount(1, 900)
 
 
 @pytest.mark.parametrize("kind", OwnerKind)
