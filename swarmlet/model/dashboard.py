@@ -40,9 +40,10 @@ class BoardRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class NodeRow(BoardRow, frozen=True):
-    """A node's row. ``state`` is the API's (ready, disconnected, down, unknown).
+    """A node as the dashboard shows it.
 
-    For a manager, ``reachable`` and ``leader`` are its status in Raft.
+    ``state`` is ready, disconnected, down or unknown. For a manager, ``reachable`` and ``leader``
+    are its status in Raft.
     """
 
     name: str
@@ -61,7 +62,7 @@ class NodeRow(BoardRow, frozen=True):
 
 
 class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The counts and the main reason of :class:`swarmlet.control.health.ServiceHealth`."""
+    """A service's health in brief: its task counts, and the main reason for missing tasks."""
 
     converged: bool = False
     asleep: bool = False
@@ -77,12 +78,13 @@ class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class ServiceRow(BoardRow, frozen=True):
-    """A service's row. ``wanted`` is the number of tasks that should run (for a job: complete).
+    """A service as the dashboard shows it.
 
-    Managers of version 0.1 do not send ``health``. ``mode`` is replicated, global, replicated-job
-    or global-job. ``update`` and ``message`` are the API's ``UpdateStatus``, "" without an update.
-    ``before`` is the image of the previous spec. ``version`` is the index that an update must send.
-    ``ports`` look like ``*:8080->80/tcp``.
+    ``wanted`` is the number of tasks that should run (for a job: complete). Managers of version 0.1
+    do not send ``health``. ``mode`` is replicated, global, replicated-job or global-job. ``update``
+    and ``message`` are the API's ``UpdateStatus``, "" without an update. ``before`` is the image of
+    the previous spec. ``version`` is the index that an update must send. ``ports`` look like
+    ``*:8080->80/tcp``.
     """
 
     name: str
@@ -118,10 +120,11 @@ class ServiceRow(BoardRow, frozen=True):
 
 
 class TaskRow(BoardRow, frozen=True):
-    """A task's row. ``slot`` is 0 in a global service; ``since`` is when its state was reached.
+    """A task as the dashboard shows it.
 
-    ``current``: the task matches the service's current spec. ``error`` is why it failed, why it is
-    pending, or the output of its failing health check.
+    ``slot`` is 0 in a global service; ``since`` is when its state was reached. ``current``: the
+    task matches the service's current spec. ``error`` is why it failed, why it is pending, or the
+    output of its failing health check.
     """
 
     service: str
@@ -141,7 +144,7 @@ class TaskRow(BoardRow, frozen=True):
 
 
 class NetworkRow(BoardRow, frozen=True):
-    """An overlay network's row; ``taken`` is the number of addresses in use."""
+    """An overlay network as the dashboard shows it. ``taken`` counts the addresses in use."""
 
     name: str
     subnet: str
@@ -153,10 +156,11 @@ class NetworkRow(BoardRow, frozen=True):
 
 
 class RouteRow(BoardRow, frozen=True):
-    """An HTTP route's row. ``name`` is its first host name with its path; ``service`` is an ID.
+    """An HTTP route as the dashboard shows it.
 
-    ``certificate`` and ``points_to`` describe that host name; ``aliases`` are the others.
-    ``problem`` is what is wrong with the certificate or the DNS records of any of them.
+    ``name`` is its first host name with its path; ``service`` is an ID. ``certificate`` and
+    ``points_to`` describe that host name; ``aliases`` are the others. ``problem`` is what is wrong
+    with the certificate or the DNS records of any of them.
     """
 
     name: str

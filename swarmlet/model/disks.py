@@ -38,7 +38,7 @@ class OwnerKind(enum.StrEnum):
 
 
 class DiskOwner(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Something that takes space.
+    """Something that takes up disk space on a node, such as a volume.
 
     ``kind`` is an :class:`OwnerKind`, or one of a later release. ``name`` is that of a volume, a
     folder or a plain container. ``is_partial``: not all was counted, so it is at least ``size``.
@@ -52,7 +52,7 @@ class DiskOwner(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class NodeDisk(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A file system, and its owners, the largest first."""
+    """A file system of a node, and what takes up its space, the largest first."""
 
     space: DiskSpace
     owners: tuple[DiskOwner, ...] = ()

@@ -11,7 +11,7 @@ class _Report(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class DrainBudgets(_Report, frozen=True):
-    """The budgets and one-offs that a drain would wait for, and what it would risk."""
+    """The disruption budgets and one-off containers that would delay a drain, with warnings."""
 
     waiting: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
@@ -20,7 +20,10 @@ class DrainBudgets(_Report, frozen=True):
 
 
 class NodeVisitors(_Report, frozen=True):
-    """The sites that lose visitors while a node is off, and those that may. Each line says why."""
+    """The web sites that will be, or may be, unreachable for visitors while a node is off.
+
+    Each line says why.
+    """
 
     interrupted: tuple[str, ...] = ()
     doubted: tuple[str, ...] = ()
@@ -37,7 +40,7 @@ class NodeVisitors(_Report, frozen=True):
 
 
 class ImageLoss(_Report, frozen=True):
-    """The pushed images that no other node has."""
+    """A warning that a node holds pushed images which no other node has."""
 
     message: str
 

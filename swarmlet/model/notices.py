@@ -29,7 +29,10 @@ class NoticeCause(enum.StrEnum):
 
 
 class SpecNotice(NamedTuple):
-    """A warning. ``cause`` is a :class:`NoticeCause`, or one that only a newer daemon knows."""
+    """A warning about a spec.
+
+    ``cause`` is a :class:`NoticeCause`, or one that only a newer daemon knows.
+    """
 
     text: str
     cause: str = NoticeCause.OTHER
@@ -52,7 +55,10 @@ class WarningCause(Part, frozen=True):
 
 
 class WriteReply(Part, frozen=True):
-    """The answer to a write, or to the check of one. Only a creation has an ``id``."""
+    """The reply to a request that creates or updates an object, or to a check of one.
+
+    ``id`` is set only if an object was created.
+    """
 
     id: str = ""
     #: Without any, Docker leaves the field out for a creation, and sends null for an update.

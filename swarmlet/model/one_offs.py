@@ -13,7 +13,7 @@ from swarmlet.model.volumes.labels import holds_local_data
 
 
 class LentPath(msgspec.Struct, frozen=True, rename="pascal"):
-    """A path in a one-off to which the client's files are copied.
+    """A path in a one-off container to which the client's files are copied.
 
     With ``is_returned``, they are copied back at the end.
     """
@@ -24,7 +24,9 @@ class LentPath(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", omit_defaults=True):
-    """The body of a request for a one-off. Empty fields keep what the service has.
+    """A request to run a one-off container.
+
+    Empty fields keep the service's settings.
 
     ``slot`` is a slot's number or a node's name, as in ``web.1``. ``image`` and ``privileged`` are
     for tools beside a task; ``slot`` and ``write_volumes`` are for a service's one-off.

@@ -27,7 +27,10 @@ class Commit(msgspec.Struct, rename=docker_name, frozen=True, kw_only=True, omit
 
 
 class Origin(msgspec.Struct, rename=docker_name, frozen=True, kw_only=True, omit_defaults=True):
-    """The inputs of a deployment, or of one of its services. Viewers see it: it has no values."""
+    """The files, variables and Git commit from which a stack or a service was deployed.
+
+    It holds no values of variables, because clients with the role viewer can read it.
+    """
 
     #: The stack files, by their paths from the project's folder.
     files: tuple[str, ...] = ()

@@ -52,7 +52,10 @@ class PeakWindow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PeakSeries(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """The peaks of a node or a service, one for each window. None: nothing was measured."""
+    """The peak CPU and memory usage of a node or a service, with one value per interval.
+
+    A value is None if nothing was measured.
+    """
 
     name: str
     cpu: list[int | None]
@@ -69,9 +72,10 @@ class PeakSeries(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class PeakHistory(msgspec.Struct, frozen=True, kw_only=True):
-    """Window ``n`` of each series begins at ``start + n * step``.
+    """The peak resource usage of nodes and services, in time intervals of equal length.
 
-    The peaks of services lack what ran on the ``missing`` nodes.
+    Interval ``n`` of each series begins at ``start + n * step``. The peaks of services lack what
+    ran on the ``missing`` nodes.
     """
 
     start: Instant

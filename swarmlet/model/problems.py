@@ -69,7 +69,7 @@ class ProblemKind(enum.StrEnum):
 
 
 class Severity(enum.IntEnum):
-    """What a problem does to the users of an application."""
+    """How badly a problem affects the users of an application."""
 
     #: Nothing yet, or it is over: a risk, or an event.
     WARNING = 0

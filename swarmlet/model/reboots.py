@@ -24,7 +24,10 @@ class GapKind(enum.StrEnum):
 
 
 class Gap(msgspec.Struct, frozen=True, rename="pascal"):
-    """An interruption of the service with this name. ``text`` names the service too."""
+    """An interruption of a service that a reboot would cause.
+
+    ``text`` describes it, and includes the service's name.
+    """
 
     service: str
     #: A :class:`GapKind`, or one that only a newer manager knows.

@@ -63,7 +63,7 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
 
 
 class RecoveryRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """The backup from which a machine is to recover a cluster, and how."""
+    """A request to recover a cluster on this machine: the backup to use, and the options."""
 
     #: A place, with the ``secret`` that opens it and the ID of a state there ("" for the latest).
     source: str
@@ -88,7 +88,10 @@ class RecoveryRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"
 
 
 class FoundVolume(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """Volumes with their latest backup, whose time is in RFC 3339; or why they have none."""
+    """A group of volumes with its latest backup, or with the reason why it has none.
+
+    The time of the backup is in RFC 3339.
+    """
 
     names: tuple[str, ...]
     repository: str = ""
@@ -99,7 +102,10 @@ class FoundVolume(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class FoundBackup(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What a recovery would bring back. ``id`` is restic's snapshot, or "" for a file."""
+    """The contents of a cluster's backup, which a recovery would restore.
+
+    ``id`` is that of restic's snapshot, or "" for a backup file.
+    """
 
     id: str = msgspec.field(default="", name="ID")
     cluster_id: str = msgspec.field(default="", name="ClusterID")
@@ -124,7 +130,10 @@ class FoundBackup(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class Chore(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What is left to a person. If it has a ``service``, that cannot serve until then."""
+    """Something that a person must do to complete the recovery of a cluster.
+
+    If it names a ``service``, that service cannot serve until it is done.
+    """
 
     text: str
     advice: str = ""
@@ -132,7 +141,10 @@ class Chore(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class RecoveryStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """How far a recovery is. While it ``is_busy``, the cluster itself has more to do."""
+    """The progress of a cluster's recovery from its backups.
+
+    ``is_busy`` means that the cluster has more to load or to start by itself.
+    """
 
     source: str
     backup_id: str = msgspec.field(default="", name="BackupID")

@@ -17,7 +17,7 @@ from swarmlet.runtime.clock import Instant
 
 
 class PlanKind(enum.StrEnum):
-    """The value is the noun for it in messages."""
+    """The operation that a plan carries out on a stack. Messages use the value as a noun."""
 
     DEPLOYMENT = "deployment"
     RESTART = "restart"
@@ -35,7 +35,10 @@ class PlanState(enum.StrEnum):
 
 
 class Goal(enum.StrEnum):
-    """What a plan must reach to succeed. Until then, the next one waits."""
+    """The state that the services of a plan must reach for the plan to succeed.
+
+    Until then, the stack's next plan waits.
+    """
 
     #: All steps are taken.
     WRITTEN = "written"
@@ -141,7 +144,7 @@ class PlanFailure(_Record, frozen=True):
 
 
 class Cleanup(_Record, frozen=True, kw_only=True, rename="pascal"):
-    """What a removal takes away when the tasks of its services have ended."""
+    """What the removal of a stack deletes after the tasks of its services have ended."""
 
     #: All services of the stack go, also those without a step; then history, files and networks.
     is_whole: bool = False

@@ -25,7 +25,7 @@ class AnonymousQuery(ApiQuery, frozen=True):
 
 
 class AnonymousReport(ApiBody, frozen=True):
-    """What the nodes that answer have found, and the names of the live nodes that do not."""
+    """The files found in anonymous volumes, and the live nodes that did not answer."""
 
     found: tuple[AnonymousFiles, ...] = ()
     silent_nodes: tuple[str, ...] = ()

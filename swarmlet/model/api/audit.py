@@ -1,4 +1,4 @@
-"""The route of the audit logs of all nodes (docs/audit.md)."""
+"""The API route that reads the audit logs of all nodes (docs/audit.md)."""
 
 from typing import Final
 
@@ -18,7 +18,7 @@ class AuditSelection(ApiQuery, frozen=True):
 
 
 class UnreadNode(ApiBody, frozen=True):
-    """A node whose entries are not complete."""
+    """A node whose audit log could not be read completely, with the reason."""
 
     node: str
     node_id: str
@@ -26,13 +26,16 @@ class UnreadNode(ApiBody, frozen=True):
 
 
 class AuditEnd(ApiBody, frozen=True, kw_only=True):
-    """The last line. A stream without it has broken off."""
+    """The last line of the audit log's stream. A stream without it has broken off."""
 
     missing: tuple[UnreadNode, ...] | UnsetType = UNSET
 
 
 class AuditLine(AuditEnd, frozen=True, kw_only=True):
-    """An entry with its node. The last line is no entry: it has ``Missing``, and nothing else."""
+    """One line of the audit log's stream: an entry, and the node that recorded it.
+
+    The last line is not an entry: its only field is ``Missing``.
+    """
 
     time: str = ""
     client: str = ""

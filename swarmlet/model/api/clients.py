@@ -22,9 +22,10 @@ class NewClient(CertificateRequest, frozen=True, kw_only=True):
 
 
 class ClientChange(ApiBody, frozen=True, kw_only=True):
-    """An absent field keeps its value.
+    """A change to the rights of an API client.
 
-    ``Stacks`` replaces all stacks; then ``AddStacks`` and ``RemoveStacks`` apply.
+    An absent field keeps its value. ``Stacks`` replaces all stacks; then ``AddStacks`` and
+    ``RemoveStacks`` apply.
     """
 
     role: str = ""
@@ -42,7 +43,7 @@ class CertificateTimes(ApiBody, frozen=True, kw_only=True):
 
 
 class ClientReport(ApiBody, frozen=True, kw_only=True):
-    """A client with its newest certificate."""
+    """A client of the TCP API, with its rights and its newest certificate."""
 
     name: str
     #: Absent before 0.3, when every client was an admin.
@@ -77,7 +78,10 @@ class CreatedClient(SignedClient, frozen=True, kw_only=True):
 
 
 class CallerReport(ApiBody, frozen=True, kw_only=True):
-    """The rights with which a daemon serves its caller. Only one with a certificate has times."""
+    """The name and the rights of the caller.
+
+    The times are present only if the caller has a client certificate.
+    """
 
     #: "" on the local socket.
     name: str

@@ -1,4 +1,4 @@
-"""The routes of the cluster's backups. A time is "" if there is none."""
+"""The API routes for backups of the whole cluster. A missing time is sent as ""."""
 
 from typing import Final
 
@@ -61,7 +61,7 @@ class LastBackup(ApiBody, frozen=True, kw_only=True):
 
 
 class SavedVolumes(ApiBody, frozen=True, kw_only=True):
-    """The backups of volumes that are saved together."""
+    """The backup status of a group of volumes that are backed up together."""
 
     names: tuple[str, ...]
     repository: str
@@ -104,7 +104,10 @@ class RepositoryHealth(ApiBody, frozen=True, kw_only=True):
 
 
 class BackupOverview(ApiBody, frozen=True, kw_only=True):
-    """While the cluster's backups are off, ``Place`` is "", and their settings are absent."""
+    """The settings and the status of the cluster's backups.
+
+    While backups are turned off, ``Place`` is "" and the other settings are absent.
+    """
 
     place: str
     schedule: str | UnsetType = UNSET

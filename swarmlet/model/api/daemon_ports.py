@@ -14,7 +14,7 @@ class PortQuery(ApiQuery, frozen=True):
 
 
 class PortLabels(ApiBody, frozen=True, kw_only=True):
-    """New values of the cluster's labels. "" removes a label."""
+    """New values for the cluster labels that configure optional ports. "" removes a label."""
 
     labels: dict[str, str] = msgspec.field(default_factory=dict)
 

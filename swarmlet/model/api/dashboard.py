@@ -1,4 +1,4 @@
-"""The route of the dashboard's stream."""
+"""The API route that streams the cluster's state to the dashboard."""
 
 from typing import Final
 

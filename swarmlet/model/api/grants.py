@@ -1,4 +1,4 @@
-"""The routes for the grants of stacks, and the checks before a command of several requests."""
+"""The API routes for the grants of stacks, and for checking permissions in advance."""
 
 from typing import Annotated, Final
 
@@ -34,9 +34,10 @@ class PlannedStack(ApiBody, frozen=True, kw_only=True):
 
 
 class Changes(ApiBody, frozen=True, kw_only=True):
-    """What one command would change, in several requests. ``replicas`` are by service.
+    """The changes that a command is about to make, for a check of its permissions.
 
-    ``services`` are changed or removed; the other objects are removed.
+    ``replicas`` has the new numbers by service. ``services`` are changed or removed; the other
+    objects are removed.
     """
 
     services: Annotated[tuple[str, ...], _LIMITED] = ()
@@ -74,10 +75,11 @@ class DeniedSetting(ApiBody, frozen=True):
 
 
 class StackCheck(ApiBody, frozen=True):
-    """Whether a deployer may deploy a stack. ``denials`` are the first of ``denial_count``.
+    """The result of checking whether a deployer may deploy a stack.
 
-    ``services`` has each spec as it would be stored; an admin gets none. ``warnings`` and
-    ``limits`` say what the services lose.
+    ``denials`` has the first of the denied settings, and ``denial_count`` counts them all.
+    ``services`` has each spec as it would be stored; it is empty for an admin. ``warnings`` and
+    ``limits`` say how the services would be restricted.
     """
 
     denials: tuple[DeniedSetting, ...] = ()

@@ -1,4 +1,4 @@
-"""The routes that report on HTTP routes and their certificates. No reply has a key."""
+"""The API routes that report on HTTP routes and certificates, never with private keys."""
 
 from typing import Final
 

@@ -68,7 +68,7 @@ class Question(enum.StrEnum):
 
 
 class Lookup(ApiBody, frozen=True):
-    """An image, with the query and the registry login that its own request would have."""
+    """One image to look up in a batch, with its query parameters and registry login."""
 
     image: str
     query: LookupQuery
@@ -81,7 +81,7 @@ class LookupRequest(ApiBody, frozen=True):
 
 
 class Answer(ApiBody, frozen=True):
-    """The status and the body of the response to one look-up."""
+    """The HTTP status and body that answer one image look-up in a batch."""
 
     status: int
     body: Json

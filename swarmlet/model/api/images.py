@@ -67,7 +67,10 @@ class PrunedImages(ApiBody, frozen=True):
 
 
 class ImageRemoval(ApiBody, frozen=True):
-    """The services for which an image stays without its tag. If none, the status is 204."""
+    """The reply to an image's removal: the services for which it is kept without its tag.
+
+    If there are none, the status is 204.
+    """
 
     kept_for: tuple[str, ...] = ()
 

@@ -1,4 +1,4 @@
-"""The routes that merge the logs of tasks from all nodes, and the requests of HTTP routes."""
+"""The API routes that merge the logs of tasks, or HTTP access logs, from all nodes."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -10,7 +10,7 @@ from swarmlet.model.api_routes import ApiBody, ApiQuery, Lines, TypedRoute
 
 
 class LineQuery(ApiQuery, frozen=True, kw_only=True):
-    """Which lines to send. Times are written as for Docker's logs."""
+    """The filters that choose log lines. Times are written as for Docker's logs."""
 
     #: Names or IDs, separated by commas.
     service: str = ""
@@ -29,7 +29,7 @@ class LogQuery(LineQuery, frozen=True, kw_only=True):
     task: str = ""
 
     def about(self, names: Mapping[str, str]) -> "LogQuery":
-        """This query for the names that are given by kind: ``service``, ``stack`` or ``task``."""
+        """A copy of this query for the ``service``, ``stack`` or ``task`` given in ``names``."""
         return msgspec.structs.replace(
             self,
             service=names.get("service", ""),
@@ -49,7 +49,10 @@ class TaskOfLog(ApiBody, frozen=True):
 
 
 class MergedLine(ApiBody, frozen=True, omit_defaults=True, gc=False):
-    """A line. If it is not UTF-8, ``text`` has replacements, and ``data`` the exact bytes."""
+    """One line of a task's log.
+
+    If it is not UTF-8, ``text`` has replacement characters, and ``data`` the exact bytes.
+    """
 
     time: str
     task: str
@@ -59,7 +62,7 @@ class MergedLine(ApiBody, frozen=True, omit_defaults=True, gc=False):
 
 
 class LogNotice(ApiBody, frozen=True, kw_only=True):
-    """Says which lines are missing. ``failed``: they exist, but could not be read."""
+    """A notice that log lines are missing. With ``failed``, they exist but could not be read."""
 
     message: str
     failed: bool = False
@@ -67,7 +70,10 @@ class LogNotice(ApiBody, frozen=True, kw_only=True):
 
 
 class LogUpdate(msgspec.Struct, rename="pascal", frozen=True, omit_defaults=True):
-    """One JSON line of the response. A task is listed with its first line."""
+    """One JSON line of a merged log's stream.
+
+    A task is described in the update that has its first log line.
+    """
 
     tasks: list[TaskOfLog] = []
     lines: list[MergedLine] = []

@@ -1,4 +1,4 @@
-"""The route of a node's metrics."""
+"""The API route that returns a node's metrics."""
 
 from typing import Final
 

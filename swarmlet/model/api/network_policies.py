@@ -9,7 +9,10 @@ from swarmlet.model.api_routes import ApiBody, ApiQuery, TypedRoute
 
 
 class ConnectionQuery(ApiQuery, frozen=True):
-    """Each end is a service, a node, an address, ``nodes`` or ``metadata``."""
+    """A connection to check against the network policies.
+
+    Each end is a service, a node, an address, ``nodes`` or ``metadata``.
+    """
 
     client: str = msgspec.field(default="", name="from")
     server: str = msgspec.field(default="", name="to")

@@ -1,4 +1,4 @@
-"""The routes that ask what taking a node out of service would do, and that move the lead."""
+"""The API routes that predict the effects of taking a node out, and change the leader."""
 
 from typing import Final
 

@@ -1,4 +1,7 @@
-"""The routes of notifications: receivers and silences. No reply has a whole URL."""
+"""The API routes for receivers and silences of notifications.
+
+No reply shows the whole URL of a receiver.
+"""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""The routes that connect a client with a one-off, or with a port of a task."""
+"""The API routes that connect a client to a one-off container, or to a port of a task."""
 
 from typing import Final
 

@@ -1,4 +1,7 @@
-"""The routes by which a command hands a plan over, and follows it (:mod:`..stack_plans`)."""
+"""The API routes that submit a stack's plan to the leader, and follow its progress.
+
+:mod:`..stack_plans` explains plans.
+"""
 
 from typing import Annotated, Final
 
@@ -18,7 +21,7 @@ MAX_PLAN_BYTES: Final = 900 * 1024
 
 
 class PlanSummary(ApiBody, frozen=True, kw_only=True):
-    """A plan, a rollback, or a deployment that an older command drives."""
+    """An operation on a stack: a plan, a rollback, or a deployment by an older client."""
 
     id: str
     kind: str

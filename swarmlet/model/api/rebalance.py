@@ -13,7 +13,7 @@ class RebalanceRequest(ApiBody, frozen=True, kw_only=True):
 
 
 class TaskMove(ApiBody, frozen=True, kw_only=True):
-    """A task with the names of its node and of its next one."""
+    """A task that a rebalance moves, with the names of its current node and its target."""
 
     id: str
     name: str

@@ -1,4 +1,4 @@
-"""The route that lists the protection which a cluster lacks."""
+"""The API route that lists a cluster's risks, such as data without backups."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""The route of the history of a service, and the author that all histories name."""
+"""The API route for a service's history, and the type for the author of a change."""
 
 from typing import Final
 

@@ -19,7 +19,10 @@ class ProtectionProblem(ApiBody, frozen=True):
 
 
 class VolumeProtection(ApiBody, frozen=True, kw_only=True):
-    """How a managed volume is protected. The time of what has never happened is empty."""
+    """When a managed volume was last copied, backed up and verified, and its problems.
+
+    A time is "" if that has never happened.
+    """
 
     copied_at: str = ""
     backed_up_at: str = ""
@@ -30,7 +33,7 @@ class VolumeProtection(ApiBody, frozen=True, kw_only=True):
 
 
 class GroupProtection(VolumeProtection, frozen=True):
-    """The protection of volumes that stay together on a node."""
+    """The status of the copies and backups of volumes that stay together on a node."""
 
     names: tuple[str, ...]
     node: str
@@ -73,7 +76,7 @@ class VolumeListing(ApiBody, frozen=True, kw_only=True):
 
 
 class ReplacementSource(ApiBody, frozen=True, kw_only=True):
-    """Data that could replace that of a lost primary, and the command that would take it."""
+    """Data that could replace a lost volume, and the command line that would use it."""
 
     kind: str
     node: str

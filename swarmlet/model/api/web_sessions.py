@@ -1,4 +1,4 @@
-"""The routes of the web page's links and sessions."""
+"""The API routes for the login links and the sessions of the web page."""
 
 from typing import Annotated, Final
 
@@ -11,14 +11,14 @@ _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
 
 
 class LinkRequest(ApiBody, frozen=True, kw_only=True):
-    """The rights of a new link. By default they are the caller's."""
+    """A request for a login link to the web page. By default it has the caller's rights."""
 
     role: str = ""
     stacks: tuple[str, ...] = ()
 
 
 class LoginRequest(ApiBody, frozen=True, kw_only=True):
-    """A link's code, and the digests of the secrets that take its place."""
+    """A login to the web page: a link's code, and the digests of the new session's secrets."""
 
     code: str
     cookie_digest: _Digest
@@ -37,7 +37,10 @@ class SessionReport(ApiBody, frozen=True, kw_only=True):
 
 
 class WebLink(SessionReport, frozen=True, kw_only=True):
-    """A code for one login, and where to use it. ``Port`` is 0 while the page is off."""
+    """A single-use login code for the web page, and the address of that page.
+
+    ``Port`` is 0 while the page is turned off.
+    """
 
     bind: str
     port: int

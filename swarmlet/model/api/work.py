@@ -1,4 +1,4 @@
-"""The common form in which long work, such as a deployment or a volume's move, is shown.
+"""The common form of long-running operations, such as deployments and moves of volumes.
 
 It is not stored. :mod:`swarmlet.control.work.listing` derives it from the record of each kind.
 """
@@ -25,7 +25,7 @@ class WorkState(enum.StrEnum):
 
 
 class WorkSubject(enum.StrEnum):
-    """What the name of a piece of work stands for."""
+    """The kind of object on which a long-running operation acts."""
 
     STACK = "stack"
     VOLUME = "volume"
@@ -34,7 +34,10 @@ class WorkSubject(enum.StrEnum):
 
 
 class Cancellation(ApiBody, frozen=True):
-    """The POST request that cancels work. Its route checks who may, and writes the audit log."""
+    """The POST request that cancels a long-running operation.
+
+    Its route checks the caller's permission, and writes the audit log.
+    """
 
     path: str
     #: What is left afterwards.
@@ -43,7 +46,10 @@ class Cancellation(ApiBody, frozen=True):
 
 
 class Work(ApiBody, frozen=True, kw_only=True):
-    """Its times are in nanoseconds since 1970, and 0 if they are unknown."""
+    """A long-running operation, such as a deployment or the move of a volume.
+
+    Its times are in nanoseconds since 1970, and 0 if they are unknown.
+    """
 
     id: str
     #: A noun, such as ``deployment``.
@@ -99,7 +105,7 @@ class Work(ApiBody, frozen=True, kw_only=True):
 
 
 def work_id(*parts: object) -> str:
-    """A short ID for the work that these parts identify."""
+    """A short ID for a long-running operation, hashed from the values that identify it."""
     return hashlib.sha256("/".join(map(str, parts)).encode()).hexdigest()[:12]
 
 

@@ -64,7 +64,7 @@ def lego_name(image: str) -> str:
 
 
 class LegoVerdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="pascal"):
-    """Whether a manager's lego can serve the provider and the secret of a domain."""
+    """Whether lego, a manager's ACME client, works with a domain's DNS provider and secret."""
 
     #: The image that serves them, or "" for the installed program; and why that one does not.
     image: str = ""

@@ -49,7 +49,10 @@ class NameState(enum.StrEnum):
 
 
 class NameReport(msgspec.Struct, frozen=True, rename="pascal"):
-    """Where a name points: a ``summary`` for a table, and a ``message`` that follows the name."""
+    """Where a host name points in DNS.
+
+    ``summary`` is for a table, and ``message`` continues a sentence that begins with the name.
+    """
 
     state: NameState
     summary: str
@@ -72,7 +75,10 @@ class CertificateReport(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class RouteReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """One host name and path. ``problems`` are why requests fail there, on some or all nodes."""
+    """The status of the HTTP route for one host name and path.
+
+    ``problems`` say why requests fail there, on some or all nodes.
+    """
 
     url: str = msgspec.field(name="URL")
     host: str
@@ -112,7 +118,7 @@ class InactiveLabels(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class RoutesReport(msgspec.Struct, frozen=True, rename="pascal"):
-    """The routes, and the proxies of all nodes."""
+    """The status of all HTTP routes, and of the proxy on each node."""
 
     routes: tuple[RouteReport, ...] = ()
     nodes: tuple[NodeProxyReport, ...] = ()

@@ -70,14 +70,14 @@ class TlsInfo(Part, frozen=True):
 
 
 class Kind(NamedTuple, Generic[T]):
-    """The path under which the API lists the objects of one type."""
+    """A type of API object, together with the URL path that lists such objects."""
 
     path: str
     type: type[T]
 
 
 class Editable(NamedTuple, Generic[T]):
-    """An object to decide on, and its whole JSON to print, to compare or to write back.
+    """An API object in two forms: typed, and as complete JSON to print or write back.
 
     ``details`` lacks the fields that only a later release knows. Writing it back would erase them.
     """

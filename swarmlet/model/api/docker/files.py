@@ -1,4 +1,4 @@
-"""A secret or a config as the API answers."""
+"""The form of secrets and configs in the replies of Docker's API."""
 
 from typing import Final
 

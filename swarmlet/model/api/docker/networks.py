@@ -1,4 +1,4 @@
-"""A network as the API answers: an overlay of the cluster, or a local network of an engine.
+"""The form of networks in the API's replies, for overlays and for an engine's own.
 
 Engines send null for an empty list or mapping.
 """

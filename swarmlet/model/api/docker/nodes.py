@@ -1,4 +1,4 @@
-"""A node as the API answers."""
+"""The form of nodes in the replies of Docker's API."""
 
 from typing import Final
 
@@ -25,7 +25,7 @@ class ApiPlugin(Part, frozen=True):
 
 
 class ApiEngine(Part, frozen=True):
-    """Empty until the node has described itself."""
+    """The container engine of a node. Its fields are empty until the node has reported them."""
 
     engine_version: str | None = None
     labels: dict[str, str] = field(default_factory=dict)

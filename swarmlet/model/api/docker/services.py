@@ -1,4 +1,4 @@
-"""A service as the API answers."""
+"""The form of services in the replies of Docker's API."""
 
 from typing import Final, Generic
 
@@ -25,7 +25,10 @@ class VirtualIp(Part, frozen=True):
 
 
 class ApiEndpoint(Part, frozen=True):
-    """``spec`` has the requested ports, and ``ports`` the allocated ones."""
+    """The published ports, virtual IP addresses and HTTP routes of a service.
+
+    ``spec`` has the requested ports, and ``ports`` the allocated ones.
+    """
 
     spec: EndpointSpec = always(EndpointSpec())
     ports: tuple[PortConfig, ...] = ()
@@ -34,7 +37,10 @@ class ApiEndpoint(Part, frozen=True):
 
 
 class ApiUpdateStatus(Part, frozen=True):
-    """The fields after ``message`` extend Docker's API. Releases up to 0.4 lack them."""
+    """The status of a service's update or rollback.
+
+    The fields after ``message`` extend Docker's API. Releases up to 0.4 lack them.
+    """
 
     state: str = ""
     started_at: str = ""
@@ -79,7 +85,7 @@ class ServiceObject(Stored, Generic[SpecForm], frozen=True, kw_only=True):
 
 
 class ApiService(ServiceObject[ServiceSpec], frozen=True):
-    """A service as commands read it."""
+    """A service in the API's replies, as the command line decodes it."""
 
     @property
     def specs(self) -> tuple[ServiceSpec, ...]:
@@ -93,7 +99,7 @@ class ApiService(ServiceObject[ServiceSpec], frozen=True):
 
     @property
     def wanted_tasks(self) -> int:
-        """The tasks that must run, by its ``health``; for a job, all that must complete."""
+        """How many tasks must run, according to ``health``; for a job, how many must complete."""
         if self.spec.is_job:
             return self.completions(self.health.desired_tasks + self.health.completed_tasks)
         return self.health.desired_tasks

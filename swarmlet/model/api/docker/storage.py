@@ -46,7 +46,7 @@ class DockerImage(ApiBody, frozen=True, kw_only=True):
 
     @property
     def own_size(self) -> int:
-        """The bytes that it shares with no other image."""
+        """The bytes that this image shares with no other image."""
         return self.size - max(self.shared_size, 0)
 
 

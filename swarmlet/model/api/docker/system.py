@@ -28,7 +28,7 @@ class SwarmObject(Stored, Generic[SpecForm], frozen=True, kw_only=True):
 
 
 class ApiSwarm(SwarmObject[ClusterSpec], frozen=True, kw_only=True):
-    """The cluster as commands read it."""
+    """The reply to ``GET /swarm``, as the command line decodes it."""
 
     spec: ClusterSpec = ClusterSpec()
 
@@ -48,7 +48,10 @@ class RemoteManager(Part, frozen=True):
 
 
 class SwarmSection(Part, Generic[ClusterForm], frozen=True):
-    """A node's part in the cluster. Only a manager sends the last three fields."""
+    """The section ``Swarm`` of ``/info``, which describes a node's membership.
+
+    Only a manager sends the last three fields.
+    """
 
     node_id: str = always("")
     node_addr: str = always("")
@@ -70,7 +73,7 @@ class SwarmInfo(SwarmSection[ApiSwarm], frozen=True):
 
     @property
     def is_rehearsal(self) -> bool:
-        """Whether the cluster is a rehearsal. Only a manager knows."""
+        """Whether the cluster was restored only to rehearse a recovery. Only a manager knows."""
         return self.cluster is not None and self.cluster.rehearsal
 
 
