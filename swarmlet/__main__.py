@@ -86,7 +86,10 @@ def _run_daemon(args: list[str]) -> None:
 
 
 def _run_relay(args: list[str]) -> None:
-    """Relay the daemon's socket for ssh, or leave contexts and errors to the command line."""
+    """Relay the daemon's socket for ssh without loading the whole command line.
+
+    That is loaded only if a context must be read, or an error reported.
+    """
     from swarmlet.client.stdio import relay_if_plain  # noqa: PLC0415
 
     relay_if_plain(args)

@@ -85,7 +85,7 @@ class OneOffHost(NamedTuple):
 async def serve_one_off(
     host: OneOffHost, start: streams.StartOneOff, manager: RemoteNode, stream: TlsStream
 ) -> None:
-    """Serve the client of a one-off, and remove the container however the connection ends."""
+    """Run a one-off container for its client, and remove it however the connection ends."""
     with host.attachments.holding(start.task.task_id):
         client = Multiplexer(await streams.accept(stream, manager.host), manager.host)
         one_off = _OneOff(host, start)

@@ -29,7 +29,11 @@ _NETWORK: Final = 0x40000000
 async def serve_port(
     engine: Engine, request: streams.ConnectToTask, manager: RemoteNode, stream: TlsStream
 ) -> None:
-    """Serve one connection. Refuses with NotFound without a process, else FailedPrecondition."""
+    """Relay one connection from a manager to a port of a task.
+
+    It is refused with NotFound if the task has no process, and with FailedPrecondition for any
+    other failure.
+    """
     try:
         task = await _connect(engine, request)
     except SwarmletError as exc:
@@ -65,7 +69,7 @@ async def _connect(engine: Engine, request: streams.ConnectToTask) -> trio.Socke
 
 
 async def _dial(pid: int, address: str, port: int) -> trio.SocketStream:
-    """Connect in the network namespace of a process; for 0, in this one's. Raises OSError."""
+    """Connect from the network namespace of process ``pid`` (0: our own). Raises OSError."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     plain = await trio.to_thread.run_sync(socket_of, pid, family) if pid else socket.socket(family)
     sock = trio.socket.from_stdlib_socket(plain)

@@ -319,7 +319,7 @@ class UsageCollector:
         self._record_snapshot(snapshot, running)
 
     def note_out_of_memory(self, task: Assignment) -> None:
-        """Note a task that has ended for lack of memory. Its cgroup is gone before any sample."""
+        """Record that a task ran out of memory, since its cgroup is gone before a sample."""
         self._ended_out_of_memory[task.service_id] = task
 
     async def totals(self) -> dict[str, UsageCounters]:

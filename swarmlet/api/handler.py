@@ -104,7 +104,7 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
     _part_login: str = ""
 
     def for_part(self, body: Json, query: Mapping[str, str], login: str) -> "ApiCall":
-        """The call as if one part of its request had been sent alone."""
+        """A copy of this call for one item of a batch, as if that item had been sent alone."""
         return replace(self, query=query, _parsed=[body], _part_login=login)
 
     @property

@@ -91,7 +91,7 @@ def require_orderable(view: StoreView, spec: ServiceSpec, old: ServiceSpec | Non
 
 
 def require_usable_settings(view: StoreView, old: ClusterSpec, new: ClusterSpec) -> None:
-    """Raise SwarmletError for new settings whose secret is missing or unusable."""
+    """Raise SwarmletError if new HTTPS settings name a missing or unusable secret."""
     for entry in sorted(set(DNS.get(new.labels, ())) - set(DNS.get(old.labels, ()))):
         try:
             dns_variables(entry.secret, view.secrets.by_name(entry.secret))

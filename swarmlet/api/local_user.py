@@ -86,7 +86,10 @@ def ssh_client_of(pid: int) -> str:
 
 @lru_cache(maxsize=_REMEMBERED_PROCESSES)
 def _search_ssh_client(pid: int, _started: int) -> str:
-    """The start time keeps a new process with the same ID from getting the old one's address."""
+    """Find the ssh client's address in the environment of a process or its ancestors.
+
+    The start time is only a cache key, so that a reused process ID does not get an old result.
+    """
     with suppress(OSError):  # the process has exited, or has no parent
         for generation in range(_ANCESTORS):
             if generation:
@@ -102,7 +105,10 @@ def _stat_of(pid: int, position: int) -> int:
 
 
 def _read_proc(pid: int, name: str) -> bytes:
-    """Read a file of a process. Each write reads some, and ``open`` doubles the system calls."""
+    """Read a file in ``/proc/PID`` without ``open``, which would double the system calls.
+
+    That matters because each writing API request reads several such files.
+    """
     fd = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)
     try:
         data = b""

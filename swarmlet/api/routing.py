@@ -115,7 +115,7 @@ async def _read_request(call: ApiCall, kind: type[Request]) -> Request:
 
 
 def read_query(call: ApiCall, kind: type[Query]) -> Query:
-    """Give their type to the parameters of the URL. Raises InvalidInput."""
+    """Convert the URL's query parameters to a typed object. Raises InvalidInput."""
     values: dict[str, object] = dict(call.query)
     for name in _switches_of(kind):
         values[name] = call.flag(name)  # by Docker's rule, which knows more words than msgspec

@@ -86,7 +86,7 @@ def audit(app: App, since: str, until: str, tail: int | None, wanted: FilterValu
 
 
 def _entries(app: App, selection: AuditSelection, problems: list[str]) -> Iterator[Json]:
-    """Yield the entries as they have come; then add to ``problems`` why some are missing."""
+    """Yield audit entries as they arrive, then add to ``problems`` why some are missing."""
     refusal = FailedPrecondition(
         "this swarmletd is an older release, which has no audit log",
         advice="upgrade all nodes, and restart swarmletd",

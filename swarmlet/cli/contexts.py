@@ -120,7 +120,7 @@ class ContextStore:
             ) from exc
 
     def select(self, flags: ConnectionFlags, env: Mapping[str, str]) -> ContextSelection:
-        """As :func:`select_context`. The current context is read only if it decides."""
+        """Choose the context, and read the saved one only if no flag or variable names one."""
         choice = select_context(flags, env, DEFAULT)
         return choice if choice.source else select_context(flags, env, self.current())
 

@@ -1,4 +1,4 @@
-"""Which paths a line of ``tar``, ``cp``, ``mv``, ``rsync``, ``zip``, ``rm`` or ``find`` takes."""
+"""Finds the source paths in a command line of tar, cp, mv, rsync, zip, rm or find."""
 
 import posixpath
 from collections.abc import Callable, Iterator, Sequence

@@ -42,7 +42,7 @@ def checked_out(folder: str) -> Commit | None:
 
 
 def describe_lag(folder: str, own: Commit, running: Commit) -> str:
-    """How a commit lags behind the running one, such as ``is older than``; "" if it does not."""
+    """How a commit lags behind the deployed one, such as ``is older than``; else ""."""
     if own.id == running.id:
         return ""
     common = ask_git(folder, "merge-base", own.id, running.id)

@@ -85,7 +85,10 @@ def _ways_of_verb(verb: str, noun: str) -> list[Way]:
 
 
 def _our_words(line: Sequence[str]) -> list[str]:
-    """Translate a line without its names and options; nothing if its first word is unknown."""
+    """Translate another tool's command line into swarmlet's words, without names or options.
+
+    The result is empty if the first word is unknown.
+    """
     ours = {other: word for word, others in SYNONYMS.items() for other in others.split()}
     # kubectl has deployment/web, and Heroku config:set.
     parts = [part for word in line for part in re.split(r"[/:]", word.lower())]

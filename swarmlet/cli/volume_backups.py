@@ -52,7 +52,7 @@ _EARLIEST: Final = 10**9
 
 
 def backup_id(app: App, volume: str, text: str, place: RepositoryQuery) -> str:
-    """The ID for a request; "" for the latest."""
+    """Resolve the value of ``--backup`` to the ID of a backup; "" means the latest."""
     if text in {"", LATEST}:
         return ""
     return text if _ID.fullmatch(text) else find_backup(app, volume, text, place)
@@ -111,7 +111,7 @@ def moment_to_restore(app: App, volume: str, text: str, place: RepositoryQuery) 
 
 
 def backup_note(backup: VolumeBackup) -> str:
-    """What speaks against restoring a listed backup."""
+    """The reasons not to restore a backup, such as "damaged", for the list of backups."""
     notes = {
         "damaged": backup.damaged,
         f"its {backup.failure} has failed": backup.failure,

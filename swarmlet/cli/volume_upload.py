@@ -27,7 +27,7 @@ _NOTE_EVERY: Final = 10.0
 
 
 class Upload(NamedTuple):
-    """What is to be uploaded, in words and as a tar archive."""
+    """Files to upload into a volume: a description for messages, and their tar archive."""
 
     title: str
     archive: Iterator[bytes]
@@ -39,7 +39,7 @@ class Uploaded(NamedTuple):
 
 
 def open_upload(app: App, source: str, *, unpacks: bool) -> Upload:
-    """Check a path of this machine. Nothing is read before the archive is."""
+    """Check a local path or stdin, and return an upload that reads it only when consumed."""
     if source == STDIN:
         if sys.stdin.isatty():
             raise UsageError("an archive is not read from a terminal", advice="redirect stdin")

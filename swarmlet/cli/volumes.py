@@ -476,7 +476,7 @@ def _without_overlooked(app: App, volume: str, options: _RestoreOptions) -> _Res
 def _request_for_backup(
     app: App, volume: str, options: _VerifyOptions | _RestoreOptions
 ) -> VolumeBackupRequest:
-    """A request that names the backup which the options mean, and its place."""
+    """Build a request for the backup, repository and node that the options name."""
     return VolumeBackupRequest(
         repository=options["repository"],
         secret=options["secret"],

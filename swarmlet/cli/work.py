@@ -88,7 +88,7 @@ def cancel(app: App, name: str) -> None:
 
 
 def _choose(listed: Sequence[Work], name: str) -> Work:
-    """The work that a name means. Raises NoSuchObject or UsageError."""
+    """Pick the operation that a name or ID refers to. Raises NoSuchObject or UsageError."""
     if not name or not listed:  # an empty name lists everything
         raise NoSuchObject(
             f"the cluster knows of no work on {name!r}", advice="swarmlet work ls lists it"

@@ -1,4 +1,4 @@
-"""Asks about one container, which a task's ID can name too. Each function raises SwarmletError."""
+"""Inspects a container, given its own ID or its task's. Each function raises SwarmletError."""
 
 from swarmlet.client.api import Client, quote_segment
 from swarmlet.client.typed import decode

@@ -19,7 +19,7 @@ _CHUNK: Final = 64 * 1024
 
 
 def relay_if_plain(args: Sequence[str]) -> None:
-    """Serve ``dial-stdio`` and exit, if its socket is known without a context, and connects."""
+    """Run ``dial-stdio`` and exit; return if it needs a context or cannot connect."""
     path = plain_socket(args, os.environ)
     if path is None:
         return

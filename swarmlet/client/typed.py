@@ -77,7 +77,7 @@ def ask_with(
     headers: Mapping[str, str] | None = None,
     **segments: str,
 ) -> Reply:
-    """Like :func:`ask`, with headers, or with the parameters that go beside a request in JSON."""
+    """Like :func:`ask`, with extra headers, or with query parameters besides a JSON body."""
     target = route.target(query or request, **segments)
     answer = client.call(route.method, target, body=body_of(request), headers=headers)
     return decode(answer, route.reply)

@@ -72,7 +72,7 @@ def find_gaps(view: StoreView, *, encrypted: bool = True) -> Gaps:
 def _peer_pairs(
     peers: Mapping[str, PeerRecord], pairs: Iterable[tuple[str, str]]
 ) -> Iterator[tuple[PeerRecord, PeerRecord]]:
-    """The records of these pairs of node IDs. A report may name a node that has gone since."""
+    """Yield the peer records for pairs of node IDs, skipping nodes that are gone."""
     for first, second in pairs:
         if first in peers and second in peers:
             yield peers[first], peers[second]

@@ -55,7 +55,7 @@ def advance(view: StoreView, change: EncryptionChange, now: Instant) -> PutEncry
 def give_up(
     view: StoreView, change: EncryptionChange, failure: str, advice: str, now: Instant
 ) -> PutEncryptionChange:
-    """End a change that cannot reach its goal. Traffic that is encrypted already stays so."""
+    """End a failed change of the cluster's encryption. Encrypted traffic stays encrypted."""
     stage = cluster_encryption(view)
     if stage is Encryption.RECEIVE:
         stage = Encryption.OFF

@@ -15,7 +15,7 @@ from swarmlet.state.store import StoreView
 
 
 def without_docker_prefix(task: Task) -> Task:
-    """A copy of a task whose error begins with the failure itself."""
+    """A copy of a task without Docker's prefix, such as ``task:``, in its error."""
     return replace(task, status=replace(task.status, err=without_task_prefix(task.status.err)))
 
 
@@ -40,7 +40,7 @@ def of_rollback(view: StoreView, revision: Revision) -> str:
 
 
 def of_older_text(view: StoreView, message: str) -> str:
-    """A failure for which only the message is stored, as in formats before 9."""
+    """Reword a failure of which only the message is stored, as in formats before 9."""
     return older_texts.plain_failure(message, partial(_task_name, view))
 
 

@@ -59,7 +59,7 @@ def with_fallback(
 def _usable_fallback(
     view: StoreView, working: Fallback, old: Service, new: Service
 ) -> Fallback | None:
-    """The working version in a form that can run during the update to ``new``; None if none can."""
+    """Adapt the last working version to run during the update to ``new``; None if it cannot."""
     if is_same_version(working.spec, new.spec):
         return None  # the update leads to that very version, so there is no other to keep
     if _is_too_large(working):

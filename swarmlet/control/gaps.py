@@ -42,6 +42,6 @@ def _is_between_tasks(view: StoreView, key: SlotKey) -> bool:
 
 
 def _may_stall(view: StoreView, task: Task) -> bool:
-    """Whether a task has yet to end on a node that is silent, but still awaited."""
+    """Whether a task has not ended, and its node has been silent for only a short time."""
     node = view.node(task.node_id)
     return node is not None and node.is_awaited and not task.status.state.ended

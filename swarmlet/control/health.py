@@ -69,7 +69,7 @@ class SlotProblem(msgspec.Struct, frozen=True):
 
     @property
     def plain_message(self) -> str:
-        """``message`` without Docker's phrases."""
+        """The problem's ``message``, without Docker's prefix before the task's error."""
         return SlotProblem(self.cause, without_docker_prefix(self.task)).message
 
 

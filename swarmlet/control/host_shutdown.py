@@ -1,4 +1,4 @@
-"""Rules for the tasks of a node whose host shuts down in order.
+"""Rules for the tasks of a node whose host is shutting down gracefully.
 
 The node stops its tasks itself (:mod:`swarmlet.agent.tasks.shutdown`), and they stay assigned to
 it. Each gets a successor as soon as it has ended, like a task on a down node (:mod:`.lost_nodes`).

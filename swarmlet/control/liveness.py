@@ -347,7 +347,7 @@ class FailureDetector:
             self._recovers_until = float("-inf")
 
     def _note_total_silence(self, nodes: Mapping[str, NodeState]) -> None:
-        """Mark the other nodes that are not down, if all of them are silent.
+        """If all other live nodes are silent at once, mark each as part of that silence.
 
         Each keeps its mark until it is heard. After a fault of the leader's network they return one
         by one, and the first would otherwise bring all the others down.

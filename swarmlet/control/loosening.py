@@ -1,4 +1,4 @@
-"""Finds the services around a change, to say which guards it loosens."""
+"""Finds the access restrictions that a change loosens, also those of related services."""
 
 from collections.abc import Sequence
 

@@ -45,7 +45,7 @@ def is_down(node: Node | None) -> bool:
 
 
 def may_resume(node: Node | None, task: Task) -> bool:
-    """Whether a task is away with its node, and may continue if that node returns.
+    """Whether a task's node is unavailable, and the task may continue when it returns.
 
     The node is down, or has stopped the task to shut down. A task that had not started has nothing
     to lose, and does not resume.

@@ -31,7 +31,10 @@ def check_cluster(view: StoreView, old: ClusterSpec, new: ClusterSpec) -> None:
 
 
 def _newer_values(spec: ServiceSpec) -> Iterator[NewerSetting]:
-    """What needs a release although :mod:`~swarmlet.model.newer_settings` does not find it."""
+    """Yield the values in a spec that need a newer release than their field or label does.
+
+    :mod:`~swarmlet.model.newer_settings` does not find them.
+    """
     container = spec.task_template.container
     if ":" in spec.labels.get(ADDRESS.name, ""):
         yield NewerSetting(f"an IPv6 address in {ADDRESS.name}", capabilities.IPV6_ADDRESSES.since)

@@ -1,4 +1,4 @@
-"""Decides where a one-off runs, and with what.
+"""Decides on which node a one-off container runs, and with which settings.
 
 A one-off is no task. But a draft of a task, which is never stored, lets it follow the rules for
 tasks: those of volumes, of the scheduler's filters and of assignments.
@@ -40,7 +40,7 @@ _WITH_PROCESS: Final = (TaskState.STARTING, TaskState.RUNNING)
 
 
 def tasks_in(view: StoreView, service: Service, slot: str) -> list[Task]:
-    """A service's tasks in a slot or on a node, or all; first those that serve, then the latest.
+    """A service's tasks, optionally of one slot or node: serving ones first, then newest.
 
     Raises NotFound for an unknown node.
     """

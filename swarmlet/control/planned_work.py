@@ -1,4 +1,4 @@
-"""Notes on planned work: what waits for a budget or a job, and what is at risk."""
+"""Explains why a drain or another planned stop waits, and what it puts at risk."""
 
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
@@ -123,7 +123,7 @@ def waiting_line(task: Task, reason: str) -> str:
 
 
 def job_line(gate: Gate, task: Task) -> str:
-    """The line for a task that a drain leaves on its node because of a job; "" for any other."""
+    """Explain that a job keeps this task on its drained node; "" if that is not so."""
     job = gate.awaited_job(task)
     if not job:
         return ""
@@ -146,7 +146,10 @@ def job_notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
 
 
 def one_off_lines(view: StoreView, node_id: str) -> list[str]:
-    """A line for each one-off on a node. None can move, and a cut one is not run again."""
+    """Describe each one-off container that delays a drain.
+
+    Such a container cannot move, and is not run again if it is interrupted.
+    """
     if node_id in view.down_nodes():
         return []  # only the node itself removes their records, so a wait would never end
     names = sorted(each.name for each in view.containers_on_node(node_id) if each.one_off)

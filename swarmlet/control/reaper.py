@@ -159,7 +159,7 @@ def _needed_by_move(
 
 
 def _needed_by_restart(service: Service, tasks: list[Task]) -> Task | None:
-    """The task which shows that a slot's first run is over, if its restart policy asks that."""
+    """The old task to keep as proof that a slot has run, if the restart policy needs that."""
     if not restart_policy(service.spec.task_template).after_first_run:
         return None
     latest = restart.newest_attempt(tasks)

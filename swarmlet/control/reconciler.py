@@ -86,7 +86,7 @@ class ServiceReconciler(BaseReconciler):
                 self._changes += slot.followups
 
     def _stop_or_remove(self, change: TaskChange) -> None:
-        """Collect a slot's change. A stop obeys the task's budget."""
+        """Add a task's stop or removal to the changes. A stop obeys its disruption budget."""
         task = self.view.task(change.id) if change.desired is TaskState.SHUTDOWN else None
         if task:
             self.stop(task)
@@ -179,7 +179,7 @@ class ServiceReconciler(BaseReconciler):
             self._update_command = step.report_waiting(self._awaited_task())
 
     def _judge_trial(self) -> AnyCommand | None:
-        """The command that fails a completed update that is on trial, or ends its trial."""
+        """The command that fails or confirms a completed update that is still being watched."""
         if not self.service.is_on_trial:
             return None
         failed = [

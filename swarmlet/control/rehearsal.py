@@ -34,7 +34,7 @@ _SOCKET_FOLDERS: Final = ("/run/", "/var/run/")
 
 
 def contained(view: StoreView, spec: TaskSpec) -> TaskSpec:
-    """The spec that a node gets for a task: in a rehearsal, one without a way out."""
+    """In a rehearsal, remove a task's access to the outside from its spec."""
     if not view.is_rehearsal:
         return spec
     log_driver = spec.log_driver
@@ -80,7 +80,7 @@ def _has_host_sockets(mount: Mount) -> bool:
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
-    """The lines of ``service why`` about what a rehearsal takes from a service."""
+    """The lines of ``service why`` about the restrictions on a service in a rehearsal."""
     if not view.is_rehearsal:
         return
     spec = service.spec.template

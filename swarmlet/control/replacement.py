@@ -57,7 +57,7 @@ def is_prepared(view: StoreView, successor: Task) -> bool:
 
 
 def lacks_successor(view: StoreView, task: Task) -> bool:
-    """Whether a task stays in a drain, because its latest successor has not even got a container.
+    """Whether a drain keeps a task running because its replacement has no container.
 
     Its stop would bring no image or bind source to the other node, and only cost a replica.
     """
@@ -121,7 +121,7 @@ def room_of_predecessor(
 
 
 def _reserved_twice(view: StoreView, node_id: str) -> tuple[int, int]:
-    """The processors and memory that a node's held tasks share with their predecessors.
+    """The CPU and memory that are reserved both by waiting tasks and by those they replace.
 
     If they counted twice, one slow pull would keep all other updates off a full node.
     """

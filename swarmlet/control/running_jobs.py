@@ -1,4 +1,4 @@
-"""The jobs that deployments have started, which drains and reboots let end.
+"""Finds the running jobs of deployments, for which drains and reboots wait.
 
 Such a job is often a migration. If it were cut, it would run again on half changed data.
 """

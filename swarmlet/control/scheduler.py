@@ -319,7 +319,7 @@ class _SchedulingPass:
         return later
 
     def _stays_on_node(self, task: Task, needs: TaskRequirements) -> bool:
-        """Place a held task on the node of its predecessor, before any other node is considered."""
+        """Try to place a waiting replacement on the node of the task that it replaces."""
         if replacement.predecessor_of(self._view, task) is None:
             return False
         return self._has_addresses(task) and self._take_room_of_predecessor(task, needs)
@@ -446,7 +446,7 @@ class _SchedulingPass:
 
     @property
     def _spared_service(self) -> Service | None:
-        """A service whose budget keeps the present group from preempting one of its tasks."""
+        """A service whose disruption budget has blocked preemption for the current tasks."""
         return self._view.service(self._preemptor.spared) if self._preemptor else None
 
     def _may_preempt(self, needs: TaskRequirements) -> bool:

@@ -1,4 +1,4 @@
-"""Derives from a task's other replicas which ports it must open, and warns about serving."""
+"""Derives from other replicas which ports a task must open, and gives related warnings."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -51,7 +51,7 @@ def listener_summary(view: StoreView, service_id: str) -> object:
 def with_other_replicas(
     view: StoreView, service: Service, task: Task, rule: ServingRule
 ) -> ServingRule:
-    """A task's rule with what follows from the other tasks that listen."""
+    """Complete a task's readiness rule from the ports on which other replicas listen."""
     others = [other for other in _listeners(view, service.id) if other.id != task.id]
     # An old task does not stand in if its clients are sent to a new port already.
     targets = set(rule.routed) | set(rule.declared).intersection(rule.inherited)
@@ -93,7 +93,7 @@ def standby_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def _ignored_by_older_nodes(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    """Warn of the labels that came with Compose's meaning, which an older node does not report."""
+    """Warn of labels for Compose's behaviour that older nodes would silently ignore."""
     release = OPTIONAL.since
     names = [
         setting.name for setting in newer_settings.of_service(spec) if setting.since == release

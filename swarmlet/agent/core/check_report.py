@@ -132,7 +132,7 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
 def next_report(
     report: CheckReport, container: Container, describe: Callable[[HealthCheckResult], str]
 ) -> CheckReport:
-    """The report after a container's latest health check."""
+    """Update the report about a container's health checks with the latest result."""
     result = container.last_check
     if container.health == "unhealthy":
         # Checks go on while it is stopped, and then fail only because of that. Their output would

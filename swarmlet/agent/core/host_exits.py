@@ -1,4 +1,4 @@
-"""Which containers went down with their host or engine, when the daemon did not stop them itself.
+"""Decides which containers ended with their host or engine, not stopped by the daemon.
 
 That is a power cut, a restart of the engine, or a shutdown while the daemon was not running. Each
 task records under which run of the engine it last ran. A service's task from an earlier run starts
@@ -63,7 +63,7 @@ def _ran_before(ended: ContainerExit, engine: Incarnation) -> bool:
 
 
 def _ended_with_engine(exits: Sequence[ContainerExit], engine: Incarnation) -> list[ContainerExit]:
-    """The containers whose exit times show that they ran until the earlier engine ended."""
+    """The containers whose exit times show that they ran until the engine last went down."""
     found_dead = [ended for ended in exits if _was_found_dead(ended, engine)]
     if found_dead or not exits:
         return found_dead  # no engine stopped the others: they ended by themselves

@@ -48,7 +48,7 @@ class TaskAction(enum.Enum):
 
 
 class ShutdownPhase(enum.IntEnum):
-    """How far the shutdown of the host has come for one task."""
+    """The phase that one task has reached during the shutdown of its host."""
 
     NONE = enum.auto()
     QUEUED = enum.auto()  # it serves until its turn
@@ -138,7 +138,7 @@ def runs_once(task: Assignment) -> bool:
 
 
 def has_failed_its_check(task: Assignment, container: Container) -> bool:
-    """Whether a container is unhealthy, and that ends its task."""
+    """Whether a container is unhealthy by a health check whose failure ends its task."""
     return container.health == "unhealthy" and not is_optional(task.spec)
 
 

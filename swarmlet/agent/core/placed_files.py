@@ -19,7 +19,7 @@ _LINE: Final = _KEY + _CONTENT + _DETAILS
 
 
 class Placed(NamedTuple):
-    """The digests that a file, link or folder had in the archive from which it was placed.
+    """The digests that a file, link or folder had when it was unpacked into a volume.
 
     ``details`` stands for a file's mode and owner, and for everything below a folder.
     """

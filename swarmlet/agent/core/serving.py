@@ -84,7 +84,7 @@ def _is_reachable(rule: ServingRule, required: frozenset[int], ports: frozenset[
 
 
 def _reports_serving(status: TaskStatus | None, container: Container) -> bool:
-    """Whether a status says that the container's present process serves."""
+    """Whether a task's status says that the container's current process accepts clients."""
     if status is None or status.container != container.status or status.halted:
         return False
     return status.state is TaskState.RUNNING and not status.unready

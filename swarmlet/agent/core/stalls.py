@@ -78,7 +78,7 @@ class StallDetector:
         self._watch(node, now)
 
     def excuse(self, node: int) -> None:
-        """Note that a node's missed pings do not mean a stall, as when it answers by TCP."""
+        """Record that a node is alive although it misses pings, as when it answers by TCP."""
         watch = self._watches.get(node)
         if watch is not None and not watch.is_excused:
             watch.is_excused = True

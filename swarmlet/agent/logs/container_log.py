@@ -117,7 +117,7 @@ class ContainerLog:
     def _logs_request(
         self, cursor: LogCursor, since: int, tail: int | None, *, follow: bool, details: bool
     ) -> EngineRequest:
-        """The request for all lines after the cursor. The cursor drops those that come twice."""
+        """Build the engine's request for the log lines after the cursor, which drops repeats."""
         if cursor.last is not None:
             since = cursor.resume()
             tail = None  # it would skip lines that were written since the last request

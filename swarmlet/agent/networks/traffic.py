@@ -108,7 +108,7 @@ class TrafficMonitor:
         return changed or metered_before != self._meters.keys()
 
     async def _sample_traffic(self, tasks: Mapping[str, tuple[str, ...]]) -> bool:
-        """Update the meters of these tasks; True if the leader needs a new report."""
+        """Update the traffic counters of these tasks; True if the leader needs a new report."""
         packets = await self._count_packets(tasks)
         # To count open connections, the kernel walks its whole table. A node whose tasks are all
         # quiet is spared that.

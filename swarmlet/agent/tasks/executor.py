@@ -335,7 +335,7 @@ class TaskExecutor:
         await self._watcher.inspect(handle)
 
     async def _drain_connections(self, handle: TaskHandle, served: Assignment) -> None:
-        """Wait for the clients of ``served``, which is the task itself or its main task."""
+        """Wait until the clients of ``served`` have finished: this task, or its main task."""
         with trio.CancelScope() as scope:
             handle.draining = scope
             await self._networks.drain_connections(served)
@@ -345,7 +345,7 @@ class TaskExecutor:
             owner.is_drained = True  # or a main task would wait again after its sidecars
 
     async def _is_needed_by_main(self, companion: TaskHandle) -> bool:
-        """Whether a companion must run on, because its main task has yet to stop."""
+        """Whether a companion sidecar must keep running until its main task has stopped."""
         # A client that removes a stack may remove the companion first. Without the wait, it would
         # stop just before the main task that needs it gets the same order.
         await trio.sleep(sidecars.COMPANION_WAIT)

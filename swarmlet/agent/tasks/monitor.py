@@ -197,7 +197,7 @@ class EngineWatcher:
         return check_report.describe_failure(result, self.secrets_of(handle), kind)
 
     def secrets_of(self, handle: TaskHandle) -> list[str] | None:
-        """The values that the output of a task's commands must not show; None if unknown."""
+        """The secret values to mask in the output of a task's commands; None if unknown."""
         secrets = self._secret_values(handle.task)
         if secrets is not None:
             secrets += check_report.secret_variables(handle.task.spec.container.env)

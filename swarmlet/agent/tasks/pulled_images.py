@@ -28,7 +28,10 @@ class _File(msgspec.Struct):
 
 
 class PulledImages:
-    """The images by their ID in the engine. Without a ``path``, they are only kept in memory."""
+    """The images that the cluster has pulled into this node's engine, by image ID.
+
+    Without a ``path``, the record is only kept in memory.
+    """
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path

@@ -180,7 +180,7 @@ def _has_ended(handle: TaskHandle) -> bool:
 
 
 def _may_have_completed(handle: TaskHandle) -> bool:
-    """Whether a task that runs once has lost its process, and its success is yet to be recorded."""
+    """Whether a task that runs only once may have just succeeded, without a record yet."""
     container = handle.observed.container
     if container is None or not (handle.halted and runs_once(handle.task) and _is_underway(handle)):
         return False

@@ -42,9 +42,10 @@ FILE: Final = "assignments.msgpack"
 
 
 class StoredTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A task on disk. ``seen_in`` is the engine incarnation under which its container last ran.
+    """A task as saved on disk.
 
-    ``interrupted``: the host began to shut down while the task ran.
+    ``seen_in`` identifies the engine process under which its container last ran. ``interrupted``:
+    the host began to shut down while the task ran.
     """
 
     task: Assignment

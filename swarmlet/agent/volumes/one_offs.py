@@ -1,4 +1,4 @@
-"""What a one-off may do with files that another container writes.
+"""Decides whether a one-off container may write to files that another container writes.
 
 Two databases on the same files destroy them. But a command that collects static files, or imports
 uploads, must write beside the running service. So only a program's own data is read-only: all of
@@ -69,7 +69,7 @@ def _own_data(start: StartOneOff, spec: ContainerSpec, image_config: Json) -> Se
 async def _mounts_in_use(
     engine: Engine, start: StartOneOff, spec: ContainerSpec, image_config: Json
 ) -> Sequence[Mount]:
-    """The writable mounts that have another writer, of those that count against this one-off."""
+    """The writable mounts on which a one-off container would conflict with another writer."""
     written = one_offs.written_mounts(spec)
     counts_tasks = not start.request.shares_volumes
     may_be_second_copy = one_offs.may_run_own_program(spec, start.request, image_config)

@@ -1,4 +1,4 @@
-"""What a task does about other containers that can write to its volumes.
+"""Checks before a task starts whether other containers can write to its volumes.
 
 Two databases on the same files destroy them, as when a Compose project still runs. But a container
 that makes backups often has write access too, and must not keep a service from restarting. So a
@@ -52,7 +52,7 @@ async def check_other_writers(engine: Engine, task: Assignment) -> str:
 
 
 def _require_no_owner(one_off: Json, mounts: list[Mount]) -> None:
-    """Raise VolumeInUse if a one-off that owns its data can write to one of these mounts.
+    """Raise VolumeInUse if a one-off that needs its data to itself writes to these mounts.
 
     Such a one-off may run the database itself. Other one-offs do not hold a task back.
     """

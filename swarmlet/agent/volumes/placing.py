@@ -1,4 +1,6 @@
-"""Places the files of an archive into a volume, and opens a volume's subpath. All of it blocks.
+"""Unpacks archives into volumes, and opens subpaths of volumes.
+
+All functions block.
 
 A container may change the volume meanwhile. So each folder is opened relative to its parent, and
 never through a link, which could lead to any file of the node.
@@ -109,7 +111,7 @@ def opened_subpath(volume: Path, subpath: str) -> Generator[int]:
 
 
 def _resolved(volume: Path, subpath: str) -> EntryPath:
-    """A subpath without its links, which may lead elsewhere in the volume, as Docker allows."""
+    """Resolve the symlinks in a subpath. As in Docker, they must stay inside the volume."""
     top = volume.resolve()
     try:
         path = Path(os.path.realpath(top / posixpath.normpath(subpath)))

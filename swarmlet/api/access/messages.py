@@ -37,7 +37,7 @@ def _sees_all(view: StoreView, caller: Caller, about: About) -> bool:
 
 
 def without_foreign_names(view: StoreView, caller: Caller, text: str) -> str:
-    """Hide the services that a caller may not see in a text that does not say what it names.
+    """Hide the names of services that a caller may not see, in an unstructured text.
 
     Such are the refusals of formats up to 8, and the stored failures of deployments, which any
     client may have written. ``view`` is unfiltered.

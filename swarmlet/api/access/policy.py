@@ -133,7 +133,10 @@ async def _put_for_deployer(call: ApiCall, command: PutService) -> None:
 
 
 def _judged(call: ApiCall, command: PutService) -> PutService:
-    """A deployer's write with the version of the grants that allow it. Raises NotAllowed."""
+    """Check a deployer's write against its grants, and add their version to the command.
+
+    Raises NotAllowed.
+    """
     service = command.service
     scope = StackScope.of(call.unfiltered.view(), service.spec)
     if old := scope.view.service(service.id):

@@ -288,7 +288,7 @@ class ScopedView(StoreView):
         return tuple(map(self._plan, plans)) if self._caller.sees_stack(stack) else None
 
     def _plan(self, plan: Plan) -> Plan:
-        """Hide its specs and logins, and the services of other stacks that its failure names."""
+        """A plan without its specs, its logins and the names of other stacks' services."""
         if plan.failure is None:
             return plan.without_specs() if plan.is_open else plan
         message = without_foreign_names(self.source, self._caller, plan.failure.message)

@@ -99,7 +99,7 @@ class RequestAction(NamedTuple):
 
 
 class AuditRules:
-    """Which requests are kept and what their entries show, for Docker's API and declared routes."""
+    """Decides which API requests the audit log records, and what their entries show."""
 
     def __init__(self, routes: Iterable[AnyRoute]) -> None:
         #: The actions of which only refusals are kept.
@@ -127,7 +127,7 @@ class AuditRules:
         return self._recorded_get.search(unquote_to_bytes(path)) is not None
 
     def has_details(self, action: str) -> bool:
-        """Whether the entries of an action show any values."""
+        """Whether the audit log shows any values of the request for this action."""
         return bool(self._shown.get(action))
 
     def details(self, action: str, changes: Mapping[str, object]) -> Iterator[str]:
@@ -141,7 +141,7 @@ class AuditRules:
 
 
 def route_action(method: str, pattern: Iterable[str], declared: AnyRoute | None) -> str:
-    """The name of the action of a request that has a route."""
+    """The name under which the audit log records a request to a known route."""
     if declared and declared.audit.action and method == declared.method:  # a HEAD hands out nothing
         return declared.audit.action
     words = [word for word in pattern if word != "swarmlet" and not word.startswith("{")]

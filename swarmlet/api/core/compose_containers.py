@@ -121,7 +121,7 @@ def find_by_task(view: StoreView, task: Task) -> NamedReplica | None:
 
 
 def list_entries(view: StoreView, criteria: Filters, now: Instant) -> Iterator[Json]:
-    """The matching entries of ``GET /containers/json``, and None after each step."""
+    """Yield the matching entries of ``GET /containers/json``, and None to allow a pause."""
     if unknown := sorted(criteria.keys() - {"label", "name", *_FILTERED_VALUES}):
         raise InvalidInput(f"swarmlet as-docker has no filter {unknown[0]}; use name or label")
     has_name = name_filter(criteria)

@@ -163,7 +163,7 @@ def _reason(reason: SlotProblem, view: StoreView, lacking: tuple[str, ...] = ())
 
 
 def _check_errors(reason: SlotProblem) -> tuple[str, ...]:
-    """The errors of the task's checks that the message of this reason includes."""
+    """The errors of health and readiness checks that are quoted in this reason's message."""
     status = reason.task.status
     if reason.cause is SlotProblemCause.RESTARTING:
         return ()

@@ -91,7 +91,7 @@ async def _require_harmless(call: ApiCall, claims: Sequence[_Claim], *, imported
 
 
 async def _ask_nodes(call: ApiCall) -> list[_NodeProjects]:
-    """What Compose has on each node that answers in time."""
+    """Fetch Compose's containers and volumes from each node that answers in time."""
     found: list[_NodeProjects] = []
     own_id = call.backend.local_state().node_id
 

@@ -65,7 +65,7 @@ async def list_containers(call: ApiCall) -> ApiResponse | None:
 async def local_containers(
     call: ApiCall, criteria: filters.Filters, cluster_ids: Mapping[str, str]
 ) -> list[Json]:
-    """The containers of this node that the caller sees, and that match."""
+    """List this node's containers that match the filters and that the caller may see."""
     is_task = filters.parse_flag(criteria, "is-task")
     query = dict(call.query)
     if not call.caller.is_admin:

@@ -62,7 +62,7 @@ async def ask_registry(
 async def resolve_image(
     call: ApiCall, spec: ServiceSpec, old: Service | None
 ) -> tuple[ServiceSpec, list[SpecNotice]]:
-    """The spec with a digest for a tag whose registry fails, and warnings.
+    """Pin a spec's tag to a known digest if its registry fails; return it with warnings.
 
     Raises FailedPrecondition if that tag may stand for a new release.
     """

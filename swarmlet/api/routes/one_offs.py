@@ -105,7 +105,10 @@ async def run_tools(call: ApiCall) -> ApiResponse:
 
 
 def exact_service(view: StoreView, reference: str) -> Service:
-    """Find a service by its name or its whole ID. A mistyped ``db`` may begin another one's ID."""
+    """Find a service by its name or its whole ID, never by a prefix of an ID.
+
+    A mistyped name such as ``db`` could be the start of another service's ID.
+    """
     if service := view.service(reference) or view.service_by_name(reference):
         return service
     raise NotFound(f"service {reference} not found", about=About("service", (reference,)))
@@ -161,7 +164,10 @@ async def _nodes_for(call: ApiCall, service: Service, task: Task, slot: str) -> 
 
 
 async def _nodes_with_volumes(call: ApiCall, names: Collection[str]) -> set[str]:
-    """The nodes that list one of these volumes. Raises Unavailable if a silent one may."""
+    """The nodes that have one of these volumes.
+
+    Raises Unavailable if a node that does not answer may have it.
+    """
     view = call.unfiltered.view()
     live = [node.id for node in view.nodes() if node.id not in view.down_nodes()]
     silent = set(live)
@@ -189,7 +195,7 @@ async def _nodes_with_volumes(call: ApiCall, names: Collection[str]) -> set[str]
 async def _connect(
     call: ApiCall, service: Service, drafts: list[Task], request: OneOffRequest, *, beside: str = ""
 ) -> ApiResponse:
-    """Start a one-off from the first draft whose node accepts it, and serve the client."""
+    """Start a one-off on the first candidate node that accepts it, and connect the client."""
     name = f"{service.spec.name}.run.{drafts[0].id}"
 
     async def offer(task: Task) -> TlsStream:

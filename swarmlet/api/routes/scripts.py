@@ -116,7 +116,7 @@ def _require_lasting_copy(replica: NamedReplica, folder: str) -> None:
 
 
 def with_compose_names(view: StoreView, details: Json) -> Json:
-    """An inspected container with the name, labels and health that it has in a script's lists."""
+    """Give an inspected container the name, labels and health that ``as-docker`` lists."""
     if replica := find_replica(view, details["Id"]):
         details["Name"] = f"/{replica.name}"
         details["Config"]["Labels"] |= replica.labels

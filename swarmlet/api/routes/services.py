@@ -266,7 +266,7 @@ async def start_service(call: ApiCall, query: StartQuery) -> Nothing:
 
 
 async def check_start(call: ApiCall, _: Nothing) -> NoRefusal:
-    """The refusal that a start would get, if any."""
+    """Check whether a stopped service could be started, without starting it."""
     admission.admit_start(call, find_service(await fresh_view(call), call.params["id"]))
     return NoRefusal()
 

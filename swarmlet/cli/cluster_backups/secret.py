@@ -24,7 +24,7 @@ BACKUP_ENV_FILE: Final = click.option(
 
 
 class GivenSecret(NamedTuple):
-    """What a user has given to open a place."""
+    """The password and the keys that a user has given for a backup location."""
 
     values: dict[str, str]
     #: The password that release 0.5 took from the same file, if that is another one.
@@ -82,9 +82,9 @@ def _with_ca(data: bytes, folder: Path) -> bytes:
 
 
 def read_secret(file: str, place: str) -> GivenSecret:
-    """All that opens a place: from a file, or else from restic's variables. Raises BadValue.
+    """Read the credentials of a backup location from a file, or from restic's variables.
 
-    A terminal is asked for a password that is missing.
+    Raises BadValue. A terminal is asked for a password that is missing.
     """
     given = read_env_file(file) if file else _read_environment()
     if not given.values.get(PASSWORD) and sys.stdin.isatty():

@@ -71,7 +71,7 @@ class BackupWatch:
             self._await_check_of_skipped()
 
     def _await_check_of_skipped(self) -> None:
-        """Report the volumes that get no new backup, if their latest is lost or unchecked."""
+        """Report the volumes that get no new backup, if their latest is damaged or unchecked."""
         with self._app.note_if_slow("checking the backups of the other volumes …"):
             skipped = next(
                 each
@@ -113,7 +113,7 @@ class BackupWatch:
             self._app.note(line)
 
     def await_checks(self) -> None:
-        """Report the result of each repository's check, when all have ended that can."""
+        """Wait for all repository checks that can finish, and report each result."""
         with self._app.note_if_slow("checking the backups …"):
             overview = next(
                 each
@@ -163,7 +163,7 @@ def _skipped_volumes(overview: BackupOverview) -> list[tuple[SavedVolumes, Repos
 
 
 def _has_answered(overview: BackupOverview, number: int) -> bool:
-    """Whether a request for a state has ended, if only because the backups were turned off."""
+    """Whether a requested backup of the cluster's state has ended, or backups are now off."""
     return not overview.state or overview.state.answered >= number
 
 

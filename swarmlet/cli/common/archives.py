@@ -48,7 +48,7 @@ def pack(source: Path, name: str, *, keeps_owners: bool, warn: Warn) -> Iterator
 def entries(
     source: Path, name: str, *, keeps_owners: bool, warn: Warn, without: Container[Path] = ()
 ) -> Iterator[tuple[Path, tarfile.TarInfo]]:
-    """Yield each path that :func:`pack` takes, with its header."""
+    """Yield each path that belongs in the archive of ``source``, with its tar header."""
     for path, entry_name in _walk(source, name, without):
         with file_errors("read", path):
             entry = _entry_of(path, entry_name, keeps_owners=keeps_owners)
@@ -59,7 +59,7 @@ def entries(
 
 
 def blocks(found: Iterable[tuple[Path, tarfile.TarInfo]]) -> Iterator[bytes]:
-    """Yield the archive of what :func:`entries` has found."""
+    """Yield the bytes of a tar archive for the paths and headers from :func:`entries`."""
     for path, entry in found:
         if entry.isreg():
             with file_errors("read", path):
@@ -190,7 +190,10 @@ class Unpacker:
 
     @contextmanager
     def _opened(self, parts: Parts) -> Generator[int]:
-        """Open a folder of the copy. Raises OSError if a link or a file is on the way."""
+        """Open a folder below the destination.
+
+        Raises OSError if a part of its path is a link or a file.
+        """
         descriptor = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
         try:
             for part in parts:

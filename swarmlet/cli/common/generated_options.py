@@ -12,7 +12,7 @@ OptionValue = str | tuple[str, ...] | bool
 
 @dataclass(frozen=True)
 class GeneratedValues:
-    """What the user gave, by long flag, such as ``--env-add``. Other options have no entry."""
+    """The values of the generated options that the user gave, by flag, such as ``--env-add``."""
 
     texts: dict[str, str] = field(default_factory=dict)
     #: The values of options that can be repeated.
@@ -21,7 +21,7 @@ class GeneratedValues:
 
     @property
     def by_flag(self) -> dict[str, OptionValue]:
-        """The values of all three kinds."""
+        """The values of all given options, whether texts, lists or switches, by their flags."""
         return {**self.texts, **self.lists, **self.switches}
 
 

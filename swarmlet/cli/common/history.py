@@ -70,7 +70,10 @@ class HistoryView(NamedTuple, Generic[Entry]):
 
 
 def author_columns(app: App, author: AuthorReport | None) -> dict[str, str]:
-    """The cells of an author. Scripts get no person: they compare ``{{.Who}}`` with accounts."""
+    """The table cells that show who made a change.
+
+    Only tables name the person, because scripts compare ``{{.Who}}`` with account names.
+    """
     if author is not None and app.style != "table":
         author = replace(author, person="")
     return author_cells(author)

@@ -11,7 +11,10 @@ from swarmlet.model.specs import ServiceSpec
 def warn_of_loosened_guards(
     app: App, before: Collection[ServiceSpec], after: Collection[ServiceSpec], *, when: str = ""
 ) -> None:
-    """Warn for services that are replaced by those ``after``. ``when`` begins each line."""
+    """Warn of access restrictions that are loosened when specs ``after`` replace ``before``.
+
+    ``when`` begins each line.
+    """
     # The usual change leaves the routes alone, and needs no list of all services.
     cluster = list_services(app) if changes_routes(before, after) else []
     for found in loosened_guards(before, after, (service.spec for service in cluster)):

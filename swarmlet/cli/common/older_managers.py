@@ -48,7 +48,10 @@ def _refusal(effect: str, *, upgrade: str = "nodes") -> FailedPrecondition:
 
 
 def require_known(app: App, settings: Iterable[NewerSetting]) -> None:
-    """Raise FailedPrecondition if the manager would ignore a setting. Without any, ask nothing."""
+    """Raise FailedPrecondition if the manager is so old that it would ignore a setting.
+
+    No request is sent if there are no settings.
+    """
     wanted = list(settings)
     if not wanted:
         return
@@ -59,7 +62,10 @@ def require_known(app: App, settings: Iterable[NewerSetting]) -> None:
 
 
 def require_known_after(app: App, answered: Introduced, specs: Iterable[ServiceSpec]) -> None:
-    """Check only the labels that are younger than a route which the manager has ``answered``."""
+    """Refuse labels that the manager would ignore, given that it has ``answered`` a route.
+
+    Only labels that are newer than this route need a check.
+    """
     proven = FORMATS[answered.since]
     settings = (setting for spec in specs for setting in newer_settings.of_service(spec))
     require_known(app, (setting for setting in settings if not knows(proven, setting)))

@@ -58,7 +58,7 @@ def fetch_sources(cluster: str, typed: Sequence[str], run: Callable[[list[str]],
 
 
 def note_removals(cluster: str, typed: Sequence[str]) -> None:
-    """Record in their marks that a script removes these data folders.
+    """Record in the local marker files that a script removes these data folders.
 
     If their data was never on this machine, the next deployment could not tell otherwise.
     """
@@ -96,7 +96,7 @@ def _visible_in(folder: Path) -> set[Path]:
 
 
 def _read_list(file: str) -> list[str]:
-    """The first paths in a file. Those in a pipe must stay there for the copy."""
+    """Read the first paths from a list in a file. A pipe is left unread for the copy."""
     with suppress(OSError):
         if Path(file).is_file():
             with Path(file).open("rb") as opened:

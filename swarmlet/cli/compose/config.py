@@ -129,7 +129,7 @@ def _uninterpolated(project: ComposeProject) -> YamlNode:
 def _merged(
     project: ComposeProject, chosen: list[str], how: _ConfigOptions, listed: str | None
 ) -> YamlNode:
-    """The tree of the ``chosen`` services, with relative paths. Raises StackError."""
+    """The merged YAML of the ``chosen`` services, with relative paths. Raises StackError."""
     if how["no_interpolate"]:
         root = _uninterpolated(project)
     else:

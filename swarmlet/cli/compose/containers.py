@@ -40,12 +40,12 @@ class ComposeContainer(NamedTuple):
 
     @property
     def short_name(self) -> str:
-        """The name of its service within the project."""
+        """The name of this container's service, without the project's prefix."""
         return self.service.spec.name.removeprefix(f"{stack_of(self.service.spec)}_")
 
     @property
     def is_down(self) -> bool:
-        """Whether it neither runs nor is about to."""
+        """Whether this container is neither running nor about to start."""
         return self.state == "exited" or not self.task.id
 
     @property

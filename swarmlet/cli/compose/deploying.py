@@ -59,7 +59,7 @@ def deploy_services(
     treatments: Mapping[str, Treatment],
     options: DeployOptions,
 ) -> dict[str, DesiredService]:
-    """Deploy the loaded services. Of the others, only orphans are named, or pruned."""
+    """Deploy the loaded services, and report or prune orphans. Other services stay as is."""
     in_hand = {spec.name for spec in loaded.specs()}
     if options.prune or not project.is_set("COMPOSE_IGNORE_ORPHANS"):
         in_hand.update(map(project.full_name, project.orphans))
@@ -82,7 +82,7 @@ def choose_images(
     options: DeployOptions,
     choice: ImageChoice,
 ) -> tuple[LoadedStack, DeployOptions]:
-    """Add the builds and the known images: only what is missing, or asked for, is fetched."""
+    """Decide which images to build or to look up: only missing or requested ones."""
     pushed = pulled_images.pushed_tags(app)
     specs = {project.short_name(spec.name): spec for spec in loaded.specs()}
     # A script's docker pull has reached only the manager's engine, and is meant as an upgrade.

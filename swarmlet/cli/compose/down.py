@@ -167,7 +167,10 @@ class _Choice(NamedTuple):
 
 
 def _choose(app: App, project: ComposeProject, how: _DownOptions) -> _Choice:
-    """What ``down`` removes. Raises RemoteError if the caller may not remove all of it."""
+    """Choose the services and volumes that ``down`` removes.
+
+    Raises RemoteError if the caller may not remove them all.
+    """
     with_orphans = how["remove_orphans"] or project.is_set("COMPOSE_REMOVE_ORPHANS")
     meant = _meant_services(project, with_orphans=with_orphans)
     others = [name for name in project.deployed if name not in meant]

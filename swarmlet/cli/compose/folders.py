@@ -34,7 +34,10 @@ from swarmlet.stack.project import absolute_path
 
 
 class _Folder(NamedTuple):
-    """A mounted path with a volume. ``path`` has no links."""
+    """A local path that a project mounts, with the volume that holds it in the cluster.
+
+    The symlinks in ``path`` are resolved.
+    """
 
     path: str
     name: str
@@ -129,7 +132,7 @@ def restore(
 
 
 def _remembered(app: App, project: ComposeProject) -> list[_Folder]:
-    """The folders that the stack's records name, outer ones first.
+    """The mounted folders that the cluster has recorded for a stack, outer ones first.
 
     The Compose files are not read, since their variables may be missing.
     """
@@ -164,7 +167,7 @@ def _not_deployed_yet(
 def _choose(
     project: ComposeProject, known: Sequence[_Folder], typed: str | None, *, only_one: bool
 ) -> list[_Folder]:
-    """The folders at or below a path, which may also be a name as in messages."""
+    """The mounted folders at or below a typed path, or a folder's name as messages show it."""
     top = os.path.realpath(typed or "/")
     top = next((folder.path for folder in known if folder.name == typed), top)
     chosen = [folder for folder in known if is_within(folder.path, top)]
@@ -195,7 +198,7 @@ def _mark(marks: DataMarks, project: ComposeProject, folder: _Folder) -> None:
 def _require_expected_places(
     project: ComposeProject, marks: DataMarks, folders: Sequence[_Folder]
 ) -> None:
-    """Refuse to fetch into a folder outside the project that this machine has no mark for.
+    """Refuse to fetch into a folder outside the project that has no local marker file.
 
     Any deployer of the stack chooses these paths, and could fill a folder such as ``~/.ssh``.
     """

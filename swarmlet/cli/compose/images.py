@@ -150,7 +150,7 @@ def build(app: App, /, names: tuple[str, ...], **how: Unpack[_BuildOptions]) -> 
 
 
 def _load(app: App, project: ComposeProject, *, with_deps: bool) -> LoadedStack:
-    """Load the services that are meant. Their secrets' files need not exist yet."""
+    """Load the named services, or all enabled ones. Their secrets' files may be missing."""
     chosen = project.named or project.enabled
     if with_deps:
         chosen = with_dependencies(project.outline, chosen)

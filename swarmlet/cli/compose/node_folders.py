@@ -57,7 +57,7 @@ def begin_notes(app: App, script_folder: Path) -> None:
 
 
 def note_deployment(app: App) -> None:
-    """Tell a running script's next steps of the nodes' folders that its services now have."""
+    """Record which folders on nodes the services now use, for a script's later commands."""
     if name := os.environ.get(SCRIPT_FOLDER):
         with suppress(OSError):  # a step in the background may outlive its script
             _write(Path(name), _with_present_folders(app, read_notes(Path(name))))
@@ -101,7 +101,7 @@ def _own_node(app: App) -> str:
 
 
 def _folders(notes: Notes, near: str) -> list[str]:
-    """The folders on nodes that the notes know of.
+    """The folders on nodes that the running script's services are known to use.
 
     Those known only by their anchor volume are searched for from the path ``near``.
     """
@@ -121,13 +121,13 @@ def is_in_node_folder(notes: Notes, path: str) -> bool:
 
 
 def _folder_of(key: str, near: Path) -> str:
-    """Guess the path from which an anchor's key was made; "" if no guess has its hash."""
+    """Guess the host path for which an anchor volume stands; "" if no guess fits its hash."""
     tried = islice(_spellings(_words_in(key), near), _MOST_SPELLINGS)
     return next((path for path in tried if anchor_of(path).key == key), "")
 
 
 def _spellings(words: list[str], near: Path) -> Iterator[str]:
-    """Yield the paths that an anchor's words could stand for, those closest to ``near`` first."""
+    """Yield the paths that could give an anchor volume's name, closest to ``near`` first."""
     for first, top in product(range(len(words), -1, -1), map(str, (near, *near.parents))):
         rest = words[first:]
         if _words_in(anchor_of("/".join([top, *rest])).key) != words:
@@ -160,7 +160,7 @@ def why_step_misses_data(notes: Notes, sources: Iterable[str], *, removes: bool)
 
 
 def local_changes(app: App, script_folder: Path) -> list[str]:
-    """A warning for each folder that an ended script has filled here, and not on its node."""
+    """Warnings for folders that a script has changed locally while services use a node's."""
     notes = _with_present_folders(app, read_notes(script_folder))
     return [
         f"services use {folder} of {_node(notes, folder)}, and do not get its changes here; "

@@ -1,4 +1,4 @@
-"""The project that a ``compose`` command means: its files, and its services in the cluster."""
+"""The project on which a ``compose`` command acts: its files and its deployed services."""
 
 import os
 import tempfile
@@ -104,7 +104,7 @@ class ComposeProject:
             )
 
     def fit_name(self, service: str) -> str:
-        """The short name that a service of the files has in the stack."""
+        """Adapt a service's name from the Compose file to one that is valid in the stack."""
         return fit_service_name(self.name, service)
 
     def full_name(self, service: str) -> str:
@@ -155,7 +155,10 @@ class ComposeProject:
         return discovery.is_set(self.found.variables, variable)
 
     def sources(self) -> "StackInputs":
-        """How to load the files. Raises SwarmletError if there are none, or they lack a service."""
+        """The inputs for loading the project's files as a stack.
+
+        Raises SwarmletError if there are no files, or if they lack a named service.
+        """
         from swarmlet.cli.stacks.config import StackInputs  # noqa: PLC0415 - ps needs no schema
 
         found = self.found

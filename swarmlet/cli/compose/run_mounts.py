@@ -1,4 +1,4 @@
-"""``compose run -v``: further volumes of the project, and paths that this machine lends."""
+"""``compose run -v``: mounts extra volumes, or local paths that are copied in and back."""
 
 import os
 import posixpath
@@ -60,7 +60,10 @@ def _is_lent(mount: Mount) -> bool:
 def with_mounts(
     app: App, project: ComposeProject, spec: ServiceSpec, asked: Sequence[Mount]
 ) -> tuple[ContainerSpec, list[Loan]]:
-    """A spec's container with the ``asked`` mounts, and the paths to lend. Raises SwarmletError."""
+    """Add the ``asked`` mounts to a container spec; also return the local paths to copy in.
+
+    Raises SwarmletError.
+    """
     container = spec.task_template.container
     targets = {mount.target for mount in asked}
     kept = [mount for mount in container.mounts if clean_path(mount.target) not in targets]

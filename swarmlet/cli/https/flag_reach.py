@@ -1,4 +1,4 @@
-"""Which of a service's routes the options ``--http-…`` reach: the first, or all."""
+"""Applies the options ``--http-…`` to the first route of a service, or to all its routes."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
@@ -26,7 +26,7 @@ GivenOptions = Mapping[Label[Any], str]
 
 
 def apply_to_all(labels: dict[str, str], given: GivenOptions) -> None:
-    """Give the options to all routes, in place of their own values."""
+    """Set the given options on all routes of a service, replacing their own values."""
     routes = _named_routes(labels)
     if routes and 0 not in routes:
         _set(labels, 0, dict.fromkeys(given, ""))

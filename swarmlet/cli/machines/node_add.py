@@ -1,4 +1,4 @@
-"""``node add``: further machines, or one in the place of a lost node."""
+"""``node add``: adds machines to the cluster, or replaces a lost node with one."""
 
 from collections.abc import Sequence
 
@@ -121,7 +121,7 @@ def _check_before_copying(
 
 
 def _log_in_to_manager(app: App, machines: Sequence[Machine]) -> list[Machine]:
-    """Return the machine of the manager that answers, as the other end for the check of traffic.
+    """Log in to the context's manager, to test traffic between it and the new machines.
 
     The list is empty if it is one of ``machines``, or if the context has no ssh login for it.
     """

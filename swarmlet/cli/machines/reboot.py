@@ -145,7 +145,7 @@ class RollingReboot:
                 app.out(one_line(f"{node.hostname}: {line}"))
 
     def _effects(self, node: ClusterNode) -> list[str]:
-        """The lines of the plan for one node."""
+        """Lines that tell the user what the reboot of one node will do."""
         outlook = self._outlook(node)
         lines = ["goes on where an earlier run stopped"] if _is_in_turn(node) else []
         lines += (f"interrupts {text}" for text in outlook.interrupted)
@@ -352,7 +352,7 @@ class RollingReboot:
     def _wait_for(
         self, node: ClusterNode, machine: Machine, obstacle: Callable[[Outlook], str]
     ) -> Outlook:
-        """Poll the node's outlook until ``obstacle`` finds none in it; return that outlook."""
+        """Poll the predicted effects of a reboot until ``obstacle`` finds none; return them."""
 
         def check() -> Outlook:
             outlook = self._outlook(node)

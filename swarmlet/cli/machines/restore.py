@@ -116,7 +116,7 @@ def _post(
 
 
 def survey(app: App, first: Machine, request: RecoveryRequest) -> FoundBackup:
-    """Have a machine read the backup, and say what it holds."""
+    """Have a machine read the cluster's backup, and print what the backup contains."""
     with app.note_if_slow(f" · {first.name}: reading {one_line(request.source)} …"):
         found = _post(first, recovery.SURVEY, request)
     app.note(f"\nFound the cluster {one_line(found.cluster_name)} in {one_line(request.source)}:")
@@ -181,7 +181,7 @@ def read_status(manager: Machine) -> RecoveryStatus:
 
 
 def require_same(app: App, manager: Machine, request: RecoveryRequest) -> None:
-    """Refuse to go on with a cluster that another command has made. Raises CliError."""
+    """Raise CliError unless the machines' cluster was begun by this same restore."""
     status = read_status(manager)
     anew = "name empty machines; swarmlet -H ssh://USER@HOST leave --force deletes one's cluster"
     if not status.source:

@@ -1,4 +1,4 @@
-"""The end of ``setup --restore``: waits until services serve, and says what is left to a person."""
+"""The end of ``setup --restore``: waits for services, and lists what the user must still do."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
@@ -130,7 +130,7 @@ def _expected_services(app: App, blocked: Collection[str]) -> list[ApiService]:
 
 
 def _wait_for_services(app: App, services: Sequence[ApiService]) -> list[Chore]:
-    """Wait until each service runs or is given up. Returns a chore for each of the latter."""
+    """Wait until each service runs or keeps failing, and return advice for the failing ones."""
     ids = {service.spec.name: service.id for service in services}
     failing = _find_failing(app, ids)
     if 0 < len(failing) < len(ids):

@@ -205,7 +205,7 @@ def require_up(read: Callable[[str], Json], node: ClusterNode) -> None:
 def _check_before_copying(
     app: App, machines: Mapping[str, Machine], nodes: Sequence[ClusterNode], *, allow_older: bool
 ) -> None:
-    """Refuse what the logins alone have shown: a downgrade, or a restart that costs the quorum.
+    """Before swarmlet is copied, refuse an evident downgrade or a loss of the quorum.
 
     Both are checked again after the copy, which also knows the nodes that were installed by hand.
     """

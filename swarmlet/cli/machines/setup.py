@@ -167,7 +167,10 @@ def setup(
 def _recover(
     app: App, destinations: Sequence[str], options: _SetupOptions, *, source: str, encrypt: bool
 ) -> None:
-    """``setup --restore``. Each step goes by what the machines show, so a second run continues."""
+    """Carry out ``setup --restore``.
+
+    Each step checks the machines' state first, so a second run continues an interrupted one.
+    """
     is_rehearsal = options["rehearse"]
     request = restore.read_request(
         source,

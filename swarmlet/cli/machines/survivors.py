@@ -81,7 +81,7 @@ def members(machines: Sequence[Machine]) -> dict[str, dict[str, str]]:
 
 
 def require_of(survivors: Sequence[Machine], cluster_id: str) -> None:
-    """Refuse survivors of another cluster than the backup's. Raises CliError."""
+    """Raise CliError if a surviving machine belongs to another cluster than the backup."""
     for machine in survivors:
         if machine.node.cluster_id != cluster_id:
             raise CliError(

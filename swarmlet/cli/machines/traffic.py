@@ -145,7 +145,7 @@ class TrafficCheck:
         manager.call_api("DELETE", f"/services/{traffic.service_name(node_id)}")
 
     def _visit(self, ports: Mapping[str, int]) -> dict[ClientPath, str]:
-        """Try the paths to the tasks that have these ports; returns why each failed, or ""."""
+        """Connect through the nodes to these ports; return why each attempt failed, or ""."""
         paths = traffic.choose_paths([self._nodes[ident] for ident in self._machines], ports)
         results: dict[ClientPath, str] = {}
 

@@ -1,4 +1,4 @@
-"""Notes in the cluster how far an upgrade is, for the list of work.
+"""Stores the progress of an upgrade in the cluster, so that ``work ls`` shows it.
 
 An upgrade may be the cure for a cluster that cannot store anything, so no error here stops it.
 """

@@ -48,7 +48,7 @@ _SECTIONS: Final[dict[tuple[str, ...], Json]] = {
 
 
 class ServiceOptions(NamedTuple):
-    """What a command asks of a service's spec. The defaults ask for nothing."""
+    """The changes that a command's options make to a service's spec; by default none."""
 
     generated: GeneratedValues = GeneratedValues()
     all_routes: bool = False

@@ -29,7 +29,7 @@ LOGIN_HEADER: Final = "X-Registry-Auth"
 
 
 def look_up(app: App, question: Question, lookups: Sequence[Lookup]) -> list[Answer]:
-    """The answers, in the order of the look-ups. Raises DaemonUnreachable."""
+    """Look up several images, and return the answers in order. Raises DaemonUnreachable."""
     if app.client.is_over_ssh and 1 < len(lookups) <= AT_ONCE:
         # An older manager, or one without a quorum, still answers each alone.
         with suppress(RemoteError):

@@ -1,4 +1,4 @@
-"""Ends the wait for a stack's service that is a one-shot, and is started again and again."""
+"""Detects a stack's service that exits successfully each time, and so never converges."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ class RepeatedRuns:
         self._runs: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
 
     def endless(self, services: Sequence[tuple[ServiceSpec, ServiceProgress]]) -> str:
-        """Record a poll, and return a service that will never converge for that reason, or ""."""
+        """Count successful exits, and return the name of a service that keeps exiting, or ""."""
         exits = {
             (status.name, reason.task): reason.task_id
             for spec, status in services

@@ -1,4 +1,7 @@
-"""Finds the absolute paths that mean this machine, as scripts and ``compose config`` write them."""
+"""Finds the absolute paths in a Compose file that refer to this machine, not to nodes.
+
+Scripts and ``compose config`` write such paths.
+"""
 
 import os
 from collections.abc import Collection, Iterator, Mapping
@@ -64,7 +67,7 @@ def missing_on_nodes(app: App, paths: Collection[str]) -> list[str]:
 
 
 def _marked_names(marks: DataMarks, path: str, stack: str) -> Iterator[str]:
-    """Yield the names that the stack's earlier deployments from this machine imply for a path."""
+    """Yield a path's relative names, such as ``./data``, by the stack's local marker files."""
     real = os.path.realpath(path)
     for mark in marks.around(path):
         tail = mark.name.removeprefix(".")

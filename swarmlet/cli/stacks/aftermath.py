@@ -142,7 +142,7 @@ def _log_rank(task: ApiTask) -> tuple[bool, datetime, str]:
 
 
 def _warnings_with_guards_kept(plan: RollbackPlan) -> list[str]:
-    """A plan's warnings for an automatic rollback, which keeps the guards that the plan drops."""
+    """Reword a rollback's warnings for an automatic one, which keeps access restrictions."""
     if plan.dropped_guards is None:
         return list(map(older_texts.warning_with_guard_kept, plan.warnings))
     kept = {g.warning: f"{g.route} stays guarded by {g.guard}" for g in plan.dropped_guards}

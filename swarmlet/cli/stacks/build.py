@@ -131,7 +131,7 @@ def _push(
 def _exported(
     app: App, engine: EngineCli, name: str, push: upload.ImageUpload
 ) -> Generator[ImageBlobs]:
-    """Yield what the store needs of a built image: its new layers if that pays, or all of it."""
+    """Yield a built image for upload: only its new layers if that is worthwhile, or all."""
     image = engine.inspect(name) if engine.shares_loopback else None
     with ExitStack() as files:
         blobs = None

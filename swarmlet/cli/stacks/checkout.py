@@ -1,4 +1,4 @@
-"""What a command deploys from: its files, the inputs of each service, and its Git commit."""
+"""Collects the sources of a deployment: its files, its variables and its Git commit."""
 
 from collections.abc import Mapping
 from pathlib import Path

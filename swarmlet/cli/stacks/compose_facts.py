@@ -45,7 +45,10 @@ def gather_facts(
     *,
     is_imported: bool = False,
 ) -> ComposeFacts:
-    """The facts for a well-formed project. ``existing`` is None if no cluster may be asked."""
+    """Collect what the conversion of a valid project needs from this machine and the cluster.
+
+    ``existing`` is None if no cluster may be asked.
+    """
     facts = local_facts(project, stack)
     _require_room_in_name(facts)
     if existing is None:
@@ -85,7 +88,7 @@ def _granted_volumes(app: App, project: Project, stack: str) -> set[str]:
 
 
 def local_facts(project: Project, stack: str, absolute: Mapping[str, str] = {}) -> ComposeFacts:
-    """The facts of a new stack, for which only this machine is asked."""
+    """Collect what the conversion of a project needs to know about this machine's files."""
     mounted = {
         path: _looked_at(local, project.locate(path))
         for path, local in mounted_paths(project, absolute).items()
@@ -130,7 +133,7 @@ def with_memory(
 
 
 def with_volumes_of_tags(app: App, facts: ComposeFacts, project: Project) -> ComposeFacts:
-    """Add the ``VOLUME``s of the images that the file names, for a stack that is only shown."""
+    """Add the ``VOLUME`` paths of the file's images, for a stack that is only printed."""
     services = node_at(project.root, "services").fields
     images = {name: node_at(service, "image").text for name, service in services.items()}
     declared = registry.declared_volumes(app, {image: {} for image in images.values() if image})

@@ -1,4 +1,4 @@
-"""Refuses a stack that would harm a Compose project of a node, or start on a part of its data."""
+"""Refuses a stack that would harm a Compose project, or start on half-imported data."""
 
 from collections.abc import Mapping
 

@@ -24,7 +24,7 @@ class FormerData(NamedTuple):
 
 
 class Advice:
-    """The messages for one project. Their commands name it, and need no further options."""
+    """Builds the messages about one project's data folders, with commands ready to run."""
 
     def __init__(self, stack: str, folder: str) -> None:
         self._stack = stack

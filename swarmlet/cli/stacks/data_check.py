@@ -49,7 +49,10 @@ def volumes_in_use(services: Mapping[str, EditableService]) -> set[str]:
 
 
 class DataCheck:
-    """Compares a project's paths with the stack's records, and with this machine's marks."""
+    """Checks that each mounted path of a project gets the data that the user expects.
+
+    It compares the paths with the stack's records, and with this machine's marker files.
+    """
 
     def __init__(
         self,
@@ -99,7 +102,7 @@ class DataCheck:
         return None if mark is None or mark.is_copied else mark
 
     def _other_marks(self, data: DataPath) -> list[Mark]:
-        """The local marks which say that this folder's data is in another volume."""
+        """The local marker files which say that this folder's data is in another volume."""
         real = os.path.realpath(data.path)
         marks = self._marks.around(data.path)
         return [mark for mark in marks if mark.path == real and mark.volume != data.volume]
@@ -148,7 +151,7 @@ class DataCheck:
             self._app.warn(self._advice.separate(data, separate[0]))
 
     def _is_separate_installation(self, data: DataPath, other: Mark) -> bool:
-        """Whether a mark is of another stack from the same files, as production is to staging."""
+        """Whether a marker file belongs to a second stack from the same files, like staging."""
         if other.stack == self._facts.stack or other.name != data.name:
             return False
         is_unmoved = other.written_at == other.path
@@ -352,7 +355,7 @@ class DataCheck:
     # --- what stays on this machine -------------------------------------------------------------
 
     def leave_marks(self) -> None:
-        """Note the volume of each path, for a deployment that is about to be made."""
+        """Write a local marker file for each mounted path's volume, before a deployment."""
         for data in self._paths:
             if data.is_prepared:
                 # The former volumes are outdated from now on, so a return to them must be asked.

@@ -43,7 +43,7 @@ class SentFile(NamedTuple):
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """A path of this machine, and the volume that stands for it."""
+    """The content of a local marker file: which volume has the data of a local path."""
 
     #: A mark of a later format does not decode, so it is never misread.
     format: Literal[1] = 1
@@ -70,14 +70,14 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_copied(self) -> bool:
-        """Whether the mark came here with a copy of a project that is still in its old place."""
+        """Whether this marker file was copied with its project, whose original still exists."""
         if self.written_at == self.path:
             return False
         return any(mark.path == self.written_at for _, mark in stored_above(self.written_at))
 
 
 class DataMarks:
-    """The marks for the cluster of a command. ``folder`` is that of the project."""
+    """Reads and writes the marker files of the current cluster for the project in ``folder``."""
 
     def __init__(self, app: App, folder: str) -> None:
         self._app = app
@@ -89,7 +89,7 @@ class DataMarks:
         return cluster.id if cluster else ""
 
     def around(self, path: str) -> list[Mark]:
-        """The marks in all folders above a path, the nearest first."""
+        """This cluster's marker files in all folders above a path, the nearest first."""
         return [mark for _, mark in stored_above(path) if mark.cluster == self.cluster]
 
     def find(self, path: str, volume: str) -> Mark | None:
@@ -97,7 +97,7 @@ class DataMarks:
         return next((m for m in self.around(path) if (m.path, m.volume) == wanted), None)
 
     def new(self, path: str, *, stack: str, name: str, volume: str) -> Mark:
-        """Build a mark with the fingerprint of the files that a path has now."""
+        """Build a marker for a path, with the fingerprint of the files that it has now."""
         return Mark(
             cluster=self.cluster,
             stack=stack,
@@ -108,7 +108,7 @@ class DataMarks:
         )
 
     def write(self, mark: Mark) -> None:
-        """Store a mark if that is possible. A read-only checkout deploys without marks."""
+        """Write a marker file if possible. A read-only checkout deploys without them."""
         path = Path(mark.path)
         home = self._folder if path.is_relative_to(self._folder) else nearest_folder(path.parent)
         file = next(_files_of(mark), home / DATA_MARKS / f"{mark.volume}.{mark.cluster}.json")
@@ -134,7 +134,7 @@ def forget(marks: Iterable[Mark]) -> None:
 
 
 def note_removal(file: Path) -> None:
-    """Record in a mark that its folder had files, so the next deployment notices its removal."""
+    """Record in a marker file that its folder had files, so a deployment notices their loss."""
     with suppress(OSError, msgspec.MsgspecError):
         stored = msgspec.json.decode(file.read_bytes(), type=Mark)
         _put(file, msgspec.json.encode(replace(stored, existed=True, had_files=True)), 0o644)
@@ -147,14 +147,14 @@ def _files_of(mark: Mark) -> Iterator[Path]:
 
 
 def stored_above(path: str) -> Iterator[tuple[Path, Mark]]:
-    """The marks of all clusters in the folders above a path, each with its file."""
+    """Yield each marker file of any cluster in the folders above a path, with its content."""
     real = Path(os.path.realpath(path))
     for folder in (real, *real.parents):
         yield from _stored_in(folder)
 
 
 def stored_below(path: str, *, depth: int | None = None) -> Iterator[tuple[Path, Mark]]:
-    """The marks of all clusters in a folder and in those below it, each with its file."""
+    """Yield each marker file of any cluster in or below a folder, with its content."""
     top = Path(os.path.realpath(path))
     for name, folders, _ in os.walk(top):
         folder = Path(name)
@@ -181,7 +181,7 @@ def nearest_folder(path: Path) -> Path:
 
 
 def _put(file: Path, content: bytes, mode: int) -> None:
-    """Write a file in a folder of marks, in one step. Raises OSError."""
+    """Atomically write a file in the folder that holds the marker files. Raises OSError."""
     with suppress(FileExistsError):
         file.parent.mkdir()
         file.with_name(".gitignore").write_text("*\n")

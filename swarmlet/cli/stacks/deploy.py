@@ -175,7 +175,7 @@ def deploy_stack(
     existing: Mapping[str, EditableService],
     options: DeployOptions,
 ) -> dict[str, changes.DesiredService]:
-    """Deploy a loaded stack over its ``existing`` services, and return what was asked of each."""
+    """Deploy a loaded stack over its ``existing`` services; return each one's desired state."""
     start = app.monotonic()
     options = options._replace(turns=options.turns or read_turns(app, name))
     turn = Turn(app, name, options.kind, options.turns) if options.turns else None
@@ -299,6 +299,9 @@ def _name_obsolete(app: App, change: StackChange, options: DeployOptions) -> Non
 
 
 def _name_unchecked(app: App, images: Sequence[str]) -> None:
-    """End with the images that may be outdated: a pipeline's log often shows only its last line."""
+    """Print the images that may be outdated.
+
+    This comes last, because a pipeline's log often shows only its last line.
+    """
     if images:
         app.note(f"not checked for a newer image: {', '.join(images)}")

@@ -22,7 +22,7 @@ _VARIABLES: Final = "TaskTemplate.ContainerSpec.Env"
 
 
 class Effects(NamedTuple):
-    """The changed fields of a service in one line, and a line for each change by hand that goes."""
+    """A summary of a service's changed fields, and warnings of manual changes that are lost."""
 
     summary: str = ""
     losses: Sequence[str] = ()

@@ -27,7 +27,10 @@ class PlanTooLarge(Exception):
 
 
 class Handover:
-    """One deployment. ``change`` is known once its turn has come."""
+    """Submits one deployment to the leader, and follows it.
+
+    ``change`` is set only after the wait for earlier deployments of the stack.
+    """
 
     change: StackChange
     _request: PlanRequest

@@ -87,7 +87,7 @@ def _find_out(
     declared: Collection[str],
     options: DeployOptions,
 ) -> dict[str, list[str]]:
-    """The ``VOLUME``s of the new images that are not ``declared``, for which an engine pulls them.
+    """Have an engine pull the new images that ``declared`` lacks, to read their ``VOLUME``s.
 
     Without its volume, a service would keep its data in a container, and lose it with that.
     """

@@ -1,4 +1,4 @@
-"""Finds out what the images of a stack stand for, before anything is built or changed."""
+"""Resolves the tags of a stack's images to digests, before anything is built or changed."""
 
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
@@ -14,7 +14,7 @@ from swarmlet.model.api.image_lookups import LookupQuery
 
 
 class StackImages(NamedTuple):
-    """By service: the answer for its image if one was asked for, and its registry login."""
+    """The result of each service's digest look-up, if it had one, and its registry login."""
 
     answers: dict[str, registry.DigestResult]
     logins: dict[str, Mapping[str, str]]

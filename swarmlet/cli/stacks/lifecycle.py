@@ -35,7 +35,7 @@ _FOLLOW: Final = "swarmlet service ls"
 def _by_stack(
     app: App, services: Sequence[ApiService], kind: PlanKind
 ) -> Iterator[tuple[Turn | None, list[ApiService]]]:
-    """Yield each stack's turn with its services, and None with those that need no plan.
+    """Group services by their stack's queue of plans; under None if they need no plan.
 
     The command handles these itself: they are in no stack, or have managers of an older release.
     And one service alone is stopped or started by one write, which must work at once, whoever
@@ -261,7 +261,7 @@ _EXAMPLE_NAMES: Final = {targets.SERVICE: "shop_web shop_worker", targets.STACK:
 
 
 def _command(verb: str, *kinds: str) -> click.Command:
-    """The command for one verb, whose arguments name objects of these kinds."""
+    """Build the command ``stop``, ``start`` or ``restart`` for services, stacks or both."""
     is_general = len(kinds) > 1
     path = verb if is_general else f"{kinds[0]} {verb}"
 

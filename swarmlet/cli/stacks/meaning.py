@@ -46,7 +46,7 @@ def has_process(app: App, service: str) -> bool:
 
 
 def _storage(spec: ServiceSpec) -> set[tuple[str, str, str]]:
-    """Where a service writes what outlives a process: path, type and source."""
+    """The target, type and source of each writable mount of a service, except tmpfs."""
     mounts = (m for m in spec.task_template.container.mounts if not m.read_only)
     return {(m.target.rstrip("/"), m.type, m.source) for m in mounts if m.type != "tmpfs"}
 

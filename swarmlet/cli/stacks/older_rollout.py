@@ -242,7 +242,10 @@ class RecordedDeployment:
             )
 
     def _confirm(self, state: ReportedState) -> bool:
-        """Report a state, and return whether the cluster has recorded it. Raises DidNotConverge."""
+        """Send the deployment's state, and return whether the cluster has recorded it.
+
+        Raises DidNotConverge.
+        """
         # The cluster refuses the report of a deployment that is superseded or being taken back,
         # so only a refusal is worth another round trip.
         if self.id and next(poll(self._app, lambda: self._send(state))):
@@ -406,7 +409,7 @@ class Rollout:
         return statuses
 
     def run(self) -> list[str]:
-        """Create or update all services, and return their IDs, except of idle ones.
+        """Create or update all services, and return the IDs of those that are meant to run.
 
         A service that others depend on is waited for; if it fails, its dependents stay unchanged.
         Raises DidNotConverge.
@@ -620,7 +623,7 @@ def failure_of(status: ServiceProgress) -> ServiceDidNotConverge:
 
 
 def _decided(needs: Iterable[Dependency], statuses: Sequence[ServiceProgress]) -> list[Dependency]:
-    """The dependencies that these statuses meet, or fail."""
+    """The dependencies that are already met, or have failed, according to these statuses."""
     by_name = {status.name: status for status in statuses}
     pairs = ((need, by_name[need.service]) for need in needs)
     return [

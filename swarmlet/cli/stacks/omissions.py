@@ -24,7 +24,7 @@ class FileChoice(NamedTuple):
 
 
 def missing_files(earlier: Origin, choice: FileChoice) -> list[str]:
-    """The files that gave a service settings, and that no file of the command stands for.
+    """The stack files from which a service was last deployed, and which this command lacks.
 
     A new name stands for one that is gone: pipelines render files under temporary names.
     """
@@ -43,7 +43,7 @@ def missing_files(earlier: Origin, choice: FileChoice) -> list[str]:
 
 
 def unasked_overrides(earlier: Collection[Origin], choice: FileChoice) -> list[str]:
-    """The override that is read only because it lies in the folder, if the stack has had none."""
+    """The override files that would be read by default, though the stack never used one."""
     used = (file for each in earlier for file in each.files if file not in each.unrelated_files)
     had_one = any(_role(file) == _OVERRIDE for file in used)
     if had_one or not earlier or not choice.is_default:
@@ -54,7 +54,7 @@ def unasked_overrides(earlier: Collection[Origin], choice: FileChoice) -> list[s
 def missing_variables(
     earlier: Origin, inputs: ServiceInputs, dropped: Collection[str] = ()
 ) -> list[str]:
-    """The variables that had a value, and that the files still ask for.
+    """The variables that were set at the last deployment, are still used, and are now unset.
 
     ``dropped`` are those that the service's containers would no longer get.
     """

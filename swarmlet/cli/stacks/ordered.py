@@ -30,7 +30,7 @@ _DONE: Final = {
 
 
 class Waiting(NamedTuple):
-    """Whether a command returns at once, and else for how many seconds it waits at most."""
+    """The options ``--detach`` and ``--timeout`` (in seconds) of a command that waits."""
 
     detach: bool = False
     timeout: float | None = None
@@ -90,7 +90,7 @@ def restarting_steps(
 
 
 def ends_all(app: App, turn: Turn, names: Container[str]) -> bool:
-    """Whether this ends all running services of a stack that somebody else is changing.
+    """Whether ``names`` are all running services of a stack that somebody else is changing.
 
     Such a stop does not wait for its turn. A stop of some services does, or it would leave half a
     deployment.

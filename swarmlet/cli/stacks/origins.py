@@ -1,4 +1,4 @@
-"""Says what a deployment is made from, and stops one that lacks what the last one had."""
+"""Prints a deployment's files and commit, and refuses it if it lacks earlier inputs."""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -139,7 +139,7 @@ class OriginCheck:
                 return
 
     def with_origins(self, change: StackChange) -> StackChange:
-        """The change with what the stack is to remember of it."""
+        """Add to a deployment's change the files, variables and commit that it comes from."""
         checkout = self._checkout
         origins = {name: self._new_origin(name) for name in self._from_files(change)}
         variables = sorted({name for origin in origins.values() for name in origin.variables})

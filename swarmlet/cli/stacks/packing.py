@@ -1,4 +1,4 @@
-"""Reads the files and folders of this machine that travel with a stack."""
+"""Packs the local files and folders that are sent to the cluster with a stack."""
 
 import os
 import stat
@@ -36,7 +36,10 @@ _TOO_LARGE: Final = (
 
 
 def look_at(path: str) -> Found:
-    """What is at a path. It stops at the first file, so a large folder takes no time."""
+    """Tell whether a path is missing, a file, or a folder with or without real files.
+
+    The search stops at the first file, so a large folder takes no time.
+    """
     try:
         if not stat.S_ISDIR(Path(path).stat().st_mode):
             return Found.FILE

@@ -55,7 +55,7 @@ from swarmlet.stack.resources import StackNetwork
 
 
 class _Transfers(NamedTuple):
-    """What passes from one service of the stack to another in a deployment."""
+    """The routes, ports and volumes that a deployment moves from one service to another."""
 
     routes: RouteMoves
     #: By service: those that hold a port which it is to get.
@@ -65,7 +65,7 @@ class _Transfers(NamedTuple):
 
 
 class Planner:
-    """Checks and builds once, and can then plan for each state in which it finds the stack.
+    """Plans a deployment, again whenever the stack changes, but checks and builds only once.
 
     The files are not read again: their owner may be on another branch after a long wait.
     """
@@ -152,7 +152,10 @@ class Planner:
     def _plan_transfers(
         self, loaded: LoadedStack, current: Mapping[str, ServiceSpec]
     ) -> _Transfers:
-        """Raises SwarmletError if a service needs a route, a port or data that it cannot get."""
+        """Find the routes, ports and volumes that move between the stack's services.
+
+        Raises SwarmletError if a service needs one that it cannot get.
+        """
         app = self._app
         prune = self._options.prune
         in_file = {spec.name: spec for spec in loaded.specs()}

@@ -1,4 +1,4 @@
-"""The images that a Compose project has pulled: what its tags stand for until the next pull.
+"""Remembers the digest of each tag that a Compose project has pulled, until the next pull.
 
 Under Compose, a tag that has moved upgrades nothing before ``pull``. Here a service's own digest
 is that memory. One config of the stack has the rest: digests that were pulled and do not run yet,
@@ -32,9 +32,10 @@ from swarmlet.stack.references import CONFIG
 
 
 class PulledTag(msgspec.Struct, frozen=True):
-    """A tag's image with its digest. ``replaces`` has what services ran when it was pulled.
+    """The image that a pull found for a tag.
 
-    A service that runs anything else was deployed since, and must not be taken back.
+    ``replaces`` lists what services ran then. A service that runs anything else was deployed since,
+    and must not be taken back.
     """
 
     image: str
@@ -71,7 +72,7 @@ def known_images(
 def present_images(
     services: Iterable[EditableService], pulled: PulledTags
 ) -> dict[str, PinnedImage]:
-    """By tag: the image that it stands for in a project with these services."""
+    """Map each tag of a project to the pinned image that it currently refers to."""
     present = {tag: PinnedImage(each.image, each.platforms) for tag, each in pulled.items()}
     for service in sorted(services, key=lambda service: service.details.version.index):
         if registry.is_pinned(service.details.spec.image):
@@ -119,7 +120,7 @@ def _path(stack: str) -> str:
 
 
 def read_pulled(app: App, stack: str, services: Iterable[EditableService]) -> PulledTags:
-    """The record, without the pulls that a user has rolled back. Raises CliError."""
+    """Read a project's pulled images, except those that were rolled back. Raises CliError."""
     stored = find_object(app.client, CONFIGS, record_name(stack))
     if stored is None:
         return {}

@@ -88,7 +88,7 @@ def rollback(
 
 
 def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackOptions) -> None:
-    """Carry out a command with :func:`rollback_options`. Raises SwarmletError."""
+    """Roll a stack back, or only show the steps, as the options say. Raises SwarmletError."""
     limit = parse_timeout(timeout)
     dry = how["dry_run"] or how["diff"]
     with if_route_is_unknown(no_history()):

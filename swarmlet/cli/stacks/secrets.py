@@ -115,7 +115,7 @@ def memory_name(stack: str) -> str:
 
 
 def read_memory(app: App, stack: str) -> bytes | None:
-    """The latest record of a stack's paths; None if it has none."""
+    """Read the latest config that records a stack's mounted paths; None if there is none."""
     versions = _memory_versions(app, stack)
     if not versions:
         return None

@@ -32,7 +32,7 @@ _HANDOVER_TIMEOUT: Final = 120.0
 
 
 def read_turns(app: App, stack: str) -> StackTurns | None:
-    """What a command must know before it plans. None if a manager is too old for plans."""
+    """Fetch a stack's running and queued plans; None if a manager is too old for plans."""
     try:
         return ask_if_supported(app.client, plan_routes.TURNS, Nothing(), name=stack)
     except RemoteError as error:
@@ -63,7 +63,7 @@ class Turn:
 
     @classmethod
     def ask_for(cls, app: App, stack: str, kind: PlanKind) -> "Turn | None":
-        """Look who else changes a stack. None if a manager is too old to carry out plans."""
+        """Fetch who else is changing a stack; None if a manager is too old for plans."""
         turns = read_turns(app, stack)
         return cls(app, stack, kind, turns) if turns else None
 
@@ -73,7 +73,10 @@ class Turn:
     def hand_over(
         self, work_out: Callable[[], PlanRequest], *, replaces: bool, timeout: float | None
     ) -> PlanProgress:
-        """Wait for the turn, then work out the plan and hand it over. Raises SwarmletError."""
+        """Wait for earlier changes of the stack, then build the plan and submit it.
+
+        Raises SwarmletError.
+        """
         for _ in range(ATTEMPTS):
             with self._leaving_line_on(BaseException):
                 if (self.ahead or self.has_waited) and not replaces:

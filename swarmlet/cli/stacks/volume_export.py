@@ -34,7 +34,7 @@ def export(app: App, volume: str, entry: str = "") -> Generator[bytes]:
 
 
 def files_if_all_here(app: App, volume: str, path: str) -> set[Path] | None:
-    """A volume's files, if ``path`` has each with the same content; else None.
+    """The local paths of a volume's files if all exist unchanged at ``path``; else None.
 
     Raises SwarmletError if the volume cannot be read.
     """
@@ -63,7 +63,7 @@ def first_clash(
     names: Iterable[str],
     harmless: Mapping[str, Collection[int]] = {},
 ) -> str | None:
-    """One of these files that the volume has with other content; "" if none, None if unknown.
+    """The first of these files that differs in the volume; "" if none, None if unknown.
 
     ``harmless`` has, for some of the files, the checksums of all contents that are no clash.
     """

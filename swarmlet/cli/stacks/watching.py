@@ -1,4 +1,4 @@
-"""Shows how the leader carries out a plan, and turns the leader's verdict into the command's."""
+"""Prints the progress of a plan that the leader carries out, and raises if it fails."""
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -33,7 +33,7 @@ _VERDICT_WITHIN: Final = 10.0
 
 
 class Outcome(NamedTuple):
-    """A plan that has succeeded: the services of its steps, and all of its stack."""
+    """The result of a successful plan: its services' progress, and the stack's services."""
 
     statuses: list[ServiceProgress]
     #: Those that have started, and do not serve.
@@ -74,7 +74,7 @@ class PlanWatcher:
         self.progress: PlanProgress | None = None
 
     def watch(self, first: PlanProgress) -> Outcome:
-        """Follow the plan from the answer to its handover to its end. Raises SwarmletError."""
+        """Follow the plan to its end, starting from its ``first`` status. Raises SwarmletError."""
         app = self._app
         with going_on_alone(app, self._turn):
             last = self._follow(first)

@@ -247,7 +247,7 @@ def _require_resumable(sides: MachineSides, how: _ImportOptions) -> None:
 
 @contextmanager
 def _explaining(sides: MachineSides, state: Callable[[], str]) -> Generator[None]:
-    """After an error or ^C in the block, say where the services are."""
+    """After an error or ^C in the block, tell the user where the imported services now run."""
     try:
         yield
     except SwarmletError as error:

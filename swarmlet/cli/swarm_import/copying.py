@@ -48,7 +48,10 @@ class MachineFolder(NamedTuple):
         return self.machine.call("measure", path=self.path(labels), size=size, is_volume=is_volume)
 
     def has_data(self) -> bool:
-        """Whether the machine itself has files here. Raises CliError if it cannot tell."""
+        """Whether this volume or path has files on the machine's own disk.
+
+        Raises CliError if that cannot be determined.
+        """
         if not self.place.is_path:
             volume = self.machine.engine(f"/volumes/{quote_segment(self.place.name)}")
             if volume is None or not is_plain(volume):

@@ -126,7 +126,7 @@ class DataWayBack(Generic[SidesT]):
                 folder.machine.call("mirror", path=former, to=folder.path())
 
     def _lost_old_data(self, transfers: Iterable[DataTransfer]) -> str:
-        """Why ``--old-data`` cannot restore one of these; "" if it can, or was not given."""
+        """Why ``--old-data`` cannot bring back the original data; "" if it can, or is unset."""
         for place in (transfer.source for transfer in transfers if transfer.size):
             is_needed = self._old_data and place.node_id in self._sides.old
             if is_needed and place.key not in self._record.asides:
@@ -147,7 +147,7 @@ class DataWayBack(Generic[SidesT]):
         services.wait_for_stop(self._app, count, "the cluster", sides.limit)
 
     def _give_data_back(self) -> None:
-        """Record that the data on the old side counts again."""
+        """Record that the data on the import's source is the current data again."""
         record = self._record
         record.started = {n: at for n, at in record.started.items() if n not in self._names}
         record.done -= self._names

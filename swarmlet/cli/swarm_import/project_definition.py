@@ -139,7 +139,7 @@ class DefinitionReader:
         )
 
     def _profiles(self, project: Project) -> list[str]:
-        """Profiles that switch on each service that has a container. No label tells which did."""
+        """Choose profiles that enable every service with a container; no label records them."""
         chosen: list[str] = []
         for name, service in node_at(project.as_written or project.root, "services").fields.items():
             own = string_list(service.fields.get("profiles"))

@@ -20,7 +20,7 @@ from swarmlet.model.paths import name_some
 
 
 class _UsedImage(NamedTuple):
-    """An image's name in the files, and the engine's details of what a container runs under it."""
+    """An image's name in the Compose files, with the details of the image that really runs."""
 
     name: str
     details: Json
@@ -88,7 +88,7 @@ class ProjectImages:
                 )
 
     def _other_users(self, tag: str) -> list[str]:
-        """The services of other stacks for which a new tag in the store replaces a registry's."""
+        """The other stacks' services that would get this tag from the store after a push."""
         cluster = self._survey.cluster
         return [
             name

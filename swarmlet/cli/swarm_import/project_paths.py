@@ -39,7 +39,7 @@ class ProjectPaths:
         self.data: set[str] = set()
 
     def source_of(self, path: str) -> str:
-        """The machine's path for a path of the files; "" if that is one of this machine."""
+        """Translate a path in the Compose files to the project's machine; "" if it is local."""
         return self.sources.get(path, "" if self._is_local else path)
 
     def locate(self, path: str) -> str:
@@ -81,7 +81,7 @@ class ProjectPaths:
         return False
 
     def _entries(self, path: str) -> dict[str, Json]:
-        """The entries of a path, without the content of the data in it."""
+        """List a path on the project's machine, without the contents of its data folders."""
         inner = [data for data in self.data if is_within(data, path)]
         without = ["" if data == path else posixpath.relpath(data, path) for data in inner]
         return listing_of(self._machine, self.source_of(path), digests=False, without=without)

@@ -136,7 +136,7 @@ class ProjectSides(MachineSides):
             raise self._not_running(late)
 
     def _late(self, containers: Sequence[ProjectContainer], *, steady: float) -> list[str]:
-        """Wait until containers are healthy and have run for a while; returns the others."""
+        """Wait until containers are healthy and stable, and name those that are not."""
         since: dict[tuple[str, str], float] = {}
         late: list[str] = []
 

@@ -185,7 +185,7 @@ class ProjectTakeover:
                 yield differs(subject, f"{text}, nor the other way round")
 
     def _verdicts(self) -> Iterator[ImportFinding]:
-        """Let the cluster check all that a deployment would, while the project still runs."""
+        """Yield what the cluster would object to in a deployment, while the project runs."""
         loaded = self._stack()
         missing = self._missing_networks(loaded)
         networks = [

@@ -121,7 +121,7 @@ class RecordStore:
         self._saved_id = created.id
 
     def note_stop(self) -> None:
-        """Mark the record that this run has saved as stopped, so the cluster knows at once."""
+        """Label the import's record as stopped, so that the cluster knows of it at once."""
         if not self._saved_id:
             return
         with suppress(SwarmletError):
@@ -180,7 +180,10 @@ def examine(machine: MachineSession, images: Collection[str], mounted: set[str])
 
 
 class MachineSides:
-    """Both sides of any import. ``old`` and ``new`` have their connected machines by node."""
+    """The source and the target of an import.
+
+    ``old`` and ``new`` map the nodes of each to their connected machines.
+    """
 
     def __init__(self, app: App, source_id: str, timeout: float | None, *, with_auth: bool) -> None:
         self.app, self.with_auth = app, with_auth
@@ -211,7 +214,7 @@ class MachineSides:
 
 
 class ImportSides(MachineSides):
-    """The Swarm and the cluster."""
+    """The Docker Swarm that is imported, and the cluster that takes it over."""
 
     def __init__(self, app: App, swarm: Client, timeout: float | None, *, with_auth: bool) -> None:
         super().__init__(app, swarm.get("/swarm")["ID"], timeout, with_auth=with_auth)

@@ -38,7 +38,7 @@ _FEW_INODES: Final = 0.1
 
 
 def print_owners(app: App, node: str) -> None:
-    """Print all owners on one node, or on all for "". Raises PartialFailure."""
+    """Print what takes up disk space on one node, or on all for "". Raises PartialFailure."""
     report = _fetch(app, DiskOwnersQuery(node, others=True))
     if app.style == "table":
         print_table(app, COLUMNS, list(_table_rows(report)))
@@ -50,7 +50,7 @@ def print_owners(app: App, node: str) -> None:
 
 
 def note_largest_owners(app: App, *, named: Collection[str]) -> None:
-    """Show the largest owners on stderr, so that scripts still read one table.
+    """Show the largest users of disk space on stderr, so that scripts read only one table.
 
     ``named`` are the missing nodes of which the caller warns.
     """
@@ -90,7 +90,7 @@ def _shown_owners(disk: NodeDisk) -> list[DiskOwner]:
 
 
 def _table_rows(report: DiskReport, limit: int | None = None) -> Iterator[TableRow]:
-    """A row for each owner. The cells of a disk are in its first row only."""
+    """Yield a row for each user of disk space. Only a disk's first row describes the disk."""
     for node, disk in _disks(report):
         cells = [_owner_cells(owner) for owner in _shown_owners(disk)[:limit]]
         first, *rest = cells or [{}]
@@ -125,7 +125,7 @@ def _owner_cells(owner: DiskOwner) -> dict[str, str]:
 
 
 def _note_how_to_free(app: App, report: DiskReport) -> None:
-    """Say for each kind how to free it, with its largest owner as the example."""
+    """Print how to free each kind of used disk space, with the largest item as an example."""
     owners = [(node, owner) for node, disk in _disks(report) for owner in _shown_owners(disk)]
     owners.sort(key=lambda pair: -pair[1].size)
     lines: dict[str, str] = {}

@@ -118,7 +118,10 @@ def copy(
 
 
 def copy_between(app: App, source: str, destination: str, options: CopyOptions) -> None:
-    """Copy in the direction that the arguments give. Raises UsageError unless one is in a task."""
+    """Copy files into or out of a task.
+
+    Raises UsageError unless exactly one of the two paths is in a task.
+    """
     source_task, source_path = split_argument(source)
     target_task, target_path = split_argument(destination)
     if bool(source_task) == bool(target_task):

@@ -18,9 +18,10 @@ from swarmlet.model.one_offs import LentPath
 
 
 class Loan:
-    """A lent path. The one-off does not get the ``unsent`` paths below ``source``.
+    """A local path that is copied into a one-off container, and perhaps back afterwards.
 
-    Nothing travels in either direction for the ``covered`` ones, at which it has other mounts.
+    The ``unsent`` paths below ``source`` are not copied in. Nothing travels in either direction for
+    the ``covered`` ones, at which it has other mounts.
     """
 
     def __init__(
@@ -41,7 +42,7 @@ class Loan:
         self._versions: dict[Path, tuple[int, ...]] = {}
 
     def pack(self) -> Iterator[bytes]:
-        """Yield the archive for the one-off. Raises CliError."""
+        """Yield the tar archive of the local path for the container. Raises CliError."""
         name = "" if self.path.is_folder else self.path.target.lstrip("/")
         found = archives.entries(
             self._source, name, keeps_owners=True, warn=self._warn, without=self._unsent
@@ -51,7 +52,7 @@ class Loan:
         yield from archives.blocks(self._sent.items())
 
     def take_back(self, chunks: Iterable[bytes]) -> None:
-        """Apply the archive of the ended one-off. Raises CliError."""
+        """Update the local path from the archive of the ended container. Raises CliError."""
         is_folder = self.path.is_folder
         unpacker = archives.Unpacker(
             self._source if is_folder else self._source.parent,
@@ -115,7 +116,7 @@ def _version_of(path: Path) -> tuple[int, ...]:
 
 
 def _write_difference(path: Path, content: IO[bytes] | None) -> None:
-    """Give a file a content of the same size. One that has it already is not written to."""
+    """Overwrite a file with content of the same size, unless the two are identical."""
     assert content is not None
     offset = 0
     with path.open("rb") as file:

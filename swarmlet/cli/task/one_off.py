@@ -188,7 +188,10 @@ class _Session:
 
 
 async def _lend(loan: Loan, node: SharedStream) -> None:
-    """Send a loan's files, and take them back. The node's last report tells of a broken stream."""
+    """Send a local path's files to a one-off container, and receive them back if asked.
+
+    A broken stream is not raised here, because the node's last report tells of it.
+    """
 
     def send() -> None:
         for chunk in loan.pack():

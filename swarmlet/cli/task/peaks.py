@@ -102,7 +102,10 @@ def _check_period(query: dict[str, str]) -> None:
 
 
 def _select(app: App, history: PeakHistory, names: Sequence[str]) -> list[PeakSeries]:
-    """The named series. Raises NoSuchObject, or PartialFailure if a missing node may have it."""
+    """Select the usage series of the named nodes and services.
+
+    Raises NoSuchObject, or PartialFailure if a node that did not answer may have one.
+    """
     everything = (*history.nodes, *history.services)
     for name in names:
         if not any(name in _names_of(series) for series in everything):
@@ -116,7 +119,7 @@ def _select(app: App, history: PeakHistory, names: Sequence[str]) -> list[PeakSe
 
 
 def _is_traffic_check(series: PeakSeries) -> bool:
-    """Whether it is one of the temporary services of ``setup``, which the user has never seen."""
+    """Whether a series belongs to a temporary service with which ``setup`` tests traffic."""
     return series.name.startswith(f"{traffic.NAME}-")
 
 
@@ -140,7 +143,7 @@ def _summary(history: PeakHistory, series: PeakSeries) -> TableRow:
 
 
 def _course(history: PeakHistory, series: PeakSeries, width: int) -> Iterator[TableRow]:
-    """Yield the rows of a series over time, each with the peaks of ``width`` windows."""
+    """Yield the table rows of a series over time, each covering ``width`` time intervals."""
 
     def row_of(window: int) -> int:
         on_the_clock = _moment(history, window).replace(tzinfo=dt.UTC)
@@ -160,7 +163,7 @@ def _windows_in_a_row(history: PeakHistory) -> int:
 
 
 def _cells(series: PeakSeries, windows: slice) -> dict[str, str]:
-    """The highest figures of some windows, for people and as numbers."""
+    """The table cells with the peak usage in some intervals, formatted and as raw numbers."""
     cpu = _highest(series.cpu[windows])
     memory = _highest(series.memory[windows])
     task_memory = _highest(series.task_memory[windows])
@@ -192,13 +195,13 @@ def _highest(values: Iterable[int | None]) -> int | None:
 
 
 def _moment(history: PeakHistory, window: int) -> dt.datetime:
-    """The start of a window, in the zone that the reader had at that time."""
+    """The start of a measuring interval, in the user's local time."""
     seconds = (history.start + window * history.step) // SECOND
     return dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone()
 
 
 def _short(moment: dt.datetime) -> str:
-    """A time as ``--since`` reads it: ``27 Dec 03:10``."""
+    """Format a time in a form that ``--since`` accepts, such as ``27 Dec 03:10``."""
     return f"{moment.day} {moment:%b %H:%M}"
 
 
@@ -222,7 +225,7 @@ def _warn(app: App, history: PeakHistory, shown: Sequence[PeakSeries]) -> None:
 
 
 def _first_windows(app: App, history: PeakHistory) -> dict[str, int]:
-    """By node ID, the first window after the node joined; earlier ones are not missing data."""
+    """Map each node's ID to its first interval after joining; earlier gaps are expected."""
     if all(None not in node.cpu[:1] for node in history.nodes):
         return {}
     windows = {}
@@ -233,7 +236,7 @@ def _first_windows(app: App, history: PeakHistory) -> dict[str, int]:
 
 
 def _periods(history: PeakHistory, windows: Sequence[int]) -> str:
-    """Ascending windows as periods, such as ``27 Dec 03:10 to 03:25``."""
+    """Describe sorted measuring intervals as periods, such as ``27 Dec 03:10 to 03:25``."""
     periods = []
     for _, run in groupby(enumerate(windows), lambda pair: pair[1] - pair[0]):
         adjacent = [window for _, window in run]

@@ -59,7 +59,7 @@ def connect(
 
 
 def run_async(main: Callable[[], Awaitable[T]]) -> T:
-    """Run trio, and raise the first error itself in place of a group, which nobody would report."""
+    """Run trio, and unwrap the first error of an exception group, so that it is reported."""
     try:
         return trio.run(main)
     except BaseExceptionGroup as group:

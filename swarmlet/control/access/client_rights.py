@@ -122,7 +122,7 @@ def _shares_names(pattern: str, stack: str) -> bool:
 
 
 def name_warnings(view: StoreView, selectors: Collection[str]) -> Iterator[str]:
-    """The existing stacks that these patterns reach, and those that these names only resemble."""
+    """Warn of existing stacks that a client's patterns match, and of likely typos in names."""
     present = present_stacks(view)
     patterns = set(filter(stack_patterns.is_pattern, selectors))
     for pattern in sorted(patterns):
@@ -134,7 +134,7 @@ def name_warnings(view: StoreView, selectors: Collection[str]) -> Iterator[str]:
 
 
 def new_stack_warnings(view: StoreView, stack: str) -> Iterator[str]:
-    """Tell an admin that a deployer's pattern reaches the stack of a first service."""
+    """Warn an admin that a new stack matches the pattern of a deployer, who can change it."""
     for client in view.cluster.api_clients if view.cluster else ():
         is_reached = stack not in client.stacks and stack_patterns.any_matches(client.stacks, stack)
         if is_reached and client.role is ClientRole.DEPLOYER and not selected_services(view, stack):

@@ -81,7 +81,7 @@ def service_use(
 
 
 def stack_use(view: StoreView, selector: str, kind: grants.GrantKind) -> int:
-    """What a stack counts against a quota, or all stacks of a pattern."""
+    """How much of a resource's quota one stack uses, or all stacks that match a pattern."""
     return sum(service_use(view, service, kind) for service in selected_services(view, selector))
 
 

@@ -266,7 +266,7 @@ class ServiceScaler:
         return self.latest
 
     def _restart_windows(self, replicas: int, now: float) -> None:
-        """Begin all windows anew, as if the service had needed its present replicas until now."""
+        """Restart the scaling delays, as if the current replicas had been needed until now."""
         self._highest.add(replicas, now)
         self._negated_lowest.add(-replicas, now)
         self._started_at = now

@@ -94,7 +94,10 @@ def edited_spec(
 def _scaled_by_hand(
     service: Service, spec: ServiceSpec, policy: ScalingPolicy, now: Instant
 ) -> ScalingStatus:
-    """The status that keeps the autoscaler from undoing a user's number. Raises InvalidInput."""
+    """The scaling status that keeps the autoscaler from undoing a manual scaling.
+
+    Raises InvalidInput.
+    """
     before = service.spec.replicas
     wanted = spec.replicas
     # The autoscaler would not keep a number outside its range. It does keep 0, which is a stop.

@@ -76,7 +76,10 @@ def volumes_with_data(view: StoreView) -> Iterator[VolumeGroup]:
 def manifest(
     view: StoreView, now: Instant, snapshots: Mapping[str, str], as_text: Callable[[Instant], str]
 ) -> layout.BackupManifest:
-    """The manifest of the present state. ``snapshots`` are those of images, by their keys."""
+    """Build the list of contents for a backup of the cluster as it is now.
+
+    ``snapshots`` maps the key of each image to its snapshot.
+    """
     cluster = view.cluster
     assert cluster is not None
     stacks = defaultdict[str, list[str]](list)

@@ -1,4 +1,4 @@
-"""The repositories that the cluster relies on, and what is wrong with them."""
+"""Lists the backup repositories that the cluster relies on, and their problems."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -23,7 +23,7 @@ _NAMED: Final = 5
 
 
 def states_check(view: StoreView) -> RepositoryCheck | None:
-    """The checks of the repository with the states; None until it has one."""
+    """The check results of the repository for the cluster's state; None before a backup."""
     backups = view.cluster_backups
     if backups is None or not progress_of(view).saved_at:
         return None
@@ -121,7 +121,7 @@ def _remedy(view: StoreView, check: RepositoryCheck, damage: Damage) -> str:
 
 
 def _mendable_groups(view: StoreView, check: RepositoryCheck, damage: Damage) -> list[VolumeGroup]:
-    """The volumes whose next backup may mend their damaged ones."""
+    """The volume groups for which a new backup may repair their damaged earlier backups."""
     # A new backup brings lost data back, but not the file that lists an earlier backup.
     still_listed = [backup for backup in damage.backups if not backup.missed_at]
     names = {name for backup in still_listed for name in backup.names}

@@ -1,4 +1,4 @@
-"""Which cluster a place of backups belongs to: the one that was the last to begin saving there.
+"""Decides which cluster owns a backup location: the last one that began saving there.
 
 A manager that was given up for lost may boot again, with the place's keys and overdue schedules.
 Its old state and volumes would become the latest backups, and let the good ones expire.
@@ -13,7 +13,7 @@ from swarmlet.state.store import StoreView
 
 
 def latest(states: Sequence[SavedState]) -> SavedState:
-    """The saved state to restore: the newest of the cluster that began saving here last.
+    """The state backup to restore: the newest of the cluster that began saving here last.
 
     A cluster that it has replaced may have finished a backup later.
     """
@@ -23,7 +23,7 @@ def latest(states: Sequence[SavedState]) -> SavedState:
 
 
 def successor(view: StoreView, generation: int, states: Sequence[SavedState]) -> SavedState | None:
-    """The latest state of the cluster that has replaced this one; None if the place is its own."""
+    """The latest backup of a cluster that has taken over this backup location, or None."""
     assert view.cluster is not None
     if not states:
         return None
@@ -41,7 +41,7 @@ def successor(view: StoreView, generation: int, states: Sequence[SavedState]) ->
 
 
 def require_own_place(view: StoreView, generation: int, states: Sequence[SavedState]) -> None:
-    """Raises FailedPrecondition if another cluster has replaced this one."""
+    """Raise FailedPrecondition if another cluster has taken over this backup location."""
     if later := successor(view, generation, states):
         raise FailedPrecondition(
             "a cluster that was recovered from this one has taken over its backups, last at "

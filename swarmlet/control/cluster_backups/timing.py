@@ -1,4 +1,4 @@
-"""When the state is backed up, which of its backups expire, and when their lack is a problem."""
+"""Decides when backups of the cluster's state are due, when they expire, and when they are late."""
 
 import shlex
 from collections.abc import Iterator, Sequence
@@ -37,7 +37,7 @@ MAX_RETRY: Final = 900 * SECOND
 
 
 def is_paused(view: StoreView) -> bool:
-    """Whether the cluster must not write to its place, although its backups are on."""
+    """Whether the cluster's backups are suspended, as during a rehearsal or a recovery."""
     return view.is_rehearsal or view.is_recovering
 
 
@@ -61,7 +61,7 @@ def time_until_backup(view: StoreView, now: Instant, *, has_changed: bool) -> in
 
 
 def full_backup(view: StoreView) -> FullBackup | None:
-    """The next request to back up everything; None if the cluster cannot take one."""
+    """Build a new request to back up all volumes and the state; None if that is impossible."""
     if not view.supports(capabilities.FULL_BACKUPS) or is_paused(view):
         return None
     return FullBackup(number=progress_of(view).requested + 1, index=view.index + 1)
@@ -97,7 +97,7 @@ def after_failure(progress: BackupProgress, error: str, now: Instant) -> BackupP
 
 
 def expired(settings: ClusterBackups, states: Sequence[SavedState], now: Instant) -> list[str]:
-    """The IDs of the states that are no longer kept. ``states`` are the oldest first."""
+    """The IDs of the state backups that have expired. ``states`` has the oldest first."""
     rule = parse_retention(settings.keep)
     if not any(rule):
         return []
@@ -130,7 +130,7 @@ def unexpired(
 
 
 def backup_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem]:
-    """Why the state is not saved as the cluster's backups ask. A view of some stacks has none."""
+    """Yield the problems of the state's backups; none for a caller limited to some stacks."""
     settings = view.cluster_backups
     progress = progress_of(view)
     if settings is None or is_paused(view) or not progress.scheduled_at:

@@ -1,4 +1,4 @@
-"""When a name takes a copy of the certificate of the wildcard above it, in place of an order."""
+"""Decides when a host name uses a wildcard certificate instead of ordering its own."""
 
 from typing import Final
 

@@ -34,7 +34,7 @@ def is_mirrored(view: StoreView, service: Service) -> bool:
 
 
 def missing_copy(view: StoreView, service: Service) -> Download | None:
-    """The download that a service waits for; None if it has a copy, or is to have none."""
+    """The download that would mirror a service's image; None if none is needed."""
     if not is_mirrored(view, service):
         return None
     image = service.spec.task_template.container.image

@@ -1,4 +1,4 @@
-"""The one definition of an image that is still needed. The store and the engines go by it."""
+"""Defines which images are still needed, for the cleanup of the store and the engines."""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator

@@ -1,4 +1,4 @@
-"""The ways into a service from outside its networks, and what closes them to a client."""
+"""Lists a service's published ports and routes, and why a client could not use them."""
 
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_address, ip_network

@@ -219,7 +219,7 @@ def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
 
 
 def _rules_for_groups(view: StoreView, labels: Mapping[str, str]) -> Iterator[str]:
-    """The rules that allow more than they say, because they name a sidecar."""
+    """Warn of policy rules that name a sidecar, and so also allow its main service."""
     for label in (FROM, TO):
         names = (rule.name for rule in label.get(labels, ()) if rule.peer is PolicyPeer.SERVICE)
         for name in dict.fromkeys(names):

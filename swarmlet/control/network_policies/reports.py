@@ -385,7 +385,10 @@ def refusal_notes(
 
 
 def _refusal_line(side: PolicySide, peers: Counter[str], *, is_enforced: bool) -> str:
-    """The refusals of one side of a policy, with the most frequent peers. "" is an unknown peer."""
+    """Summarize the connections that a policy has refused in one direction.
+
+    The line names the most frequent peers. In ``peers``, "" stands for an unknown one.
+    """
     verb = "refused" if is_enforced else "would have refused"
     way = "incoming" if side is PolicySide.FROM else "outgoing"
     noun = "attempt" if peers.total() == 1 else "attempts"

@@ -51,7 +51,7 @@ def problem_of(
 def is_planned(
     view: StoreView, own: ClusterProblem, voters: Mapping[str, bool], now: Instant
 ) -> bool:
-    """Whether silences cover the manager itself, or all managers that it misses.
+    """Whether notifications are silenced for this manager, or for all unreachable ones.
 
     One of them is not enough: a manager that fails during the work on another is no planned work.
     """

@@ -161,7 +161,7 @@ def _is_news(view: StoreView, problem: ClusterProblem) -> bool:
 
 
 def _was_gone(view: StoreView, problem: ClusterProblem) -> bool:
-    """Whether a problem has come back during the long wait for the message about its end."""
+    """Whether a reported problem has come back before its end was announced."""
     record = view.reported_problems.get(problem.id)
     return record is not None and bool(record.gone_at) and not record.ended_at
 

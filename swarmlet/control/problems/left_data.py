@@ -29,7 +29,7 @@ def left_data_problem(view: StoreView, left: LeftData) -> ClusterProblem:
 
 
 def _with_state(view: StoreView, node_id: str) -> str:
-    """A node's name, with what keeps tasks away from it."""
+    """A node's name, followed by the reason if it takes no tasks: ``node2 (down)``."""
     node = view.node(node_id)
     name = node_name(view, node_id)
     if node is None or node.schedulable:

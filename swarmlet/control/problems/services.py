@@ -183,7 +183,7 @@ def _has_lasted(view: StoreView, ident: str) -> bool:
 def _why_missing(
     view: StoreView, service: Service, reason: SlotProblem | None, task: Task | None
 ) -> Steps[str]:
-    """Why a task does not serve, what no node offers it, and when a volume's copy takes over."""
+    """Explain why a task does not serve, with any lack of resources or pending failover."""
     wait = host_shutdown.waiting_reason(view, service, task) if task else ""
     details = [wait or _describe_cause(reason, task)]
     if reason and reason.cause is SlotProblemCause.NO_PLACE:
@@ -722,7 +722,7 @@ def _way_out_of_pause(view: StoreView, service: Service) -> str:
 
 
 def _with_failure(reason: str, health: ServiceHealth) -> str:
-    """Add the present failure of a task to why an update ended, unless that quotes it already."""
+    """Append a task's current failure to the reason why an update ended, unless it is there."""
     failure = health.main_reason.plain_message if health.main_reason else ""
     return reason if failure in reason else f"{reason}; {failure}"
 

@@ -9,7 +9,7 @@ from swarmlet.state.store import StoreView
 
 
 def fault_id(kind: ProblemKind, node_id: str, fault: str) -> str:
-    """The ID of the problem that a node's fault becomes."""
+    """The ID under which a node's fault appears in the list of problems."""
     return kind.id_for(f"{node_id}/{fault}")
 
 

@@ -1,4 +1,4 @@
-"""The commands that make a saved state the beginning of a recovery, and that take in its nodes."""
+"""Builds the commands that start a recovery from a saved state, and that add its nodes."""
 
 from collections.abc import Collection, Iterator
 
@@ -33,9 +33,10 @@ from swarmlet.state.task_claims import has_completed
 
 
 def begin(view: StoreView, new: Recovery, backups: ClusterBackups | None) -> list[AnyCommand]:
-    """The commands for one log entry of the time ``new.began_at``, before the first node is added.
+    """The commands that start a recovery, before the first node is added.
 
-    ``backups`` are the cluster's backup settings from now on.
+    They must go into one log entry with the time ``new.began_at``. ``backups`` are the cluster's
+    backup settings from now on.
     """
     commands: list[AnyCommand] = []
     # Else all tasks would start on the first machine, and before their data and images are back.

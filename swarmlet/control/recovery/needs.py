@@ -1,4 +1,4 @@
-"""What a service had on the lost machines, and so needs before it may start again."""
+"""Finds the data and images that a service needs back before a recovery may start it."""
 
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -1,4 +1,4 @@
-"""Which services a recovery may start now, and what it leaves to a person."""
+"""Decides which services a recovery may start now, and what a person must still do."""
 
 import shlex
 from collections.abc import Iterator
@@ -31,7 +31,7 @@ def _groups_under_way(view: StoreView) -> list[VolumeGroup]:
 
 
 def startable(view: StoreView) -> list[Service]:
-    """The held services that have all their data, in the stacks for which nothing is loading.
+    """The services that a recovery may start: their data is back, and their stack loaded.
 
     A stack starts as a whole, or its programs would use up their restarts without their database.
     """
@@ -318,7 +318,7 @@ def _gap_of(view: StoreView, recovery: Recovery, volume: str) -> VolumeGap | Non
 
 
 def _has_unnamed_data(view: StoreView, group: VolumeGroup, gap: VolumeGap) -> bool:
-    """Whether a node other than the one that the gap's advice offers has data of a group."""
+    """Whether a node has data of a lost volume group that the advice does not mention."""
     nodes = {source.node_id for source in sources.newest_first(view, group)}
     return bool(nodes - {"", gap.offered_node})
 
@@ -342,7 +342,7 @@ def _node_of(view: StoreView, service: Service) -> str:
 
 
 def recovery_problems(view: StoreView) -> Iterator[ClusterProblem]:
-    """The services that a recovery keeps stopped. They must not pass for stopped on purpose."""
+    """Report each service that a recovery keeps stopped, so it does not seem intended."""
     recovery = view.recovery
     if recovery is None:
         return

@@ -178,7 +178,7 @@ def _doubt(
 def with_newer_copy(
     view: StoreView, group: VolumeGroup, listings: Listings, than: Instant
 ) -> VolumeGroup | VolumeGap | None:
-    """A lost group that fails over to a survivor's copy; None if none is newer than ``than``."""
+    """Fail a lost volume group over to a surviving copy newer than ``than``; else None."""
     assert view.recovery is not None
     last = group.result(OperationKind.FAILOVER)
     if last and last.failures and group.operation:

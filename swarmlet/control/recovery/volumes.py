@@ -100,7 +100,7 @@ def places_of(view: StoreView, group: VolumeGroup) -> list[BackupSpec]:
 
 
 def needed_lists(view: StoreView, groups: Sequence[VolumeGroup]) -> list[BackupSpec]:
-    """The repositories that must be read to find the origins of these groups."""
+    """The repositories whose backups must be listed to restore these volume groups."""
     places: dict[RepositoryAccess, BackupSpec] = {}
     for group in groups:
         with suppress(SwarmletError):  # origins() names the reason
@@ -140,7 +140,7 @@ def origins(view: StoreView, group: VolumeGroup, lists: BackupLists) -> list[Vol
 def _newest_first(
     group: VolumeGroup, places: Sequence[BackupSpec], lists: BackupLists
 ) -> list[tuple[BackupSpec, ListedBackup]] | VolumeGap:
-    """A group's backups in all its repositories, or a gap if one of these cannot be read."""
+    """A volume group's backups from all repositories, or why one could not be read."""
     found: list[tuple[BackupSpec, ListedBackup]] = []
     for place in places:
         listed = lists[access_of(place)]
@@ -167,7 +167,7 @@ def _may_be_of(group: VolumeGroup, backup: ListedBackup) -> bool:
 def _failed_latest(
     names: tuple[str, ...], latest: ListedBackup, good: ListedBackup | None
 ) -> VolumeOrigin | None:
-    """An origin that leaves the choice to a person, if the latest backup has failed; else None."""
+    """If the latest backup is marked as failed, a result that asks the user to choose one."""
     if not latest.failure or good is None:
         return None  # if all backups have failed, the latest is restored with a warning
     command = f"swarmlet volume restore {names[0]} --node NODE --backup"
@@ -225,7 +225,7 @@ def _without_backup(group: VolumeGroup, places: Sequence[BackupSpec]) -> VolumeG
 
 
 def due_groups(view: StoreView) -> list[VolumeGroup]:
-    """The open groups that the cluster can go on with. The others wait for a node that suits."""
+    """The lost volume groups that still need a restore, and have a suitable node for it."""
     return [group for group in open_groups(view) if suitable_nodes(view, group)]
 
 
@@ -245,7 +245,7 @@ def expected_nodes(view: StoreView, group: VolumeGroup) -> list[Node]:
 
 
 def decide(view: StoreView, lists: BackupLists, listings: survivors.Listings) -> list[AnyCommand]:
-    """Ask for the restores that are due, and note the volumes that cannot come back."""
+    """The commands that request due restores, and record the volumes that cannot come back."""
     recovery = view.recovery
     assert recovery is not None
     commands: list[AnyCommand] = []

@@ -241,7 +241,7 @@ class ReleaseAnalysis:
     def _record_progress(
         self, service: Service, state: Release, elapsed: int, inconclusive: str
     ) -> AnyCommand | None:
-        """The command that stores a step's time and figures, if that is due."""
+        """The command that saves a canary step's elapsed time and metrics, if a save is due."""
         # A write for each observation would fill the log. With none, each new leader would begin
         # the step again.
         pause = min(max(self._elapsed / 10, MIN_CHECKPOINT), MAX_CHECKPOINT)

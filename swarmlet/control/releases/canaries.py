@@ -101,7 +101,7 @@ def _make_room(plan: BaseReconciler) -> bool:
 
 
 def _waiting_for(plan: BaseReconciler, wanted: int, share: int) -> tuple[WaitCause | None, str]:
-    """What the step of a release waits for, and its name for users; None if the step runs."""
+    """What a canary step waits for, as a cause and a text; None and "" if it is running."""
     index = plan.index
     if not wanted and plan.service.spec.is_global:
         return WaitCause.REPLICA, "a node that fits both versions"

@@ -420,7 +420,7 @@ class _SidecarReconciler:
         return step.check_completion((), 0)
 
     def _awaits_result(self, pair: _Pair) -> bool:
-        """Whether the update has yet to succeed or to fail in a group."""
+        """Whether the sidecar's update is still undecided beside this main task."""
         if pair.decided_at is not None:
             return False
         # A task that already runs an equal version is not replaced, so it never gives a result.

@@ -25,7 +25,7 @@ def judge_condition(
     health: ServiceHealth,
     verdict: Verdict,
 ) -> Verdict:
-    """RUNNING if a condition holds, FAILED if it never will, and else what it waits for.
+    """Judge a ``depends_on`` condition: RUNNING if met, FAILED if hopeless, else a wait.
 
     ``verdict`` is that on the service itself.
     """
@@ -68,7 +68,7 @@ def _as_compose_judges(
 
 
 def has_had_processes(view: StoreView, service: Service, health: ServiceHealth) -> bool:
-    """Whether each task has started, even if it has exited since, and no old one serves."""
+    """Whether each task has started at least once, and no outdated task still serves."""
     if health.state is ServiceState.STOPPED:
         return False
     is_replacing = health.state in {ServiceState.UPDATING, ServiceState.PAUSED}
@@ -118,7 +118,7 @@ def is_at_work(view: StoreView, service: Service) -> bool:
 
 
 def running_migrations(view: StoreView, stack: str) -> list[str]:
-    """The jobs at work for which services stay stopped. An export that takes hours is none."""
+    """The running jobs for which services stay stopped, unlike, say, a long export."""
     jobs = sorted(s.spec.name for s in stack_services(view, stack) if is_at_work(view, s))
     steps = [step for plan in view.plans.get(stack, ()) for step in plan.steps]
     awaited = {job for step in steps for job in step.stops_for}
@@ -151,7 +151,7 @@ def abandoned_migrations(view: StoreView, stack: str, services: Container[str]) 
 
 
 def _deployments_since_rollback(view: StoreView, stack: str) -> list[Plan]:
-    """The plans of deployments since the last rollback, which has asked for the old versions."""
+    """The plans of a stack's deployments that have begun since its last rollback."""
     rollbacks = (version for version in view.deployments.get(stack, ()) if version.is_rollback)
     undone_at = max((rollback.started_at for rollback in rollbacks), default=0)
     later = (plan for plan in view.plans.get(stack, ()) if plan.began_at >= undone_at)

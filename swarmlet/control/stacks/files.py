@@ -16,7 +16,7 @@ from swarmlet.state.store import StoreView
 
 
 def needed_files(view: StoreView, specs: Iterable[ServiceSpec]) -> set[str]:
-    """The IDs of the secrets and configs of these specs, of backups, and for certificates."""
+    """The IDs of the secrets and configs that these specs, backups or certificates need."""
     keys = {BACKUP_SECRET.get(service.spec.labels, "") for service in view.services()}
     acme = AcmeSettings.of(view.cluster_labels, "")
     keys.update((acme.eab_secret, *(dns.secret for dns in acme.dns)))

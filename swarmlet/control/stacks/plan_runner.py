@@ -169,7 +169,7 @@ class PlanRunner:
         return self._judge.of_ending(service.id).progress > Readiness.RUNNING
 
     def _failed_dependencies(self, step: PlanStep) -> tuple[str, ...]:
-        """The optional dependencies without which a step that is due goes ahead."""
+        """The optional dependencies of a due step that have failed, and are skipped."""
         verdicts = {need.service: self._judge.of_dependency(need) for need in step.after}
         return tuple(name for name in verdicts if verdicts[name].progress is Readiness.FAILED)
 
@@ -375,7 +375,7 @@ class PlanRunner:
         return None
 
     def _stuck_for(self, awaited: Sequence[Verdict]) -> int:
-        """For how long, since the last step, no awaited service has been on its way up."""
+        """How long all awaited services have been stuck or running since the plan's last step."""
         # A service may crash only because another one still starts. Between its crashes it runs
         # for a moment, which must not count as progress.
         is_stuck = all(v.is_stuck or v.progress is Readiness.RUNNING for v in awaited)
@@ -396,7 +396,7 @@ class PlanRunner:
         return self._timers.lasted("time counts", self._now, holds=counts)
 
     def _runs_job(self) -> bool:
-        """Whether a job of the plan is at work, and has not failed before."""
+        """Whether one of the plan's jobs is running, and has not failed so far."""
         jobs = (s for s in self._judge.services() if conditions.is_at_work(self._view, s))
         return any(not self._judge.health(job).reasons for job in jobs)
 

@@ -35,7 +35,10 @@ class StepWrites(NamedTuple):
 
 
 def writes_of(view: StoreView, plan: Plan, step: PlanStep, new_id: str, now: Instant) -> StepWrites:
-    """What a step does. Raises SwarmletError if the cluster no longer accepts it."""
+    """Build the commands for one step of a plan.
+
+    Raises SwarmletError if the cluster no longer accepts the step.
+    """
     if step.action in {StepAction.STOP, StepAction.REMOVE}:
         return _end(view, plan, step)
     old = view.service_by_name(step.service)
@@ -125,7 +128,7 @@ def _restarted(spec: ServiceSpec) -> ServiceSpec:
 
 
 def _has_ended(view: StoreView, service: Service) -> bool:
-    """Whether a stopped service had ended before its stop."""
+    """Whether a task of a stopped service had completed by itself before the stop."""
     if service.spec.is_job:
         return False
     slots = map(view.tasks_in_slot, view.unsteady_slots(service.id))

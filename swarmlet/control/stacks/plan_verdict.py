@@ -1,4 +1,4 @@
-"""Judges the services of a running plan, by what that plan has asked of each."""
+"""Judges whether each service of a running plan has reached the state that it should."""
 
 from typing import Final
 
@@ -44,7 +44,7 @@ class PlanJudge:
         return self._health[service.id]
 
     def services(self) -> list[Service]:
-        """The services that must run, of the steps that have been taken."""
+        """The services that the plan's completed steps have asked to run."""
         names = (name for name, step in self.steps.items() if step.action is StepAction.RUN)
         taken = (name for name in names if name not in self.pending)
         return list(filter(None, map(self._view.service_by_name, taken)))

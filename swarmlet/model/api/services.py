@@ -12,7 +12,7 @@ class StartQuery(ApiQuery, frozen=True):
 
 
 class NoRefusal(ApiBody, frozen=True):
-    """The empty object with which a check passes."""
+    """The empty reply of a check that has found no reason to refuse."""
 
 
 class Overridden(ApiBody, frozen=True, kw_only=True):

@@ -22,7 +22,7 @@ _TASKS_FOR_EACH_ENTRY: Final = 8
 
 
 class ClientPath(NamedTuple):
-    """The way of a client: it connects to the node ``entry``, and the task runs on ``target``."""
+    """A connection to test: a client connects to node ``entry``, for a task on ``target``."""
 
     entry: ClusterNode
     target: ClusterNode

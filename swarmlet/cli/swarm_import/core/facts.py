@@ -31,7 +31,7 @@ class MachineFacts(NamedTuple):
 
 
 class DataPlace(msgspec.Struct, frozen=True, order=True):
-    """A volume of a node, or a path of its machine. ``file`` is the one file of a volume."""
+    """A volume or a host path on a node. ``file`` is set if a volume holds just that file."""
 
     node_id: str
     name: str

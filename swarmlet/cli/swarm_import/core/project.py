@@ -41,7 +41,7 @@ class ProjectContainer(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The name that Compose has given it."""
+        """The container's name from Compose, without the suffix that an import adds."""
         return str(self.details["Name"]).lstrip("/").removesuffix(IMPORTED_SUFFIX)
 
     @property
@@ -58,7 +58,7 @@ class ProjectContainer(NamedTuple):
 
     @property
     def service(self) -> str:
-        """The name that its service has in the stack."""
+        """The name that this container's service has in the stack."""
         return fit_service_name(self.label("project"), self.label("service"))
 
     @property
@@ -71,7 +71,7 @@ class ProjectContainer(NamedTuple):
 
     @property
     def mounts(self) -> dict[str, Json]:
-        """Its volumes and bind mounts, by their paths in the container."""
+        """The container's volumes and bind mounts, by their paths in the container."""
         return {
             posixpath.normpath(mount["Destination"]): mount
             for mount in self.details.get("Mounts") or ()
@@ -80,7 +80,7 @@ class ProjectContainer(NamedTuple):
 
     @property
     def needs(self) -> dict[str, str]:
-        """The condition of each service that it depends on."""
+        """The container's ``depends_on``, as a condition for each service's name."""
         entries = (entry.split(":") for entry in self.label("depends_on").split(",") if entry)
         stack = self.label("project")
         return {fit_service_name(stack, name): rest[0] if rest else "" for name, *rest in entries}

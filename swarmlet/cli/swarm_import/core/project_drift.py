@@ -91,7 +91,10 @@ def _has_ports(spec: ServiceSpec, container: ProjectContainer) -> bool:
 def drifted_mounts(
     spec: ServiceSpec, container: ProjectContainer, local: Mapping[str, str]
 ) -> list[str]:
-    """The mounts that differ. ``local`` has, by target, a path beside the files; "" for any."""
+    """The mounts in which a running container differs from its service in the files.
+
+    ``local`` maps a target to its expected path in the project, or to "" if any will do.
+    """
     wanted = dict(_mount_sources(spec.task_template.container)) | dict(local)
     actual = {target: source_of(mount) for target, mount in container.mounts.items()}
     targets = []
@@ -104,7 +107,7 @@ def drifted_mounts(
 
 
 def _mount_sources(wanted: ContainerSpec) -> Iterator[tuple[str, str]]:
-    """The source for each target; "" where the cluster does it in another way than Compose."""
+    """Yield each mount's target and source; "" if the source cannot match Compose's."""
     for folder, references in ((SECRETS_AT, wanted.secrets), (CONFIGS_AT, wanted.configs)):
         for file in filter(None, (reference.file for reference in references)):
             yield posixpath.normpath(posixpath.join(folder, file.name)), ""

@@ -1,4 +1,4 @@
-"""The plan for a Compose project: its node, the data that goes there, and its findings.
+"""Plans the import of a Compose project: its node, the data to copy, and any obstacles.
 
 The stack's specs name the targets. A container's mount at the same path names the source.
 """
@@ -51,7 +51,7 @@ class DataMove(NamedTuple):
 
 
 class ProjectDefinition(NamedTuple):
-    """What the files say, by the names that services have in them."""
+    """The services and mounted paths that a project's Compose files define, by service."""
 
     specs: Mapping[str, ServiceSpec]
     #: The paths beside the files that are volumes in the cluster.
@@ -63,7 +63,7 @@ class ProjectDefinition(NamedTuple):
 
 
 class ProjectSurvey(NamedTuple):
-    """The inputs of a plan. ``old`` has its images by their IDs."""
+    """All facts from which a project's import is planned. ``old`` has its images by ID."""
 
     name: str
     #: The host name of the project's machine, and its ID as a node of the cluster, if it is one.
@@ -356,7 +356,10 @@ class ProjectPlan:
         return ""
 
     def _plan_anchors(self) -> None:
-        """Tie services to the node of their absolute paths, also of those that they only read."""
+        """Plan the anchor volumes that tie services to the node with their host paths.
+
+        Paths that are only read count too.
+        """
         survey = self.survey
         paths = (transfer.target.name for transfer in self.transfers if transfer.target.is_path)
         names = {f"{survey.name}_{anchor_of(path).key}" for path in paths}

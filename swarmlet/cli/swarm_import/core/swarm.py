@@ -24,7 +24,10 @@ _AT_ONCE: Final = {"Parallelism": 0, "FailureAction": "continue", "Order": "stop
 
 
 class ImportTask(TaskObject[JsonObject], frozen=True, kw_only=True):
-    """A task of either side. Its spec stays JSON, because a Swarm accepts more than we do."""
+    """A task of the Docker Swarm or of this cluster.
+
+    Its spec stays JSON, because a Swarm accepts more than swarmlet does.
+    """
 
     spec: JsonObject = msgspec.field(default_factory=dict)
 

@@ -1,4 +1,4 @@
-"""A task as the API answers."""
+"""The form of tasks in the replies of Docker's API."""
 
 from typing import Final, Generic
 
@@ -25,7 +25,7 @@ class PortStatus(Part, frozen=True):
 
 
 class ApiTaskStatus(Part, frozen=True):
-    """``failed_check``, ``unready`` and ``cause`` extend Docker's API."""
+    """The status of a task. ``failed_check``, ``unready`` and ``cause`` extend Docker's API."""
 
     timestamp: str = ""
     state: str = ""
@@ -64,7 +64,10 @@ class TaskNetworkSpec(NamedSpec, frozen=True):
 
 
 class TaskNetwork(Stored, frozen=True):
-    """A network inside a task, which has swarmkit's field names. A removed one has only its ID."""
+    """A network to which a task is attached, with the field names of Docker Swarm.
+
+    A network that was removed has only its ID.
+    """
 
     spec: TaskNetworkSpec = TaskNetworkSpec()
     driver_state: DriverState | None = None
@@ -90,7 +93,7 @@ class TaskObject(Stored, Generic[SpecForm], frozen=True, kw_only=True):
 
 
 class ApiTask(TaskObject[TaskSpec], frozen=True, kw_only=True):
-    """A task as commands read it."""
+    """A task in the API's replies, as the command line decodes it."""
 
     spec: TaskSpec = TaskSpec()
 
