@@ -1,4 +1,4 @@
-"""Keeps the slot of a service's only task while its node may merely stall.
+"""Delays the replacement of a service's only task while its node may be just briefly frozen.
 
 Rented machines stand still for seconds. Replicas are replaced at once all the same, since one more
 does no harm (:mod:`.lost_nodes`). But a stop-first service with one replica never has two tasks
@@ -18,7 +18,7 @@ from swarmlet.state.volumes import groups_of
 
 
 def holds_slot(view: StoreView, service: Service, task: Task) -> bool:
-    """Whether no other task of the slot may start, because this one may run on an awaited node."""
+    """Whether a task blocks its replacement, since it may still run on a briefly silent node."""
     node = view.node(task.node_id)
     if node is None or not node.is_awaited:
         return False

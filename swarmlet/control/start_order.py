@@ -40,7 +40,7 @@ def start_needs(view: StoreView, service: Service) -> tuple[Dependency, ...]:
 def awaited_tasks(
     view: StoreView, service: Service, need: Dependency, counts: Callable[[Task], bool]
 ) -> Iterator[Task]:
-    """The tasks that are on their way to meet a need of a service; none if it is met.
+    """The starting tasks that would satisfy a service's dependency; none if it is met.
 
     Only a task that ``counts`` can meet it.
     """

@@ -45,7 +45,7 @@ def tasks_to_stop(
 
 
 def _fitting(view: StoreView, loads: Mapping[str, NodeInfo], waits: list[_Wait]) -> list[_Wait]:
-    """The waits whose successors would each find a node if all the old tasks had ended."""
+    """The pending replacements that would each find a node if all old tasks had ended."""
     later = {node_id: load.copy() for node_id, load in loads.items()}
     for wait in waits:
         if load := later.get(wait.old.node_id):

@@ -1,4 +1,4 @@
-"""The trial of a new version: unless ``monitor`` is set, it can fail throughout its first minute.
+"""Lets a crash within the first minute fail an update, unless ``monitor`` is set.
 
 A server may open its port, and die while it loads its application. To wait for that would delay
 every good update. So an update completes after the monitor period, and stays *on trial*: it keeps
@@ -54,7 +54,7 @@ def is_watched(service: Service) -> bool:
 
 
 def has_crashed(spec: ServiceSpec, task: Task) -> bool:
-    """Whether a task has run, and then ended in a way that speaks against its version."""
+    """Whether a task has run, and then ended in a way that counts as a failure of its version."""
     if not task.running_at or task.status.stopped_by_hand:
         return False
     if task.status.state is TaskState.COMPLETE:
@@ -73,7 +73,7 @@ def has_lapsed_early(view: StoreView, task: Task) -> bool:
 
 
 def gives_slot_back(service: Service, tasks: Iterable[Task]) -> bool:
-    """Whether a paused start-first update gives a slot the old version again.
+    """Whether a paused start-first update restores the old version in a crashed slot.
 
     Start-first promises that a bad version costs no replica, but the old task has stopped for one
     that died afterwards. With local data the slot stays: the new version may have migrated it.
@@ -104,7 +104,7 @@ def begin(view: StoreView, service: Service, completed: UpdateStatus) -> UpdateS
 
 
 def ends_at(service: Service, now: Instant) -> Instant:
-    """When the last task of a completed update has had its minute."""
+    """The time from which a crash no longer fails a service's completed update."""
     assert service.update_status is not None
     end = Instant(service.update_status.completed_at + FIRST_MINUTE)
     return now if is_far_ahead(end, FIRST_MINUTE, now) else end
@@ -129,7 +129,7 @@ def is_news(service: Service, failed: Task) -> bool:
 
 
 def reopened(service: Service) -> Service:
-    """The service as if its update still ran, so that a failure on trial is like any other."""
+    """A copy of the service with its completed update running again, so that it can fail."""
     assert service.update_status is not None
     previous = service.previous_spec
     if previous is not None and service.update_status.cause is UpdateCause.OUTDATED:

@@ -177,7 +177,7 @@ def _wakes_for_update(view: StoreView, service: Service, spec: ServiceSpec) -> b
 
 
 def status_of_new_sidecar(view: StoreView, service: Service, now: Instant) -> UpdateStatus | None:
-    """An update for a sidecar that joins a service that sleeps, or may do so at any moment.
+    """An update status for a new sidecar whose main service is, or may be, scaled to zero.
 
     It keeps the group awake until the sidecar has run. Otherwise a broken sidecar would be found by
     the next client, long after its deployment has succeeded.

@@ -67,7 +67,7 @@ def describe_owner(owner: DiskOwner) -> str:
 
 
 def how_to_free(owner: DiskOwner, node: str) -> str:
-    """The command that frees an owner's space on a node, or what else does; "" if unknown."""
+    """Advice on how to free the disk space that something takes on a node; "" if unknown."""
     if _is_plain_container(owner):
         return f"on {node}: remove the container, and create it again"
     if owner.kind == OwnerKind.VOLUME and not owner.services:

@@ -53,7 +53,7 @@ def local_deadline(cluster: ClusterModel, instant: int) -> str:
 
 
 def split_at_times(cluster: ClusterModel, text: str) -> Iterator[str | Instant]:
-    """The pieces of a sentence, with an instant in place of each time that the manager has listed.
+    """Split a manager's sentence into texts and instants, at the times that it has listed.
 
     No wording is expected here. A time that is not listed stays as it is, with its zone.
     """

@@ -143,7 +143,10 @@ class Engine:
         return await trio.to_thread.run_sync(incarnation.engine_incarnation, await self._peer())
 
     async def pid(self) -> int:
-        """The process that holds the engine's socket, perhaps systemd; 0 if it is out of sight."""
+        """The ID of the process behind the engine's socket; 0 if it is not visible to us.
+
+        That process may be systemd.
+        """
         pid: int = incarnation.UCRED.unpack(await self._peer())[0]
         return pid
 

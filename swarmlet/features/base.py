@@ -44,13 +44,13 @@ class NodePart:
         """Work until cancelled. An exception ends the daemon."""
 
     async def run_as_manager(self, manager: Manager) -> None:
-        """Work while this node is a manager, with or without a leader."""
+        """Run background work while this node is a manager, even without a leader."""
 
     async def metrics(self) -> Iterable[MetricSample]:
         return ()
 
     def faults(self) -> Faults:
-        """What is broken in this part now, for the list of problems."""
+        """What is currently broken in this feature on this node, for the list of problems."""
         return {}
 
     async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:

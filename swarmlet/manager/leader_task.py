@@ -47,7 +47,7 @@ class LeaderTask:
         """Work until cancelled. An exception ends the daemon."""
 
     def faults(self) -> Faults:
-        """What is broken in this work now, for the list of problems."""
+        """What is currently broken in this task of the leader, for the list of problems."""
         return {}
 
     def metrics(self) -> Iterable[MetricSample | None]:

@@ -40,7 +40,10 @@ class Lines(Generic[Line]):
 
 
 class RawReply:
-    """Base of what stands for a reply that is not JSON. Its docstring goes into the reference."""
+    """Base of the types that declare a reply which is not JSON.
+
+    The docstring of each goes into the API reference.
+    """
 
     media_type: ClassVar[str]
 
@@ -69,7 +72,7 @@ class Recording(enum.Enum):
 
 
 class Audit(NamedTuple):
-    """What the audit log makes of a route."""
+    """How the audit log records the requests to a route."""
 
     #: "" for a name that is made of the path, such as ``service.stop``.
     action: str = ""
@@ -97,11 +100,11 @@ class TypedRoute(NamedTuple, Generic[Request, Reply]):
     audit: Audit = Audit()
 
     def on_node(self, node_id: str) -> "TypedRoute[Request, Reply]":
-        """This route as a manager passes it on to a node. ``OF_NODES`` lists those that it does."""
+        """The variant of this route that a manager forwards to a node; see ``OF_NODES``."""
         return self._replace(path=f"/swarmlet/nodes/{quote(node_id, safe='')}{self.path}")
 
     def target(self, request: object = None, /, **segments: str) -> str:
-        """The path with its segments, and with the parameters of a request that is a query."""
+        """Build a request's URL: the path with its placeholders filled, and any query string."""
         path = self.path.format_map({key: quote(text, safe="") for key, text in segments.items()})
         parameters = parameters_of(request)
         return f"{path}?{urlencode(parameters)}" if parameters else path

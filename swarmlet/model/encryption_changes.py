@@ -16,7 +16,7 @@ SPREAD: Final = 2.0
 
 
 class EncryptionChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """The latest request. The leader goes through the stages until ``goal``, which is on or off."""
+    """The latest request to turn encryption on or off (``goal``), and the stage reached."""
 
     goal: Encryption
     #: The cluster's stage when this was written. Another one is the work of a client.

@@ -38,7 +38,10 @@ def of_service(spec: ServiceSpec) -> Iterator[NewerSetting]:
 
 
 def of_cluster(changed_labels: Mapping[str, str]) -> Iterator[NewerSetting]:
-    """The same for the cluster's labels, by their options. An empty value removes a label."""
+    """The changed cluster labels that not every release acts on, named by their flags.
+
+    An empty value removes a label.
+    """
     for name, text in changed_labels.items():
         label = SETTINGS[Place.CLUSTER].get(name)
         if label and text and (since := _needed_release(label, text)):

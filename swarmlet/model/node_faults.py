@@ -1,4 +1,4 @@
-"""What a node can know to be broken in itself, and how the list of problems words it.
+"""The faults that a node can detect in itself, and their wording in the list of problems.
 
 A part of the daemon says what is broken now, as :data:`Faults`. Nothing has to be taken back: a
 fault that the part no longer names leaves the list.

@@ -1,4 +1,4 @@
-"""One-offs: what a client asks for, and what it and the node tell each other (docs/one-offs.md)."""
+"""The requests and messages for one-off containers, as of ``run`` (docs/one-offs.md)."""
 
 import posixpath
 from collections.abc import Collection, Sequence
@@ -98,7 +98,7 @@ OneOffReport = OneOffNote | OneOffStarted | OneOffEnded
 
 
 def with_request(spec: ContainerSpec, request: OneOffRequest) -> ContainerSpec:
-    """A container's spec with what the client has asked for.
+    """Apply a one-off request's command, variables, user and folder to a container spec.
 
     As in Compose, a command keeps the entry point, and a new entry point drops the arguments.
     """

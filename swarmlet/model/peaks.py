@@ -1,4 +1,4 @@
-"""The peaks of usage: what a node records, and what ``GET /swarmlet/peaks`` answers.
+"""The types for peak resource usage, as nodes record it and ``GET /swarmlet/peaks`` sends it.
 
 Times are nanoseconds since the epoch, amounts are bytes and billionths of a core.
 """
@@ -40,7 +40,7 @@ class ServicePeak(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PeakWindow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The most that a whole node, and each of its services, has used in one window."""
+    """The peak usage of a node, and of each of its services, in one five-minute interval."""
 
     start: Instant
     cpu: int = 0

@@ -85,7 +85,10 @@ _DOCTOR: Final = "on {}: sudo swarmlet doctor"
 
 
 class _Declared(NamedTuple):
-    """A kind's release, and its usual severity, title and advice. ``{}`` stands for the object."""
+    """The first release of a kind of problem, and its usual severity, title and advice.
+
+    In the texts, ``{}`` stands for the affected object.
+    """
 
     since: SwarmletRelease
     severity: Severity

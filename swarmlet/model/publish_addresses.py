@@ -122,7 +122,10 @@ IPV6: Final = Label(
 def named_addresses(
     labels: Mapping[str, str], port: NamedPort = OTHER_PORTS
 ) -> PublishAddresses | None:
-    """The addresses that the label gives a port, if any; nowhere if the label is malformed."""
+    """The addresses that the address label sets for a port; None if it sets none.
+
+    A malformed label publishes the port nowhere.
+    """
     if ADDRESS.name not in labels:
         return None
     entries = ADDRESS.read(labels)

@@ -21,7 +21,7 @@ NEWEST_FORMAT: Final = max(FORMATS.values())
 
 
 class Introduced(Protocol):
-    """Something that a release has brought."""
+    """Anything that declares in ``since`` the release that introduced it."""
 
     @property
     def since(self) -> SwarmletRelease: ...
@@ -38,7 +38,7 @@ def is_too_old(level: int, thing: Introduced) -> bool:
 
 
 def format_of_version(version: str) -> int:
-    """The format of a version such as 0.4.1. One that is not listed is later, and has it all."""
+    """The state format of a version such as 0.4.1. An unknown version counts as the newest."""
     for release, level in FORMATS.items():
         if version.startswith(f"{release}."):
             return level

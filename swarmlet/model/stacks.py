@@ -125,7 +125,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
 
     @property
     def began_at(self) -> Instant:
-        """The time of its start, under the name that plans and other work use."""
+        """An alias of ``started_at``, so that deployments and plans can be treated alike."""
         return self.started_at
 
     @property

@@ -183,7 +183,7 @@ class Forwarder:
         return self._engine_rules.are_gone
 
     def faults(self) -> Faults:
-        """What this node's forwarding has not been able to mend."""
+        """The lasting failures of this node's packet forwarding, for the list of problems."""
         return {
             Fault.RULES_REFUSED: self._refused.lasting,
             Fault.REPAIR_FAILS: self._repairs.lasting,

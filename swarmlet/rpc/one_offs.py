@@ -65,7 +65,7 @@ async def offer(
 
 
 async def begin(stream: TlsStream) -> FramedDuplexStream:
-    """Let the node go on with a stream that it has accepted. Raises ConnectionLost."""
+    """Tell the node to start using a stream that it has accepted. Raises ConnectionLost."""
     with stream_errors("the node"):
         await stream.send_all(_GO)
     stream.allow_stalls()

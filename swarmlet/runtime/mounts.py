@@ -1,4 +1,4 @@
-"""mount(2) and umount(2). The programs of these names take paths, where a descriptor is needed."""
+"""Calls mount(2) and umount(2) directly, since the programs cannot take file descriptors."""
 
 import ctypes
 import os
@@ -22,7 +22,7 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def in_namespace_of(pid: int, work: Callable[[], _T]) -> _T:
-    """Call a function that sees the mounts of a process, and mounts for it. Blocks."""
+    """Call a function inside the mount namespace of a process. Blocks."""
     namespace = Path(f"/proc/{pid or 'self'}/ns/mnt")
     if namespace.samefile("/proc/self/ns/mnt"):
         return work()

@@ -65,7 +65,7 @@ def address_labels(
 
 
 def _with_addresses(bindings: Sequence[PortBinding]) -> list[_AddressedPort]:
-    """Each port once, with the addresses of all its bindings. Raises ValueError."""
+    """Merge the bindings of each port into one with all addresses. Raises ValueError."""
     by_port = defaultdict[Hashable, list[PortBinding]](list)
     for index, binding in enumerate(bindings):
         by_port[_identity(index, binding)].append(binding)

@@ -139,7 +139,7 @@ class NetworkConverter:
 
     @staticmethod
     def _check_driver(reader: FieldReader, network: StackNetwork) -> None:
-        """Refuse what an overlay cannot stand in for. Unused networks are not created."""
+        """Refuse a used network whose driver or options an overlay network cannot replace."""
         driver = reader.text("driver")
         if network.body is not None and driver not in ("overlay", "bridge", "", None):
             reader.refuse(

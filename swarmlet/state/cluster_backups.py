@@ -21,7 +21,7 @@ from swarmlet.state.store import Store, StoreView, applies
 
 
 def progress_of(view: StoreView) -> BackupProgress:
-    """How far the backups of the state are; all zero while they are off."""
+    """The progress of the backups of the cluster's state; all zero while they are off."""
     return view.backup_progress.get(ROW, BackupProgress())
 
 

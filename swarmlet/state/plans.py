@@ -1,4 +1,4 @@
-"""The plans of each stack in order: some ended ones, the running one, and those that wait."""
+"""Stores each stack's queue of plans: some ended ones, the running one, then waiting ones."""
 
 from collections.abc import Iterator
 from typing import Final

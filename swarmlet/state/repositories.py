@@ -27,7 +27,7 @@ LOCK_LIFETIME: Final = 3600 * SECOND
 
 
 def check_of(view: StoreView, repository: str, repository_id: str) -> RepositoryCheck:
-    """The checks of a repository; an empty record before the first."""
+    """The record of a backup repository's checks; an empty one before the first check."""
     stored = view.repository_checks.get(check_key(repository, repository_id))
     return stored or RepositoryCheck(repository=repository, repository_id=repository_id)
 

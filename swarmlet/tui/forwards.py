@@ -15,7 +15,7 @@ from swarmlet.tui.core.state import ActionFinished, DashboardMessage, ReadFinish
 
 
 class ForwardProcesses:
-    """The forwards of a dashboard. Each ends with the task that runs it."""
+    """The ``swarmlet forward`` processes of a dashboard. Each ends with its trio task."""
 
     def __init__(self, dispatch: Callable[[DashboardMessage], None]) -> None:
         self._dispatch = dispatch

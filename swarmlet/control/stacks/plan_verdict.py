@@ -177,7 +177,7 @@ class PlanJudge:
         return 0
 
     def is_endless(self, service: Service) -> bool:
-        """Whether a one-shot is started again and again, although its file does not ask so."""
+        """Whether a service without a restart policy keeps exiting and being started again."""
         if service.spec.task_template.restart_policy is not None:
             return False
         exits = (r for r in self.health(service).reasons if r.cause is SlotProblemCause.RESTARTING)

@@ -38,7 +38,7 @@ class Pull(NamedTuple):
 
 
 def pulls_of(view: StoreView, plan: Plan) -> Iterator[Pull]:
-    """The new images of the services that stop for a job, and of all that they wait for."""
+    """The images to pull before services stop for a job: theirs and their dependencies'."""
     held = [step for step in plan.steps if step.stops_for]
     freed = {task.node_id for step in held for task in view.active_tasks(step.service_id)}
     for step in _steps_to_prepare(plan):
@@ -96,7 +96,7 @@ def _steps_to_prepare(plan: Plan) -> list[PlanStep]:
 
 
 def _with_new_image(view: StoreView, plan: Plan, step: PlanStep) -> Service | None:
-    """The service as a step leaves it; None if it keeps its image."""
+    """The service as it will be after a plan's step; None if its image stays the same."""
     spec = decode_spec(step.spec)
     if spec is None:
         return None

@@ -113,7 +113,7 @@ def _has_release_steps(deployment: Deployment) -> bool:
 def plan(
     view: StoreView, stack: str, history: Sequence[Deployment], target: int, *, automatic: bool
 ) -> list[Step]:
-    """A step for each service that the deployments after ``target`` wrote, or stopped for a job.
+    """Plan a rollback: a step for each service changed or stopped after version ``target``.
 
     Specs whose own update never ended are skipped: tasks of a still earlier spec serve there, and
     must not be replaced by tasks that fail. Only a user who names the version that wrote such a
@@ -141,7 +141,7 @@ def plan(
 
 
 def untaken_steps(view: StoreView, stack: str, version: Deployment) -> list[Step]:
-    """The steps that a version has not taken, if it is a rollback."""
+    """The steps that a rollback has not carried out; none if ``version`` is no rollback."""
     if version.returns_to is None:
         return []
     earlier = [each for each in view.deployments[stack] if each.number < version.number]

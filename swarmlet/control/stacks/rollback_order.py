@@ -1,4 +1,4 @@
-"""What each service of an open rollback waits for: running jobs, and its ``depends_on``."""
+"""Orders a stack's rollback: each service waits for running jobs and its ``depends_on``."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from graphlib import CycleError
@@ -58,7 +58,7 @@ class RollbackOrder:
         return ""
 
     def follows_another(self, name: str) -> bool:
-        """Whether a service depends on one whose turn has not come."""
+        """Whether a service depends on another that has yet to be rolled back."""
         return any(need.service in self._pending for need in _all_needs(self._needs, name))
 
     def starting_dependencies(self, name: str) -> Iterator[Verdict]:

@@ -54,7 +54,7 @@ def default_target(view: StoreView, stack: str) -> int:
 
 
 def _candidates(view: StoreView, stack: str, earlier: Sequence[Deployment]) -> list[int]:
-    """The numbers of the versions that worked, the newest first; then those that nobody judged."""
+    """The versions to roll back to: successful ones, newest first, then those of unknown result."""
     halfway = halfway_versions(view, stack)
     worked = []
     unjudged = []
@@ -150,7 +150,7 @@ def _changed_programs(version: Deployment) -> set[str]:
 
 
 def released_in(version: Deployment) -> Iterator[str]:
-    """The changed services, except those that were only adjusted by hand, and so are still old.
+    """The services that a version has changed, except by manual edits that kept the image.
 
     A deployment by Docker's client differs from that in that it drops the label of ``depends_on``.
     """
@@ -168,7 +168,7 @@ def released_in(version: Deployment) -> Iterator[str]:
 
 
 def history_as_reported(view: StoreView, stack: str) -> list[Deployment]:
-    """The history, in which a superseded version has succeeded if its command saw no trouble."""
+    """A stack's history, where a superseded version counts as successful if its plan was."""
     plans = (plan for plan in view.plans.get(stack, ()) if not plan.is_unproven)
     started = {p.id for p in plans if p.state is PlanState.SUCCEEDED and p.goal is Goal.STARTED}
     return [

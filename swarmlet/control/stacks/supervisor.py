@@ -200,7 +200,7 @@ class _OpenDeployment:
         return self._roll_back()
 
     def _give_way(self) -> list[AnyCommand]:
-        """End a rollback as superseded, since it has spared services that others changed."""
+        """End a rollback as superseded, because others have changed some of its services."""
         names = name_first(sorted(self._spared))
         message = f"somebody has changed {names} meanwhile, and only the rest was rolled back"
         return self._set_state(DeploymentState.SUPERSEDED, message)

@@ -45,7 +45,7 @@ def ahead_of(view: StoreView, stack: str, plan_id: str) -> list[Plan | Deploymen
 
 
 def unfinished_version(view: StoreView, stack: str) -> Deployment | None:
-    """The current version, if services may still be written for it or somebody awaits its end."""
+    """A stack's current deployment, if a new plan must still wait for it; else None."""
     last = current(view, stack)
     if last is None or last.needs_rollback or last.state is DeploymentState.APPLYING:
         return last
@@ -103,7 +103,7 @@ def brings_version(view: StoreView, step: PlanStep) -> bool:
 
 
 def awaited_jobs(view: StoreView, stack: str, plan: Plan) -> list[str]:
-    """The running jobs of earlier deployments that the remaining steps of a plan would cut."""
+    """The running jobs of earlier deployments that a plan's remaining steps would disturb."""
     if plan.kind in {PlanKind.STOP, PlanKind.REMOVAL}:
         return []  # that is what they are asked for
     pending = {step.service: step for step in plan.pending()}

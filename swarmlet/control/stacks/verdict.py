@@ -61,7 +61,7 @@ class Verdict(NamedTuple):
     is_stuck: bool = False
 
     def of(self, name: str) -> "Verdict":
-        """The verdict on the service with this name, as a verdict on its deployment."""
+        """A copy of this verdict whose reasons begin with the name of the service."""
         plain_reason = self.plain_reason or self.reason
         return self._replace(
             reason=f"{name}: {self.reason}", plain_reason=f"{name}: {plain_reason}", service=name

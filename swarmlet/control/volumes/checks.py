@@ -1,6 +1,7 @@
-"""When a backup repository is checked, and what follows from a check (docs/design/backups.md).
+"""Schedules the checks of backup repositories, and acts on their results.
 
-One check serves all volumes in a repository. Whichever of their groups is free first runs it.
+See docs/design/backups.md. One check serves all volumes in a repository. Whichever of their groups
+is free first runs it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -47,14 +48,17 @@ _MAX_GIVEN_UP: Final = 1000
 
 
 def are_on(view: StoreView) -> bool:
-    """Whether repositories are checked. A check may write, and would hold up a recovery."""
+    """Whether backup repositories are checked now.
+
+    They are not during a rehearsal or a recovery: a check may write, and would cause a delay.
+    """
     if view.is_rehearsal or view.is_recovering:
         return False
     return view.supports(capabilities.BACKUP_CHECKS)
 
 
 def usual_record(view: StoreView, group: VolumeGroup) -> BackupRecord | None:
-    """A group's record of the repository from which a restore would take it."""
+    """A volume group's record of its backups in the repository that restores use by default."""
     return group.backup_record(settings.usual_place(view, group)) if group.backups else None
 
 
@@ -64,7 +68,7 @@ def usual_check(view: StoreView, group: VolumeGroup) -> RepositoryCheck | None:
 
 
 def users_of(view: StoreView, check: RepositoryCheck) -> list[tuple[VolumeGroup, BackupRecord]]:
-    """The groups that rely on a repository, each with its record of it."""
+    """The volume groups that rely on a repository, each with its record of backups there."""
     records = ((group, usual_record(view, group)) for group in view.volumes.ordered())
     return [
         (group, record)
@@ -123,7 +127,10 @@ def order(
     began_at: Instant,
     expected: Iterable[tuple[tuple[str, ...], Sequence[str]]],
 ) -> CheckOrder:
-    """What a check is to do. ``expected`` has the IDs of the backups of each group of volumes."""
+    """Build the instructions for a repository's check.
+
+    ``expected`` has the IDs of the backups of each group of volumes.
+    """
     return CheckOrder(
         repository_id=check.repository_id,
         share=check.shares_read % SHARES + 1 if _reads_data(check, began_at) else 0,
@@ -135,7 +142,7 @@ def order(
 
 
 def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) -> CheckOrder:
-    """What the check of a repository of volumes is to do, for all groups that use it."""
+    """Build the instructions for checking a repository, for all volume groups that use it."""
     users = users_of(view, check)
     expected = []
     all_unexpired: list[str] = []
@@ -173,7 +180,7 @@ def unexpired(
 def remembered_by_others(
     view: StoreView, group: VolumeGroup, repository: str, idents: Sequence[str]
 ) -> tuple[str, ...]:
-    """Those of a group's backups that another group remembers too, as both do after a split."""
+    """The backup IDs that another volume group also records, as happens after a split."""
     others = (other for other in view.volumes.ordered() if other.id != group.id)
     records = filter(None, (other.backup_record(repository) for other in others))
     remembered = {ident for record in records for ident in record.kept}
@@ -275,7 +282,7 @@ def with_returned(check: RepositoryCheck, listed: Sequence[str]) -> RepositoryCh
 
 
 def without_unwanted_record(view: StoreView, group: VolumeGroup) -> VolumeGroup:
-    """Forget the backups of a group whose service has opted out, once all of them are given up.
+    """Forget the backups of volumes that no longer want any, if all were accepted as lost.
 
     Else their loss would be a problem that only an unwanted backup could end.
     """
@@ -305,7 +312,7 @@ def newly_damaged(before: RepositoryCheck, after: RepositoryCheck) -> set[str] |
 def after_use(
     view: StoreView, check: RepositoryCheck, found: Damage | None, *, needs_check: bool
 ) -> RepositoryCheck:
-    """The record after a backup or a restore has met damage, or a backup has passed its check."""
+    """Update a repository's check record with the damage, if any, that an operation found."""
     if check.damage is None:
         is_news = found is not None
         check = replace(check, damage=found)
@@ -394,7 +401,7 @@ def skipped_latest(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> 
 def after_failed_read(
     view: StoreView, name: str, repository: str, found: Damage | None
 ) -> PutRepositoryCheck | None:
-    """The command that has a volume's usual repository checked, and records what was ``found``."""
+    """The command that records damage ``found`` in a read, and requests a repository check."""
     if not view.supports(capabilities.BACKUP_CHECKS):
         return None
     group = view.volumes.get(name)

@@ -1,4 +1,4 @@
-"""Decides which copies of a database count as complete, and what its node is told.
+"""Decides which copies of a database count as complete, and how to instruct its node.
 
 A copy is recorded as complete only after commits wait for it, and they cease to wait only after
 that record is gone. So a recorded copy has every acknowledged commit (docs/design/postgres.md).
@@ -51,7 +51,7 @@ def service_of(view: StoreView, group: VolumeGroup) -> Service | None:
 
 
 def with_record(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
-    """Begin the record of a database, or end the terms of one whose label is gone."""
+    """Start tracking a volume group's database, or stop its replication if its label is gone."""
     record = group.database
     if service := service_of(view, group):
         record = record or DatabaseRecord(series=_series(now), service_id="")
@@ -66,7 +66,7 @@ def _series(number: int) -> str:
 
 
 def without_terms(group: VolumeGroup) -> VolumeGroup:
-    """End the terms of all copies of a group.
+    """End the log streaming to all copies of a database, by resetting their term numbers.
 
     Each then needs a new snapshot before it receives the log or counts as complete.
     """
@@ -88,7 +88,7 @@ def as_new_history(group: VolumeGroup, number: int) -> VolumeGroup:
 def with_new_snapshot(
     view: StoreView, group: VolumeGroup, copy: VolumeCopy, previous: VolumeCopy | None
 ) -> VolumeCopy:
-    """A copy that was just made, with the term in which its node receives the log."""
+    """Give a database's fresh copy the number (term) of the log stream that it receives."""
     if access(view, group) is None:
         return copy
     if previous and previous.term:
@@ -102,7 +102,7 @@ def _in_term(copy: VolumeCopy, term: int, *, may_take_over: bool = False) -> Vol
 
 
 def _in_next_term(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> VolumeCopy:
-    """Give a copy a new term, which is the present index of the Raft log.
+    """Start a new log stream (term) for a copy, numbered by the current Raft index.
 
     That is unique as long as one write begins only one term.
     """
@@ -145,7 +145,7 @@ def is_unexamined(view: StoreView, group: VolumeGroup) -> bool:
 
 
 def takes_orders(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether the primary may be told about its receivers now."""
+    """Whether a database's node may now be told where to stream its write-ahead log."""
     if group.database is None or group.empty or not settings.is_ready(view, group.primary):
         return False
     if service_of(view, group) is None and any(copy.term for copy in group.copies):
@@ -166,7 +166,7 @@ def _saves_log(view: StoreView, group: VolumeGroup) -> bool:
 
 
 def log_backups(view: StoreView, group: VolumeGroup) -> BackupSpec | None:
-    """The place of the backups that a database's log goes with; None while it has none."""
+    """The backup settings under which a database's log is saved; None before its first backup."""
     if not _saves_log(view, group):
         return None
     backup = settings.usual_backup_spec(view, group)
@@ -177,7 +177,10 @@ def log_backups(view: StoreView, group: VolumeGroup) -> BackupSpec | None:
 def order(
     view: StoreView, group: VolumeGroup, addrs: Mapping[str, str], secret: bytes, now: Instant
 ) -> DatabaseOrder:
-    """The order for the primary. ``secret`` opens the place of :func:`log_backups`."""
+    """Build the instructions for a database's node: where to stream and to save its log.
+
+    ``secret`` opens the repository of :func:`log_backups`.
+    """
     record = group.database
     assert record is not None
     bare = DatabaseOrder(
@@ -247,7 +250,7 @@ def _log_place(view: StoreView, group: VolumeGroup, secret: bytes, now: Instant)
 def after_report(
     view: StoreView, group: VolumeGroup, sent: DatabaseOrder, report: DatabaseReport, now: Instant
 ) -> VolumeGroup:
-    """The group after its primary has answered an order."""
+    """Update a volume group from the report that its database's node has sent."""
     record = group.database
     if record is None or not takes_orders(view, group) or sent.path != record.path:
         return group

@@ -1,4 +1,4 @@
-"""Keeps services with the volumes that only the cluster's default policy manages.
+"""Keeps services on the node of their volumes, under the cluster's default volume policy.
 
 Nobody has asked for that policy, so it must not stop what would run without it. Services that share
 a volume are brought to one node; one that cannot join the others is recorded as ``apart``, and runs
@@ -82,7 +82,7 @@ def _is_used_on(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
 
 
 def review(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
-    """The command that brings a group of the default in step with its services; None if it is."""
+    """The command, if any, that adapts a volume group under the default policy to its services."""
     if not (group.by_default or group.apart):
         return None
     with_settings = {service.spec.name for service in _services_with_settings(view, group)}
@@ -107,7 +107,10 @@ def review(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
 
 
 def _is_obsolete(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether a group's record must go. If a task needs one again, the nodes are asked anew."""
+    """Whether to delete a volume group's record.
+
+    If a task needs the volumes again, the nodes are searched anew.
+    """
     if group.operations or group.requested or group.incomplete or group.backups:
         return False  # a user's request, or the series of a user's backups, would be lost
     if not volumes.is_default_on(view):
@@ -138,7 +141,7 @@ def with_new_owner(view: StoreView, group: VolumeGroup) -> VolumeGroup:
 
 
 def _tasks(view: StoreView, group: VolumeGroup, service: Service) -> list[Task]:
-    """A service's tasks that mount the volumes, ended ones included, whether or not they follow."""
+    """All tasks of a service that mount a group's volumes, including those that have ended."""
     idents = {ident for name in group.names for ident in view.volumes.task_ids(name)}
     return [task for task in view.tasks_of_service(service.id) if task.id in idents]
 
@@ -222,7 +225,7 @@ def _tasks_that_used_data(view: StoreView, group: VolumeGroup, service: Service)
 
 
 def _parting_reasons(view: StoreView, group: VolumeGroup) -> dict[str, str]:
-    """Why each service that cannot run with the group's keeper cannot, by the service's name."""
+    """Map each service that cannot run on a volume group's node to the reason."""
     # A name stays when its service has no task or is removed: its next task must find its own data.
     reasons = dict.fromkeys(group.apart, _HAS_OWN_DATA)
     keeper = _keeper(view, group)
@@ -331,7 +334,7 @@ def gathering_nodes(view: StoreView, group: VolumeGroup) -> set[str]:
 
 
 def _other_places(view: StoreView, group: VolumeGroup, tasks: list[Task]) -> list[VolumeGroup]:
-    """The groups on other nodes that these tasks need as well, in order to be placed."""
+    """The volume groups on other nodes that these tasks also need before they can be placed."""
     waiting = (task for task in tasks if task.is_active and not task.is_placed)
     others = {other.id: other for task in waiting for other in volumes.groups_of(view, task)}
     return [g for _, g in sorted(others.items()) if g.primary not in {"", group.primary}]
@@ -371,7 +374,7 @@ def _can_move(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
 
 
 def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    """What the default cannot do for a service's data in this cluster."""
+    """Warn where the default volume policy cannot protect a service's data in this cluster."""
     others = [service.spec for service in view.services() if service.spec.name != spec.name]
     return default_policy.warnings(spec, others, partial(_present_conflict, view))
 
@@ -401,7 +404,7 @@ def _sources_of(task: Task) -> set[str]:
 
 
 def services_at_risk(view: StoreView) -> list[str]:
-    """The services that the default would keep with their data, until an admin has chosen."""
+    """The services that the default volume policy would protect, if nobody has set it yet."""
     is_chosen = volumes.is_default_on(view) or default_policy.SETTING.name in view.cluster_labels
     if is_chosen:
         return []

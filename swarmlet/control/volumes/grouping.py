@@ -110,7 +110,10 @@ def new_group(name: str) -> VolumeGroup:
 def _nodes_with_data(
     view: StoreView, name: str, by_node: Mapping[str, NodeVolume], asked: Collection[str]
 ) -> set[str]:
-    """The nodes that may have a volume's present data. ``by_node`` is what the ``asked`` list."""
+    """The nodes that may have a volume's current data.
+
+    ``by_node`` has the answers of the ``asked`` nodes.
+    """
     tasks = [task for task in volumes.tasks_of(view, name) if view.node(task.node_id)]
     # What a task uses now counts. Else the remains of earlier tasks on other nodes would make a
     # running service wait for a user's choice. They are listed as data that was left behind.
@@ -278,7 +281,7 @@ def _with_first_use(view: StoreView, group: VolumeGroup, tasks: list[Task]) -> V
 
 
 def _ended_unused(tasks: list[Task]) -> bool:
-    """Whether their node itself has reported the end of these tasks, which have no container.
+    """Whether these tasks, which have no container, were reported as ended by their own node.
 
     The leader orphans a task without the node's word. If all tasks were deleted, nothing is known.
     """
@@ -309,7 +312,7 @@ def with_listing(
 def with_survey(
     view: StoreView, group: VolumeGroup, listings: Mapping[str, Collection[NodeVolume]]
 ) -> VolumeGroup:
-    """Record where the nodes have data of a group that needs some."""
+    """Record which nodes have data of a volume group whose data is being searched for."""
     if not sources.is_sought(view, group):
         return group
     if is_lost(view, group.primary):

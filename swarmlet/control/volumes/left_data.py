@@ -1,4 +1,4 @@
-"""Finds the data of volumes that do not tie tasks to a node, and which of it was left behind.
+"""Finds the nodes with data of unmanaged volumes, and data that moved tasks left behind.
 
 Such a task may start on any node, as in Swarm. But it prefers the node with its data, and data that
 it leaves behind is a problem until a person has dealt with it, also if a policy is added later.
@@ -163,7 +163,7 @@ def find(view: StoreView, name: str) -> LeftData | None:
 
 
 def _uses_by_service(view: StoreView, name: str, active: list[Task]) -> dict[str, list[VolumeUse]]:
-    """A volume's uses by the names of services, also of those that use it and have no record."""
+    """Group a volume's recorded uses by service; a user without records gets an empty list."""
     by_service = defaultdict[str, list[VolumeUse]](list)
     for task in active:
         if task.running_at:
@@ -189,7 +189,7 @@ def _still_writes(service: Service, name: str, uses: list[VolumeUse]) -> bool:
 def _nodes_in_use(
     view: StoreView, name: str, uses: list[VolumeUse], active: list[Task]
 ) -> set[str]:
-    """The nodes whose volume the slots of a service have now, or will have when they run again."""
+    """The nodes on which a service's replicas use a volume now, or will when they run again."""
     group = view.volumes.get(name)
     if group and group.primary and all(group in volumes.groups_of(view, t) for t in active):
         return {group.primary}

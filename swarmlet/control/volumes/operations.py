@@ -327,7 +327,7 @@ def _use_backup(
 def _with_restored_record(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply
 ) -> VolumeGroup:
-    """Note that a group continues the series of backups from which it is restored.
+    """Record that a restored volume group takes over the backups that it came from.
 
     Else those backups would count as another volume's, and never expire.
     """
@@ -461,7 +461,7 @@ def with_earlier_backup(
 
 
 def as_chosen(group: VolumeGroup, names: Collection[str]) -> VolumeGroup:
-    """Note that a user has chosen the data of these volumes, so that they are no longer new."""
+    """Record that a user has chosen these volumes' data, so they no longer count as new."""
     new_since = {name: at for name, at in group.new_since.items() if name not in names}
     return replace(group, new_since=new_since, earlier_backup=None)
 
@@ -607,7 +607,7 @@ def fail(
 
 
 def _tests_protection(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> bool:
-    """Whether a failure in an operation's first phase means that the volumes' protection fails."""
+    """Whether an early failure of this operation means that copies or backups do not work."""
     if op.kind is Kind.RESTORE:
         return False  # nothing was replaced yet
     if op.backup is None:

@@ -416,7 +416,7 @@ class _Planner:
         return write(without_operation(group, op))
 
     def _is_still_wanted(self, op: VolumeOperation) -> bool:
-        """Whether an operation that has not reached its install goes on."""
+        """Whether to continue an operation that has not yet begun to replace any data."""
         group = self._group
         if op.kind is Kind.BACKUP:
             # It would save outdated or half replaced files as the latest backup. It begins anew
@@ -816,7 +816,7 @@ class _Planner:
         return self._to_best_node(Kind.MOVE, needed_on)
 
     def _due_stamping(self) -> VolumeOperation | None:
-        """The operation that stamps the primary's volumes, or checks their stamps, if it is due."""
+        """The operation, if due, that marks a group's volumes as managed, or checks those marks."""
         group = self._group
         if group.by_default and not (group.protected or group.stamp):
             # Its node would refuse docker volume rm, on which scripts rely that reset a stack. But

@@ -1,4 +1,4 @@
-"""The rules for giving one volume the data of another, as staging gets that of production."""
+"""The rules for restoring one volume's data into another, as from production to staging."""
 
 import os
 from collections.abc import Collection

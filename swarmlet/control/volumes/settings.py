@@ -325,7 +325,7 @@ def require_backup_place(view: StoreView, spec: ServiceSpec, old: ServiceSpec | 
 
 
 def cluster_spec(view: StoreView) -> BackupSpec | None:
-    """The spec for reading the volumes in the cluster's backups; None while these are off."""
+    """The settings for reading volumes from the cluster's backups; None if those are off."""
     cluster = view.cluster_backups
     if cluster is None:
         return None
@@ -418,7 +418,7 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
 
 
 def by_hand(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> BackupSpec:
-    """The spec of a backup outside of the schedule.
+    """Adapt the retention in a backup's settings for a backup that is made by hand.
 
     The data may be damaged, so this backup must not displace the day's good one. A ``keep`` by
     days, weeks or months is left to the schedule; without one, it spares the previous backup.

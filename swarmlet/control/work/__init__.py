@@ -1,1 +1,1 @@
-"""Long work: one list, derived from the records that each kind of work has."""
+"""Derives one list of long-running operations from the records that each kind keeps."""

@@ -135,7 +135,7 @@ def _ca_rotation(view: StoreView, cluster: Cluster) -> Iterator[Work]:
 
 
 def _backup(view: StoreView) -> Iterator[Work]:
-    """The last backup of the cluster that was requested: first its volumes, then its state."""
+    """Yield the progress of the last requested backup of the whole cluster, if any."""
     progress = progress_of(view)
     if view.cluster_backups is None or not progress.requested:
         return

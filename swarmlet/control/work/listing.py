@@ -1,4 +1,4 @@
-"""Lists all long work: the one source for the command line, the dashboards and the problems."""
+"""Lists all long-running operations, for the command line, dashboards and problems."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -19,7 +19,7 @@ _FIRST: Final[dict[str, int]] = {WorkState.RUNNING: 0, WorkState.WAITING: 1, Wor
 
 
 def find_work(view: StoreView, now: Instant, *, with_past: bool = False) -> Steps[list[Work]]:
-    """The work in a view. ``with_past`` adds all ended work that the stacks remember."""
+    """List the long-running operations; ``with_past`` adds all ended ones that stacks record."""
     found: list[Work] = []
     for stack in sorted({*view.plans, *view.deployments}):
         found += stack_work(view, stack, now, since=0 if with_past else now - END_SHOWN)

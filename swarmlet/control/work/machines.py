@@ -1,4 +1,4 @@
-"""The work that a command drives over the user's ssh: reboots, imports and upgrades.
+"""Lists the operations that a command runs over ssh: reboots, imports and upgrades.
 
 The cluster knows only what the command has noted. One that was killed shows by its silence.
 """
@@ -63,7 +63,7 @@ def machine_work(view: StoreView, now: Instant) -> Iterator[Work]:
 def _driven(
     work: Work, noted_at: int, now: Instant, *, has_stopped: bool, silence: int = SILENCE
 ) -> Work:
-    """Adjust work to whether the command that drives it still runs.
+    """Set an operation's state according to whether the command that drives it still runs.
 
     If the command has ended or gone silent, the work has stopped halfway. The advice of ``work`` is
     written for that case.

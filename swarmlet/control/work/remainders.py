@@ -92,7 +92,7 @@ def _is_taken_back(history: Sequence[Deployment], version: Deployment) -> bool:
 def _of_deployment(
     view: StoreView, stack: str, version: Deployment, plan: Plan | None
 ) -> Iterator[Remainder]:
-    """What a deployment that was cut short has changed, and what no later one has made up for."""
+    """Yield the services that an interrupted deployment changed, and those still unchanged."""
     untaken = _untaken_steps(version, plan)
     if not untaken:
         return
@@ -179,7 +179,7 @@ def _is_missed(view: StoreView, step: PlanStep, *, is_redeployed: bool) -> bool:
 
 
 def _of_rollback(view: StoreView, stack: str, version: Deployment) -> Iterator[Remainder]:
-    """What a rollback that was cut short has taken back, and what still runs the undone version."""
+    """Yield the services that an interrupted rollback restored, and those that it did not."""
     history = view.deployments[stack]
     earlier = [each for each in history if each.number < version.number]
     target = version.returns_to
@@ -220,7 +220,7 @@ def _with_other_image(history: Sequence[Deployment], since: Deployment) -> Itera
 
 
 def _of_lifecycle(view: StoreView, stack: str, plan: Plan) -> Remainder:
-    """What a failed start, stop or removal has done and left."""
+    """The services that a failed start, stop or removal has handled, and those it has not."""
     decided_later = _decided_later(view, stack, plan)
     reached = plan.reached()
     taken: list[PlanStep] = []

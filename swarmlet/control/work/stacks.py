@@ -62,7 +62,7 @@ def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iter
 
 
 def _may_go_on(history: Sequence[Deployment]) -> set[str]:
-    """The IDs of the versions whose work may still be under way."""
+    """The IDs of a stack's deployments and rollbacks that may still be in progress."""
     # Two, since a failed atomic deployment lasts until the version after it has taken it back.
     versions = list(history[-2:])
     # Changes by hand may follow a rollback that goes on.
@@ -159,7 +159,7 @@ def _failed(work: Work, reason: str, service: str = "") -> Work:
 
 
 def _with_version(view: StoreView, work: Work, version: Deployment) -> Work:
-    """Complete work with the outcome of its version in the stack's history.
+    """Set an operation's state from its entry in the stack's history.
 
     The history goes on judging a deployment whose plan has not waited.
     """

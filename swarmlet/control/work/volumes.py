@@ -62,7 +62,7 @@ def _outline(group: VolumeGroup, record: VolumeOperation | OperationResult) -> W
 
 
 def _why_it_goes_on(group: VolumeGroup, op: VolumeOperation) -> str:
-    """Why a cancellation for the group would be refused, or would end another operation."""
+    """Why this operation on a volume group cannot be cancelled now; "" if it can."""
     if group.operation and group.operation.phase is OperationPhase.INSTALL:
         return f"the {group.operation.kind} is in its last step, which replaces the data"
     if group.requested and group.requested.request_id == op.request_id:

@@ -50,7 +50,7 @@ from swarmlet.state.store import StoreView
 
 
 async def list_grants(call: ApiCall, _: GrantsQuery) -> list[GrantReport]:
-    """The grants of stacks, with what is ``Used`` of each quota."""
+    """List the grants of stacks. For a quota, ``Used`` says how much of it is taken."""
     view = await fresh_view(call)
     whole = call.unfiltered.view()  # stacks that the caller does not see use a shared quota too
     return [
@@ -85,7 +85,7 @@ async def change_grants(call: ApiCall, body: GrantChange) -> ChangedGrants:
 
 
 async def check_stack(call: ApiCall) -> StackCheck:
-    """The verdict on a deployment, without a write."""
+    """Check whether the caller may deploy a stack, without changing anything."""
     if call.caller.is_admin:
         return StackCheck()
     body, stack = await call.body(PlannedStack), call.params["name"]
@@ -146,7 +146,7 @@ def _planned(view: StoreView, spec: ServiceSpec) -> Service:
 
 
 async def check_changes(call: ApiCall, changes: Changes) -> Nothing:
-    """Refuse what a deployer may not change, without a write."""
+    """Check whether a deployer may make a set of changes, without making them."""
     await require_changes_allowed(call, changes)
     return Nothing()
 

@@ -24,7 +24,7 @@ DRY_RUN_TIMEOUT: Final = 20.0
 
 
 async def dry_run(call: ApiCall) -> ScalingReport:
-    """The autoscaler's plan for a spec."""
+    """Show how the autoscaler would scale a service with this spec, without storing it."""
     service = find_service(await fresh_view(call), call.params["id"])
     trial = await call.body(ServiceSpec)
     raise_problems(await call.step(spec_problems, trial))

@@ -141,7 +141,7 @@ def _repository(view: StoreView, check: RepositoryCheck) -> RepositoryHealth:
 
 
 async def list_states(call: ApiCall, _: Nothing) -> StateList:
-    """``GET /swarmlet/cluster-backups/states``: the states in the place, the oldest first."""
+    """``GET /swarmlet/cluster-backups/states``: the backups of the state, the oldest first."""
     view = await fresh_view(call)
     settings = _require_on(view)
     own_id = view.cluster.id if view.cluster else ""
@@ -163,7 +163,7 @@ async def list_states(call: ApiCall, _: Nothing) -> StateList:
 
 
 async def enable_backups(call: ApiCall, body: EnableRequest) -> EnabledBackups:
-    """``POST /swarmlet/cluster-backups/enable``: check a place, and back up the cluster there."""
+    """``POST /swarmlet/cluster-backups/enable``: check a location, and turn backups to it on."""
     try:
         place = parse_place(body.place)
     except ValueError as exc:
@@ -205,7 +205,7 @@ async def confirm_password(call: ApiCall, receipt: PasswordReceipt) -> Nothing:
 
 
 async def request_backup(call: ApiCall, query: BackupQuery) -> RequestedBackup:
-    """``POST /swarmlet/cluster-backups/now``: back up the state, with ``volumes`` these too."""
+    """``POST /swarmlet/cluster-backups/now``: back up the state, and optionally all ``volumes``."""
 
     async def request() -> RequestedBackup:
         view = await fresh_view(call)
@@ -251,7 +251,7 @@ async def request_check(call: ApiCall, body: BackupCheckRequest) -> Nothing:
 
 
 async def disable_backups(call: ApiCall, _: Nothing) -> Nothing:
-    """``POST /swarmlet/cluster-backups/disable``: stop the backups. Those in the place stay."""
+    """``POST /swarmlet/cluster-backups/disable``: turn backups off, and keep existing ones."""
     if (await fresh_view(call)).cluster_backups:
         await call.backend.propose(SetClusterBackups(settings=None))
     return Nothing()

@@ -136,7 +136,7 @@ class StateSaver(LeaderTask):
             raise FailedPrecondition(states)
 
     async def _present_states(self, settings: ClusterBackups) -> list[SavedState] | str:
-        """List the saved states in the backup place, or return why it cannot be read.
+        """List the backups of the cluster's state, or return why they cannot be read.
 
         Concurrent callers share one listing.
         """
@@ -179,7 +179,7 @@ class StateSaver(LeaderTask):
         self._compare_at = min(self._compare_at, trio.current_time())
 
     async def _check(self, settings: ClusterBackups, check: RepositoryCheck) -> None:
-        """Check the repository of the states, and commit what that has found."""
+        """Check the repository with the backups of the cluster's state, and store the result."""
         view = self._replica.view
         began = view.index
         began_at = self._now()

@@ -1,4 +1,4 @@
-"""Checks, without writing there, whether a place that may be mistyped already has backups."""
+"""Checks, without writing, whether a possibly mistyped location already has backups."""
 
 import enum
 from pathlib import Path

@@ -92,7 +92,7 @@ ENABLE: Final = NodeMethod[EnableBackups, BackupsEnabled](
 
 
 class BackupPlace(NodePart):
-    """A manager's access to the place of the cluster's backups."""
+    """Sets up and opens the repositories of the cluster's backups, on a manager."""
 
     def __init__(self, context: FeatureContext) -> None:
         self._context = context

@@ -1,4 +1,4 @@
-"""One backup of the cluster's state: its images, the state itself, a check, and the expiry."""
+"""Makes one backup of the cluster's images and state, checks it, and removes expired ones."""
 
 from collections.abc import Collection, Sequence
 from typing import Final
@@ -121,7 +121,7 @@ class StateBackup:
         self.progress = replace(self.progress, kept=kept)
 
     async def _save(self, damaged: Collection[str] | None) -> list[str]:
-        """Save the images that the place lacks, then the state. Returns all their snapshots."""
+        """Back up the images that the repository lacks, then the state; return snapshot IDs."""
         if damaged:
             self._images = {key: i for key, i in self._images.items() if i not in damaged}
         errors = await self._save_images()

@@ -52,7 +52,7 @@ DISK_OWNERS: Final = NodeMethod[OwnersQuery, NodeDisks]("disk-owners", OwnersQue
 
 
 class _Inventory(msgspec.Struct):
-    """What the engine and the daemon know of their data."""
+    """The containers, volumes, logs and folders of this node whose disk usage is measured."""
 
     state: Path
     #: The file of each kept log, and its service.
@@ -114,7 +114,7 @@ class DiskMeter(NodePart):
 
 
 class _DiskSurvey:
-    """The sizes of places, by the file system that they are on."""
+    """Measures files and folders, and groups their sizes by file system."""
 
     def __init__(self) -> None:
         self.mounts = disk_places.parse_mounts(os.fsdecode(MOUNTINFO.read_bytes()))
@@ -132,7 +132,7 @@ class _DiskSurvey:
         return mount.device
 
     def count(self, places: Iterable[DiskPlace]) -> None:
-        """Measure these places. A folder that is listed twice counts only for the first."""
+        """Measure these files and folders. One that is listed twice counts only once."""
         sizes = []
         for place in places:
             checkpoints.checkpoint()
@@ -141,7 +141,7 @@ class _DiskSurvey:
         self._counter.count(sizes)
 
     def is_uncounted(self, path: Path) -> bool:
-        """Whether a path is on one of the disks, and in no place that was counted."""
+        """Whether a path is on a measured disk, but outside all folders counted so far."""
         is_on_a_disk = mount_of(path, self.mounts).device in self.disks
         return is_on_a_disk and self._counted.isdisjoint(path.parents)
 

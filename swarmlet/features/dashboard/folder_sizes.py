@@ -39,7 +39,7 @@ class FolderCounter:
         self._added: set[tuple[int, int]] = set()
 
     def add(self, path: str) -> FolderSize | None:
-        """Begin the size of a path; None if it is missing, or was added under any name."""
+        """Register a path to be measured; None if it is missing or registered already."""
         try:
             status = os.lstat(path)
         except OSError:
@@ -50,7 +50,7 @@ class FolderCounter:
         return FolderSize(path, status)
 
     def count(self, sizes: Iterable[FolderSize]) -> None:
-        """Read the folders of these sizes until all are counted or the deadline has passed.
+        """Measure the registered folders until all are counted or the deadline has passed.
 
         They take turns, so that a huge folder leaves no small one uncounted.
         """

@@ -1,8 +1,9 @@
-"""The files of a node's peaks, format 1: a ring with a file for each hour. The functions block.
+"""Stores a node's peak usage in a ring of hourly files (format 1).
 
-A file's first line names the format and the hour. Each other line is a checksum, and a window as
-JSON; a window may have several lines. What is damaged, or of another format or hour, is left out.
-Nothing is synced: peaks are not worth a wait for the disk that also has the Raft log.
+The functions block. A file's first line names the format and the hour. Each other line is a
+checksum, and a window as JSON; a window may have several lines. What is damaged, or of another
+format or hour, is left out. Nothing is synced: peaks are not worth a wait for the disk that also
+has the Raft log.
 """
 
 import os
@@ -29,13 +30,16 @@ _decode_window: Final = msgspec.json.Decoder(PeakWindow).decode
 
 
 def encode_line(window: PeakWindow) -> bytes:
-    """A window as a line. The newline comes first, so a torn line does not spoil the next."""
+    """Encode the peaks of one interval as a line with a checksum.
+
+    The newline comes first, so that a partly written line does not spoil the next.
+    """
     text = msgspec.json.encode(window)
     return b"\n" + _checksum(text) + b" " + text
 
 
 def decode_lines(lines: bytes) -> list[PeakWindow]:
-    """The windows of the lines that are intact."""
+    """Decode the records of peak usage from a file's lines, skipping damaged lines."""
     windows = []
     for line in lines.split(b"\n"):
         checkpoints.checkpoint()
@@ -47,7 +51,7 @@ def decode_lines(lines: bytes) -> list[PeakWindow]:
 
 
 def append_line(folder: Path, hour: int, line: bytes) -> None:
-    """Add a line to the file of an hour, in place of the hour two days before. Raises OSError."""
+    """Append a line to an hour's file, discarding its data of two days ago. Raises OSError."""
     folder.mkdir(mode=0o700, exist_ok=True)
     header = _header(hour)
     fd = os.open(_path(folder, hour), os.O_RDWR | os.O_CREAT, durable.OWNER_ONLY)
@@ -63,7 +67,7 @@ def append_line(folder: Path, hour: int, line: bytes) -> None:
 
 
 def read_lines(folder: Path, hour: int) -> bytes:
-    """The lines of an hour; none if its file is missing or cannot be read."""
+    """Read the stored peaks of one hour; empty if its file is missing or unreadable."""
     header = _header(hour)
     with suppress(OSError), _path(folder, hour).open("rb") as file:
         if file.read(len(header)) == header:

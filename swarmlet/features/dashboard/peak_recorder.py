@@ -38,7 +38,7 @@ LAST_WRITE_TIMEOUT: Final = 2.0
 
 
 class PeakQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Selects the windows that begin from ``since`` up to ``until``, and the services in them."""
+    """A request for a node's peak usage from ``since`` to ``until``, for some services."""
 
     since: Instant
     until: Instant
@@ -54,7 +54,7 @@ class PeakQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PeakPage(msgspec.Struct, frozen=True, kw_only=True):
-    """One page of a node's peak windows.
+    """One page of a node's records of peak usage.
 
     ``continues_at`` is the ``since`` of the next page, or 0 on the last one.
     """
@@ -83,7 +83,7 @@ class PeakRecorder(NodePart):
         context.nodes.handle(READ_PEAKS, self._answer)
 
     def add(self, step: UsageStep) -> None:
-        """Add the peaks of a step to the open window."""
+        """Merge a sample of usage into the peaks of the current interval."""
         peaks = step_peaks(step)
         if self._open is not None and self._open.start != peaks.start:
             self._write_soon(self._open)
@@ -99,7 +99,7 @@ class PeakRecorder(NodePart):
         self._has_unsaved.set()
 
     async def run(self) -> None:
-        """Write lines as they come, until cancelled; then write the open window."""
+        """Write peaks to disk until cancelled, and then those of the unfinished interval."""
         try:
             while True:
                 await self._has_unsaved.take()

@@ -43,7 +43,7 @@ class _Asked(NamedTuple):
 
 
 async def get_peaks(call: ApiCall, asked: PeaksQuery) -> ApiResponse:
-    """The peaks of nodes and services, for each five minutes of two days.
+    """The peak usage of nodes and services in the last two days, per five minutes.
 
     ``since`` and ``until`` limit the time, ``node`` names one node, and ``services`` has names of
     services or stacks, with commas between them. A worker answers only for itself.
@@ -91,7 +91,7 @@ def _parse_peak_query(call: ApiCall, asked: PeaksQuery) -> PeakQuery:
 
 
 async def get_disks(call: ApiCall, asked: NodeQuery) -> ApiResponse:
-    """The free space for the state and the engine of each node.
+    """The free space on the disks that hold each node's state and its engine's data.
 
     ``node`` names one node. A worker answers only for itself.
     """
@@ -127,7 +127,7 @@ async def get_disk_owners(call: ApiCall, asked: DiskOwnersQuery) -> ApiResponse:
 
 
 def _with_services(view: StoreView, disk: NodeDisk) -> NodeDisk:
-    """Name the services of copies, and of volumes whose tasks are on other nodes."""
+    """Add service names to the volumes and copies on a disk that no local task uses."""
 
     def named(owner: DiskOwner) -> DiskOwner:
         if owner.services or owner.kind not in {OwnerKind.VOLUME, OwnerKind.COPY}:

@@ -199,7 +199,7 @@ async def list_images(call: ApiCall, _: Nothing) -> ApiResponse:
 def _listed_image(
     view: StoreView, image: StoredImage, services: set[str], uses: Counter[str]
 ) -> ListedImage:
-    """``uses`` counts the images that have each blob."""
+    """Build an image's entry for the list. ``uses`` counts the images that have each blob."""
     live = decisions.live_holders(view, image)
     return ListedImage(
         repository=image.repository,

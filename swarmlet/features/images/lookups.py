@@ -243,7 +243,7 @@ async def _digest_in_time(call: ApiCall, name: str, query: LookupQuery) -> Json:
 
 
 async def inspect_tag(call: ApiCall, _: Nothing) -> TagUse:
-    """Whether new releases come under the same tag."""
+    """Whether a service's image tag is expected to move to new releases, like ``latest``."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     return TagUse(carries_releases=tags.carries_releases(view, service))

@@ -134,7 +134,7 @@ class CheckMirrored(ImageMessage, frozen=True, tag="CheckMirrored"):
 
 
 class MirrorProgress(ImageMessage, frozen=True, tag="MirrorProgress"):
-    """Whether a copy is still being made, and by service ID why another could not be."""
+    """Whether images are still being mirrored, and the errors so far by service ID."""
 
     pending: bool = False
     problems: dict[str, str] = {}

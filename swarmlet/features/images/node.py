@@ -169,7 +169,7 @@ class NodeImages(NodePart):
         return await (await self.service()).catalog().handle(request, caller)
 
     async def check_mirrored(self, request: messages.CheckMirrored) -> messages.MirrorProgress:
-        """Ask the leader for the copies of services' images. Raises SwarmletError."""
+        """Ask the leader whether services' images are mirrored. Raises SwarmletError."""
         return await self._context.call_leader(messages.MIRRORED, request)
 
     async def _check_mirrored(

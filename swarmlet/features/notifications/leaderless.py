@@ -78,7 +78,7 @@ class LeaderlessAlarm(NodePart):
     async def _send(
         self, manager: "Manager", receiver: NotificationReceiver, message: Notification
     ) -> None:
-        """Retry until the receiver accepts the message, or a leader has made it untrue."""
+        """Retry until the receiver accepts the message, or the cluster has a leader again."""
         backoff = Backoff(sender.FIRST_RETRY, sender.LONGEST_RETRY)
         has_failed = False
         while True:

@@ -42,7 +42,7 @@ async def _open(call: ApiCall) -> tuple[RecoveryRequest, opening.OpenedBackup]:
 
 
 async def survey(call: ApiCall) -> FoundBackup:
-    """What a backup would bring back. It changes nothing."""
+    """Describe what a recovery from a backup would restore, without changing anything."""
     _, opened = await _open(call)
     return await opening.describe(opened)
 
@@ -61,7 +61,7 @@ async def begin(call: ApiCall) -> RestoredNode:
 
 
 async def load_data(call: ApiCall, _: Nothing) -> Nothing:
-    """Have the cluster load all that is not back, and start."""
+    """Have a recovering cluster restore its missing data, and start its services."""
 
     async def write() -> None:
         view = await fresh_view(call)

@@ -115,7 +115,7 @@ class _LeaderAccess:
 
 
 class _Sweep:
-    """One try at the clean-up of one plan."""
+    """One attempt to delete what a removed stack has left: files, networks and volumes."""
 
     def __init__(
         self, leader: LeaderContext, node: FeatureContext, stack: str, plan: Plan, changed: Wakeup

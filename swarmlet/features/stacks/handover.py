@@ -1,4 +1,4 @@
-"""Admits a plan as a whole, so that what the cluster refuses changes nothing."""
+"""Checks all steps of a plan before it begins, so that a refusal changes nothing."""
 
 from collections.abc import Container
 from graphlib import CycleError

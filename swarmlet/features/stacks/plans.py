@@ -1,4 +1,4 @@
-"""``/swarmlet/stacks/{name}/plans``: takes plans over, and reports on them."""
+"""``/swarmlet/stacks/{name}/plans``: accepts plans for a stack, and reports their progress."""
 
 import re
 from collections.abc import Iterator
@@ -60,7 +60,7 @@ _FIRST_LOOK: Final = 0.2
 
 
 async def list_turns(call: ApiCall, _: Nothing) -> StackTurns:
-    """What a new plan would have to wait for."""
+    """List the operations on a stack for which a new plan would have to wait."""
     view = await _supported_view(call)
     return StackTurns(
         origins=_origins(view, call.params["name"]),
@@ -89,7 +89,7 @@ def _stored_dotenv(call: ApiCall) -> bytes | None:
 
 
 async def join_line(call: ApiCall, request: TurnRequest) -> PlanProgress:
-    """Take a place in line."""
+    """Reserve a place for a plan in the stack's queue."""
     _require_new_id(call, await _supported_view(call))
     plan = Plan(
         id=call.params["id"],
@@ -170,7 +170,7 @@ async def inspect_plan(call: ApiCall, query: ProgressQuery) -> PlanProgress:
 
 
 async def cancel_plan(call: ApiCall, _: Nothing) -> Nothing:
-    """Let a plan take no further step."""
+    """Cancel a plan, so that it takes no further step."""
     await _supported_view(call)
     plan = _find(call)
     require_may_end(call.caller, call.params["name"], plan)

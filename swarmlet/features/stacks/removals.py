@@ -1,4 +1,4 @@
-"""Admits the clean-up of a removal, before any service goes."""
+"""Checks that the caller may delete all that a removal names, before any service goes."""
 
 from typing import Final
 

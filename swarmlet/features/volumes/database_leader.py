@@ -1,4 +1,4 @@
-"""Gives each database's node its order, and commits what follows from its reports."""
+"""Tells each database's node where to send its log, and stores what the node reports."""
 
 from contextlib import suppress
 from typing import Final
@@ -79,7 +79,7 @@ class DatabaseController(LeaderTask):
     async def _ask(
         self, ident: str, known: DatabaseReport | None
     ) -> tuple[str, DatabaseOrder, DatabaseReport] | None:
-        """Send a database's node its order, and return the node, the order and its report.
+        """Send instructions to a database's node, and return them with the node and its report.
 
         If that is not possible now, this pauses and returns None.
         """

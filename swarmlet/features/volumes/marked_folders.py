@@ -1,4 +1,4 @@
-"""Reads the marks that a deployment from this very node has left beside a project's folders."""
+"""Reads the marker files that deployments from this node have left beside data folders."""
 
 import os
 from contextlib import suppress

@@ -47,7 +47,7 @@ class TransferStep(msgspec.Struct, frozen=True):
 
 
 class GuardDatabase(msgspec.Struct, frozen=True):
-    """The leader's order for a database's node.
+    """The message with the leader's instructions for a database's node.
 
     The node delays its reply for a moment while its report equals ``known``.
     """

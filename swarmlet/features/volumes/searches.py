@@ -85,7 +85,7 @@ class DataSearch:
                     await trio.lowlevel.checkpoint()
 
     async def _change(self, ident: str, change: Callable[[VolumeGroup], VolumeGroup]) -> None:
-        """Write a change of a group's record, also if others write that meanwhile."""
+        """Apply a change to a volume group's record, and retry after a concurrent write."""
         while (group := self._view().volumes.get(ident)) and change(group) != group:
             if await self._propose(operations.write(change(group))):
                 return

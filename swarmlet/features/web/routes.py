@@ -31,7 +31,7 @@ _ID_LENGTH: Final = 12
 
 
 async def create_link(call: ApiCall, body: LinkRequest) -> WebLink:
-    """A code for one login, and where to use it.
+    """Create a single-use login code for the web page, and say where the page is.
 
     ``Port`` is 0 while the page is off. Then only an admin gets a code, and turns the page on.
     """
@@ -106,7 +106,7 @@ async def _create_issuers(call: ApiCall, cluster: Cluster) -> None:
 
 
 async def log_in(call: ApiCall, body: LoginRequest) -> SessionReport:
-    """Turn a link into a session, once."""
+    """Exchange the code of a login link for a session. Each code works only once."""
     await fresh_view(call)
     ident, now = call.params["id"], call.backend.now()
     link = web.link_of(call.unfiltered.view(), body.code, now)

@@ -27,7 +27,7 @@ ROW: Final = "cluster"
 
 
 class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """The place and the times of the cluster's backups.
+    """The location, schedule, retention and secrets of the cluster's backups.
 
     The secrets have the exact form, perhaps unmarked: read them through ``backup_secrets.exact``.
     """

@@ -26,7 +26,7 @@ from swarmlet.model.specs import PortConfig, ServiceSpec, stack_of
 
 
 def loosened_policy(name: str, old: ServiceSpec, new: ServiceSpec) -> Iterator[Loosening]:
-    """Compare the specs whose policies hold for the service ``name``."""
+    """Yield the ways in which a service's new network policy allows more than the old one."""
     subject = f"service {name}"
     if closes_host(old.labels) and not closes_host(new.labels):
         yield dropped(subject, HOST.name)

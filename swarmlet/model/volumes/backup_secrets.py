@@ -1,8 +1,9 @@
-"""The password and the keys of a place for backups. No message here quotes a value.
+"""Parses the password and the keys of a backup location.
 
-People write them as for a shell, in a secret or in a file for ``--env-file``. What swarmlet stores
-and sends has the *exact form*: all that follows ``NAME=`` is the value. Releases up to 0.5 read
-every secret in that way, so their repositories may have quotes or a comment in the password.
+No message here quotes a value. People write them as for a shell, in a secret or in a file for
+``--env-file``. What swarmlet stores and sends has the *exact form*: all that follows ``NAME=`` is
+the value. Releases up to 0.5 read every secret in that way, so their repositories may have quotes
+or a comment in the password.
 """
 
 import codecs

@@ -34,7 +34,7 @@ def with_refuted(backups: Sequence[ListedBackup], refuted: Collection[str]) -> l
 
 
 def failure_warning(backup: ListedBackup) -> str:
-    """Says that a backup was reported as failed; "" if it was not."""
+    """A warning that a backup was reported as failed; "" if it was not."""
     return f"backup {title_of(backup)} {_FAILURES[backup.failure]}" if backup.failure else ""
 
 

@@ -44,7 +44,7 @@ class LogReceiver(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LogPlace(msgspec.Struct, frozen=True, kw_only=True):
-    """The repository of a database's backups, and the latest of them."""
+    """The repository in which a database's log is saved, and its latest backup there."""
 
     repository: str
     repository_id: str
@@ -84,7 +84,10 @@ class DatabaseFinding(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class DatabaseReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The primary's answer to an order. Receivers are named by their terms."""
+    """The replication status that a database's node reports to the leader.
+
+    Each copy that receives the log is identified by the number (term) of its stream.
+    """
 
     #: None while no database runs, or it has only just started.
     finding: DatabaseFinding | None = None

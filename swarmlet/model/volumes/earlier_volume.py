@@ -33,7 +33,7 @@ def earlier_backup(
 
 
 def last_unmarked(backups: Sequence[ListedBackup]) -> ListedBackup | None:
-    """The latest backup that is not marked as a new volume's."""
+    """The latest backup that is not tagged as made from a newly created volume."""
     return next((backup for backup in reversed(backups) if not backup.is_of_new_volume), None)
 
 

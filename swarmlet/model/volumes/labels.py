@@ -250,7 +250,7 @@ def missing_place(spec: ServiceSpec, old: ServiceSpec | None = None) -> str:
 
 
 def new_place(spec: ServiceSpec, old: ServiceSpec | None) -> str:
-    """A service's own place for backups, unless it had that before; else ""."""
+    """The backup repository in a spec's labels, if it differs from the old spec's; else ""."""
     place = REPOSITORY.get(spec.labels, "")
     return "" if old and place == REPOSITORY.get(old.labels, "") else place
 

@@ -1,4 +1,4 @@
-"""The pieces in which a database's log is stored beside its backups, and the moments they reach.
+"""Works out to which times a database can be restored from the saved pieces of its log.
 
 A *series* is one history of one database: a restore begins another. Each piece begins with the
 segment at which the one before it has ended, because that segment was not full then.
@@ -34,7 +34,10 @@ class LogBase(NamedTuple):
 
 
 class LogPiece(NamedTuple):
-    """A snapshot with the segments from ``first`` to ``last``, and all commits before ``at``."""
+    """One saved part of a database's write-ahead log, which is a restic snapshot.
+
+    It has the segments from ``first`` to ``last``, and all commits before ``at``.
+    """
 
     id: str
     series: str
@@ -68,7 +71,7 @@ def without_superseded(pieces: Iterable[LogPiece]) -> list[LogPiece]:
 
 
 def later_than(base: LogBase, pieces: Iterable[LogPiece]) -> list[LogPiece]:
-    """The pieces that have log from after a backup, whether or not a gap lies between."""
+    """The saved parts of the log that are newer than a backup, even beyond a gap."""
     return [
         piece
         for piece in without_superseded(pieces)
@@ -80,7 +83,7 @@ def later_than(base: LogBase, pieces: Iterable[LogPiece]) -> list[LogPiece]:
 
 
 def chain_from(base: LogBase, pieces: Iterable[LogPiece]) -> list[LogPiece]:
-    """The pieces that follow a backup without a gap, in the order in which they are unpacked."""
+    """The saved parts of the log that follow a backup without a gap, in their order."""
     chain = []
     reached = place_of(base.segment)
     for piece in later_than(base, pieces):
@@ -107,7 +110,7 @@ def up_to(chain: Sequence[LogPiece], moment: Instant) -> list[LogPiece] | None:
 
 
 def resume_points(base: LogBase | None, pieces: Collection[LogPiece]) -> list[str]:
-    """The segments with which the next piece could begin, the best first.
+    """The WAL segments from which the saving of the log could continue, the best first.
 
     ``base`` is the latest backup, and ``pieces`` are those of its series.
     """
@@ -132,7 +135,7 @@ def segments_from(starts: Iterable[str], present: Sequence[str]) -> list[str]:
 
 
 def end_of_series(base: LogBase, bases: Iterable[LogBase]) -> Instant:
-    """The time of the first backup of another history after ``base``; else ``END_OF_LOG``.
+    """When a backup first showed the database of ``base`` replaced; else ``END_OF_LOG``.
 
     A machine that was given up may boot again, and save the log of its old data. No restore to a
     later moment must get those commits in place of the ones that the clients have seen.
@@ -157,7 +160,10 @@ def spans(bases: Collection[LogBase], pieces: Collection[LogPiece]) -> list[LogS
 
 
 def expired(bases: Sequence[LogBase], pieces: Collection[LogPiece], now: Instant) -> set[str]:
-    """The IDs of the pieces that no backup needs. ``bases`` are all that exist, the latest last."""
+    """The IDs of the saved parts of the log that no backup needs.
+
+    ``bases`` are all existing backups, the latest last.
+    """
     kept: set[LogPiece] = set()
     for base in bases:
         chain = chain_from(base, pieces)

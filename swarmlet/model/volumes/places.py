@@ -114,7 +114,7 @@ def lacks_server(place: str) -> bool:
 
 
 def flaw_of(place: str) -> str:
-    """Why nothing new may be created in a valid place, with its right form; "" if it may."""
+    """Why a location is unfit for a new repository, and how to correct it; else ""."""
     if place.startswith("/"):
         return _folder_flaw(place)
     address = _split(place)

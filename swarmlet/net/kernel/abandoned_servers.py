@@ -28,9 +28,10 @@ FILE: Final = "abandoned-servers"
 
 
 class AbandonedServers:
-    """The servers that this node has yet to reset. A file keeps them over a restart or a boot.
+    """The TCP connections whose server ends this node has yet to reset.
 
-    ``plan`` returns the plan in the kernel, and ``applied`` is notified after each change of it.
+    A file keeps them over a restart or a boot. ``plan`` returns the plan in the kernel, and
+    ``applied`` is notified after each change of it.
     """
 
     def __init__(
@@ -55,7 +56,7 @@ class AbandonedServers:
         return set(self._owed)
 
     async def reset(self, servers: ServerEnds) -> None:
-        """Wait for the servers' node, and reset them."""
+        """Wait until the servers' node is reachable, then reset their ends of the connections."""
         if servers not in self._owed:
             self._owed.add(servers)
             await self._save()

@@ -316,9 +316,10 @@ async def end_lost_connections(
 async def ends_in_doubt(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
 ) -> list[ConnectionTuple]:
-    """This node's ends of the TCP connections with nodes that are back. Raises ForwardingFailed.
+    """This node's ends of the TCP connections with nodes that are reachable again.
 
-    Such a node may only have stalled, or it may have lost power or have reset its own ends.
+    Raises ForwardingFailed. Such a node may only have stalled, or it may have lost power or have
+    reset its own ends.
     """
     back = returned_nodes(old.tables, new.tables)
     if not back or not (old.tables.tasks or new.tables.tasks):

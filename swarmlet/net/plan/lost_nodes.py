@@ -9,7 +9,7 @@ from swarmlet.runtime.checkpoints import paced
 
 
 class Losses(NamedTuple):
-    """The tasks and the nodes whose connections a change of the plan ends.
+    """The tasks and nodes whose connections must end after a change of the forwarding plan.
 
     ``tasks`` maps each task's address to the number of its node.
     """
@@ -19,7 +19,7 @@ class Losses(NamedTuple):
 
 
 def lost_nodes(tables: ForwardingTables) -> set[int]:
-    """The other nodes that are lost, also those that are still awaited."""
+    """The numbers of the other nodes that are lost, even if they may soon return."""
     lost = {peer.number for peer in tables.peers.values() if peer.reach is Reachability.LOST}
     return lost - {tables.me}
 

@@ -200,7 +200,7 @@ class SessionSettings(SessionMessage, frozen=True, kw_only=True, tag="Settings")
 
 
 class StartOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a task needs before each start, and the names of the services that it must await now."""
+    """A task's ``depends_on``, and the names of the services that it must wait for now."""
 
     needs: tuple[Dependency, ...] = ()
     awaited: tuple[str, ...] = ()

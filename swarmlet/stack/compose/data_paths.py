@@ -62,7 +62,7 @@ def may_exist(volume: str, facts: ComposeFacts) -> bool:
 
 
 def was_deployed_by_0_5(facts: ComposeFacts) -> bool:
-    """Whether the stack was last deployed by 0.5, which recorded no mounts and left no marks."""
+    """Whether the stack was last deployed by 0.5, without mount records or marker files."""
     records = facts.paths.remembered.values()
     return bool(records) and not any(record.uses for record in records)
 

@@ -34,7 +34,10 @@ class ProjectOptions(NamedTuple):
 
 
 class Surroundings(NamedTuple):
-    """The machine on which a project lies. The functions get absolute paths."""
+    """Access to the folder, variables and files of the machine that has a project.
+
+    The functions get absolute paths.
+    """
 
     cwd: str
     environ: Environment

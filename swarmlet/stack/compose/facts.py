@@ -39,7 +39,7 @@ class ComposeFacts:
 
 @dataclass(frozen=True)
 class Rewriting:
-    """One rewrite: its facts, its errors and warnings, and its decisions."""
+    """The state of one conversion of a Compose file: its inputs, errors and decisions."""
 
     facts: ComposeFacts
     findings: Diagnostics

@@ -178,7 +178,7 @@ class _MountRewriter:
         self._compared.add(path)
 
     def _items(self, mount: MountItem, path: str, target: str) -> list[YamlNode]:
-        """The item of ``volumes:`` for a path, if it needs one. Raises ValueError."""
+        """Build the ``volumes:`` entry for a mounted path, if it needs one. Raises ValueError."""
         holder = self._plan.holder(path)
         if holder is None:
             return []

@@ -40,7 +40,7 @@ _MACHINE_VARIABLE: Final = re.compile(r"(?:\$\{\w+:?-)*\$\{?(PWD|HOME)\b")
 
 
 class Found(enum.Enum):
-    """What this machine has at a path."""
+    """Whether a local path is missing, a file, or a folder with or without real files."""
 
     MISSING = enum.auto()
     EMPTY = enum.auto()
@@ -171,7 +171,7 @@ def mounted_paths(project: Project, absolute: Mapping[str, str] = {}) -> dict[st
 
 
 def absolute_mounts(project: Project) -> dict[str, AbsoluteMount]:
-    """The mounted paths whose spelling does not say that they are this machine's."""
+    """The absolute paths that services mount, which may mean this machine or the nodes."""
     mounts: dict[str, AbsoluteMount] = {}
     for source, subpath, node, is_read_only, use in _mounted_sources(project):
         path = clean_path(posixpath.join(source, subpath))

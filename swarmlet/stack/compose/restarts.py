@@ -45,7 +45,7 @@ def _awaited_by(service: YamlNode) -> list[str]:
 
 
 def _group_members(name: str, service: YamlNode) -> list[str]:
-    """A sidecar and its main service, neither of which can be a job."""
+    """The names of a sidecar and its main service; empty if the service is no sidecar."""
     kind, _, main = node_at(service, "network_mode").text.partition(":")
     return [name, main] if kind == "service" else []
 

@@ -1,4 +1,4 @@
-"""Keeps the origin of each service of a stack from one version to the next."""
+"""Remembers from which files and commit each service was deployed, across stack versions."""
 
 from collections.abc import Mapping, Sequence
 
@@ -10,7 +10,10 @@ from swarmlet.state.store import Store
 
 
 def with_inherited_origins(new: Deployment, history: Sequence[Deployment]) -> Deployment:
-    """A new version with the origins of the last one; a rollback with those of its target."""
+    """Copy the services' source files and commits to a new version from the last one.
+
+    A rollback gets those of the version to which it returns.
+    """
     if new.returns_to is None:
         return replace(new, service_origins=history[-1].service_origins) if history else new
     for target in history:
@@ -20,7 +23,7 @@ def with_inherited_origins(new: Deployment, history: Sequence[Deployment]) -> De
 
 
 def record_origins(store: Store, stack: str, origins: Mapping[str, Origin]) -> None:
-    """Give some services of the newest version these origins. The others keep theirs."""
+    """Record in a stack's newest version the files and commit of some of its services."""
     if not origins or stack not in store.deployments:
         return
     *earlier, last = store.deployments[stack]

@@ -216,7 +216,7 @@ def dispatch_action(
 
 
 def _services_of(state: DashboardState, table: str, rows: Sequence[Any]) -> Sequence[Any]:
-    """The services that rows stand for, each of them once."""
+    """The services to which these table rows belong, without duplicates."""
     services = state.displayed_cluster.services
     if table == "problems":
         names = {row.problem.service for row in rows}

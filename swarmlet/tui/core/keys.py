@@ -125,7 +125,7 @@ class InputDecoder:
 
 
 def _utf8_length(first_byte: int) -> int:
-    """The number of bytes of the character that begins with this one."""
+    """The length in bytes of the UTF-8 character that begins with this byte."""
     if first_byte < 0x80:
         return 1
     if first_byte < 0xE0:

@@ -1,1 +1,1 @@
-"""The pure parts of the peaks and of the owners of disks."""
+"""Pure calculations of peak resource usage, and of what takes up disk space."""

@@ -1,4 +1,4 @@
-"""Assigns a node's files and folders to their owners and to their file systems. Pure."""
+"""Attributes a node's files and folders to volumes, logs and the like, per file system. Pure."""
 
 import re
 from collections import defaultdict
@@ -16,7 +16,10 @@ from swarmlet.model.volumes.requests import ASIDE_LABEL, SNAPSHOTS, VERIFY_LABEL
 
 
 class DiskPlace(NamedTuple):
-    """A file or folder whose size counts for one owner, except for other places inside it."""
+    """A file or folder whose size counts for one volume, log or the like.
+
+    Paths inside it that have their own entry are not counted.
+    """
 
     path: Path
     owner: DiskOwner
@@ -120,7 +123,7 @@ def mount_of(path: Path, mounts: Mapping[Path, MountPoint]) -> MountPoint:
 
 
 def sum_owners(space: DiskSpace, parts: Iterable[DiskOwner]) -> NodeDisk:
-    """Add up the sizes of each owner. Used space that nobody owns is listed as "other"."""
+    """Sum up a disk's usage by what causes it. Unexplained usage is listed as "other"."""
     sums: dict[tuple[str, str, tuple[str, ...]], DiskOwner] = {}
     for part in parts:
         key = (part.kind, part.name, part.services)

@@ -9,7 +9,7 @@ from swarmlet.runtime.clock import Instant
 
 
 class PeakSums:
-    """The peaks of ``count`` windows, of which the first begins at ``start``."""
+    """Adds up the nodes' peak usage over ``count`` time intervals, beginning at ``start``."""
 
     def __init__(self, start: Instant, count: int) -> None:
         self._start = start
@@ -31,7 +31,7 @@ class PeakSums:
         self._nodes.setdefault(node_id, series)
 
     def add(self, node_id: str, window: PeakWindow) -> None:
-        """Add one window of a node's peaks. :meth:`add_node` must have been called first."""
+        """Add a node's peak usage in one interval. Call :meth:`add_node` first."""
         number = (window.start - self._start) // PEAK_WINDOW
         if not 0 <= number < self._count:
             return
@@ -89,7 +89,7 @@ def _fill_window(series: PeakSeries, number: int, parts: Collection[ServicePeak]
 
 
 def _at_the_same_time(parts: Collection[ServicePeak]) -> Iterator[list[ServicePeak]]:
-    """For each sample of a window, yield a service's peaks on the nodes where it ran then.
+    """Yield the groups of a service's per-node peaks whose tasks ran at the same time.
 
     Only these may be added up, or a task that has moved would count twice.
     """

@@ -1,4 +1,4 @@
-"""Turns a node's samples into peaks, and merges the peaks of one window. Pure."""
+"""Computes a node's peak usage in each five-minute interval from its samples. Pure."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -23,7 +23,7 @@ _SHARP_MEMORY: Final = 16 << 20
 
 
 def step_peaks(step: UsageStep) -> PeakWindow:
-    """Turn one sample of usage into a window of peaks."""
+    """Turn one sample of usage into a record of peaks for the interval that contains it."""
     by_service = defaultdict[str, list[TaskStep]](list)
     for task_step in step.tasks:
         by_service[task_step.task.service_id].append(task_step)
@@ -72,7 +72,7 @@ def _stack_of(task: Assignment) -> str:
 
 
 def merge_windows(old: PeakWindow, new: PeakWindow) -> PeakWindow:
-    """The higher peaks of two records. Merging a record twice changes nothing."""
+    """Merge two records of peak usage by taking the maxima, so repeating it is harmless."""
     return PeakWindow(
         start=new.start,
         cpu=max(old.cpu, new.cpu),

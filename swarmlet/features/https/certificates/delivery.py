@@ -100,7 +100,7 @@ class CertificateCourier:
                 await self.changed.take()
 
     def _follow_state(self, nursery: trio.Nursery) -> None:
-        """Bring what is delivered, and to whom, up to date with the state."""
+        """Update the certificates to deliver, and the nodes that get them, from the state."""
         self._update_certificates()
         self._update_recipients(nursery)
 

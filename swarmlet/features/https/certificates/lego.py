@@ -111,7 +111,7 @@ async def order(
 async def run(
     programs: Sequence[LegoProgram], directory: str, provider: DnsProvider, files: Mapping[str, str]
 ) -> LegoResult:
-    """Run the first program that can serve the provider. Raises NoFitLego."""
+    """Run the first version of lego that supports the DNS provider. Raises NoFitLego."""
     environ = provider.environ | {"LEGO_LOG_FORMAT": "text"}
     if _CA_BUNDLE in files:
         environ["LEGO_CA_CERTIFICATES"] = _CA_BUNDLE

@@ -57,7 +57,7 @@ class LegoChecker(NodePart):
         return await check(programs, request.provider, self._context.now())
 
     async def ask_managers(self, view: StoreView, request: CheckLego) -> dict[str, LegoVerdict]:
-        """The verdict of each manager, by its name."""
+        """Have each manager test its lego, and return the results by the manager's name."""
         verdicts = {}
 
         async def ask(node: Node) -> None:
@@ -72,7 +72,7 @@ class LegoChecker(NodePart):
         return verdicts
 
     async def own_verdicts(self) -> dict[str, LegoVerdict]:
-        """This manager's verdict on each domain of the cluster's settings. Empty on a worker."""
+        """Test this manager's lego for each domain with a DNS challenge. Empty on a worker."""
         if (manager := self._context.manager()) is None:
             return {}
         settings = AcmeSettings.of(manager.replica.view.cluster_labels, "")

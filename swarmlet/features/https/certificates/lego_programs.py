@@ -43,7 +43,10 @@ _KEPT_OUTPUT: Final = slice(-(1 << 20), None)
 
 
 class LegoCall(Confidential, frozen=True):
-    """One run. ``files`` has the texts that lego finds in its working folder, by their paths."""
+    """The arguments, environment and files for one run of lego.
+
+    ``files`` maps paths in its working folder to their contents.
+    """
 
     arguments: Sequence[str]
     environ: Mapping[str, str] = {}
@@ -73,7 +76,10 @@ class LegoProgram(Protocol):
 
 
 def lego_programs(node: FeatureContext, image: str) -> Sequence[LegoProgram]:
-    """The programs to try in turn. ``image`` is the cluster's setting, or ""."""
+    """The ways to run lego, in order: the configured ``image``, or else the two defaults.
+
+    Those are the installed program, and then lego's official image.
+    """
     if image:
         return (ContainerLego(node, image),)
     return InstalledLego(), ContainerLego(node, OFFICIAL_LEGO)

@@ -61,7 +61,7 @@ async def root_certificate(call: ApiCall, _: Nothing) -> RootCertificate:
 
 
 async def check_dns(call: ApiCall, query: DnsCheckQuery) -> dict[str, LegoVerdict]:
-    """Whether each manager's lego can serve a domain.
+    """Test on each manager whether lego works with a domain's DNS challenge.
 
     ``dns`` is one DOMAIN=PROVIDER:SECRET, and ``image`` is optional. No setting is changed.
     """
@@ -134,7 +134,7 @@ async def _change(
 
 
 def _ordered_name(view: StoreView, host: str) -> str:
-    """The name whose order gives this one its certificate: itself, or the wildcard above it."""
+    """The name under which a host's certificate is ordered: its own, or its wildcard."""
     row = view.certificates.get(host)
     if row and not wildcards.own_certificate(row) and wildcards.covering(view, host, row):
         return wildcard_above(host)

@@ -1,4 +1,4 @@
-"""Gives each name a certificate that needs no order: the own CA's, a secret's or a wildcard's."""
+"""Provides certificates without ACME: from the cluster's CA, a secret or a wildcard."""
 
 import math
 from functools import partial

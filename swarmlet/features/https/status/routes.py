@@ -50,13 +50,13 @@ async def list_routes(call: ApiCall, query: RoutesQuery) -> RoutesReport:
 
 
 async def show_proxy(call: ApiCall, _: Nothing) -> RoutesReport:
-    """As ``/swarmlet/routes``, with only this node, and on any node."""
+    """The status of this node's proxy, in the form of ``/swarmlet/routes``; on any node."""
     report = await call.backend.part(RouteChecker).own_report()
     return RoutesReport(nodes=(report,) if report else ())
 
 
 async def show_visitors(call: ApiCall, _: Nothing) -> NodeVisitors:
-    """The sites that lose visitors without this node."""
+    """The web sites that visitors could not reach while this node is off."""
     view = await fresh_view(call)
     node = lookup.find_node(view, call.params["id"])
     if not view.routes:

@@ -129,7 +129,10 @@ class Inspector:
         return _with_altered(findings, await self._present(suspects))
 
     async def _present(self, packs: frozenset[str]) -> frozenset[str]:
-        """The full IDs of those packs that the store still has. A user may have moved one away."""
+        """The full IDs of those restic pack files that still exist in the repository.
+
+        A user may have moved one away.
+        """
         if not packs:
             return packs
         listed = await self.repository.list_files("packs")
@@ -310,7 +313,7 @@ async def check(
 
 
 async def _unreadable_files(repository: Repository) -> tuple[str, ...]:
-    """The paths of the snapshots that the last list has lacked. restic may shorten their IDs."""
+    """The full paths of the snapshot files that restic could not read in its last listing."""
     starts = tuple(repository.unreadable)
     listed = await repository.list_files("snapshots") if starts else []
     return tuple(f"snapshots/{ident}" for ident in listed if ident.startswith(starts))
@@ -319,7 +322,7 @@ async def _unreadable_files(repository: Repository) -> tuple[str, ...]:
 async def _update_notes_and_remove(
     repository: Repository, snapshots: Sequence[Snapshot], broken: set[str], order: CheckOrder
 ) -> bool:
-    """Bring the notes up to date, and remove damaged snapshots that nobody needs.
+    """Store the results of verifications, and remove damaged snapshots that nobody needs.
 
     Returns whether any was removed.
     """

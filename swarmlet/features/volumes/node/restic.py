@@ -219,7 +219,10 @@ class Repository:
         return self._location
 
     def with_cache(self, cache: Path) -> Self:
-        """The same repository with another cache. An empty one shows what a new machine gets."""
+        """The same repository with another cache folder for restic.
+
+        With an empty cache, restic sees only what a new machine would.
+        """
         other = copy.copy(self)
         other._env = {**self._env, "RESTIC_CACHE_DIR": str(cache)}  # noqa: SLF001 - of this class
         return other
@@ -241,7 +244,7 @@ class Repository:
         return await self.run("cat", "masterkey", "--no-lock", silence=FIRST_TIMEOUT)
 
     async def run(self, *argv: str, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
-        """Run a command of restic; once more if abandoned locks or the password were in its way."""
+        """Run a restic command, and retry once after abandoned locks or a refused password."""
         try:
             return await self._run_once(*argv, **options)
         except WrongPassword as exc:
@@ -302,7 +305,7 @@ class Repository:
 
     @contextmanager
     def _process_options(self) -> Generator[dict[str, Any]]:
-        """The options of ``files.run`` that give restic its place, its keys and a private CA."""
+        """Yield the options of ``files.run`` that give restic its repository, keys and CA."""
         if not self._certificates:
             yield {"env": self._env}
             return

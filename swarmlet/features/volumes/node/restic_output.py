@@ -106,7 +106,7 @@ def may_be_damage(errors: str) -> bool:
 
 
 def may_be_only_the_index(errors: str) -> bool:
-    """Whether restic has met a garbled index, or one that lacks data which may still be there."""
+    """Whether restic's errors may come from a damaged index alone, with the data intact."""
     has_bad_index = any(is_garbled(line) for line in errors.splitlines() if "index" in line)
     return has_bad_index or _UNINDEXED.search(errors) is not None
 

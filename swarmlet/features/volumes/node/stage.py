@@ -1,4 +1,4 @@
-"""A local copy of a volume's folder, which a pause brings up to date and a backup then reads.
+"""A staging copy of a volume, which is updated while tasks are paused, and then backed up.
 
 A file that the repository has already needs no room. It gets a *placeholder*: a file with the same
 name, size and attributes that is one hole. All calls block, and belong in a trio thread.

@@ -231,7 +231,7 @@ class VolumeStorage:
         return sorted(int(path.name) for path in entries if path.name.isdecimal())
 
     async def log_folder(self, name: str) -> Path:
-        """Where the log of a database is received, whose copy this node has."""
+        """The folder that receives the write-ahead log for this node's copy of a database."""
         return await self.root() / ".logs" / name
 
     async def restic_cache(self) -> Path:

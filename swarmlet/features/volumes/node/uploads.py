@@ -102,7 +102,7 @@ async def _extract(stream: ArchiveStream, folder: Path) -> None:
 
 
 def _require_header(head: bytes) -> None:
-    """Refuse what is no archive at once. tar would search all of it for a header first."""
+    """Refuse an upload that does not begin with a tar header, before tar reads all of it."""
     try:
         tarfile.TarInfo.frombuf(head[: tarfile.BLOCKSIZE], "utf-8", "surrogateescape")
     except tarfile.HeaderError:

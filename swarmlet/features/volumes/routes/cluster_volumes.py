@@ -388,7 +388,7 @@ async def list_services_at_risk(call: ApiCall, _: Nothing) -> list[str]:
 
 
 async def list_losses(call: ApiCall, _: Nothing) -> list[VolumeLoss]:
-    """The data that no other node has.
+    """List the volume data that exists only on this node.
 
     For a drained node, ``LastCopyFailed`` is the reason why that data has no copy.
     """

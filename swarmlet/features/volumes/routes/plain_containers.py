@@ -89,7 +89,10 @@ async def _volumes_of(call: ApiCall, container: str) -> list[str]:
 
 
 async def _require_here(call: ApiCall, names: Iterable[str]) -> tuple[list[str], list[str]]:
-    """Return the volumes that are the cluster's, and warnings. Raises DataOutOfReach."""
+    """Raise DataOutOfReach unless this node has the current data of these volumes.
+
+    Returns the names of those that the cluster knows, and warnings.
+    """
     of_cluster: list[str] = []
     for name in dict.fromkeys(names):
         if ENGINE_ID.fullmatch(name) or is_anchor(name):

@@ -89,7 +89,7 @@ def backend_rules(route: PlannedRoute) -> Iterator[str]:
 
 
 def _page_reply(route: PlannedRoute, label: Label[str]) -> str:
-    """The arguments that make an answer of one of a route's pages; "" if it has no such page."""
+    """HAProxy's arguments for replying with a route's custom page; "" if it has none."""
     page = label.read(route.record.labels)
     if not page:
         return ""
@@ -141,7 +141,7 @@ def _size_rules(limit: int) -> Iterator[str]:
 
 
 def _hsts_rule() -> str:
-    """Set the header, unless the application's own lasts as long, or covers more names.
+    """The rule that sets HSTS, unless the application's lasts as long or covers subdomains.
 
     The latter is not made longer: it may be a trial, and a subdomain may still lack HTTPS.
     """

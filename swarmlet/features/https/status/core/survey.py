@@ -36,7 +36,7 @@ _NO_PROXY: Final = frozenset({ProxyState.FAILED, ProxyState.DOWN, ProxyState.EXC
 
 
 class Misdirected(NamedTuple):
-    """The addresses of the names that point to a node without a proxy, and the nodes of each."""
+    """The host names that resolve to a node without a proxy, and the nodes at each address."""
 
     addresses: Mapping[str, Sequence[str]] = {}
     owners: Mapping[str, Sequence[str]] = {}
@@ -115,7 +115,7 @@ class RouteSurvey:
         return Misdirected(names, owners)
 
     def remember(self, earlier: Misdirected) -> None:
-        """Keep an earlier survey's addresses, so that a site's outage ends only when it is mended.
+        """Keep the DNS results of an earlier check, so an outage is listed until it is fixed.
 
         It would otherwise seem to end when a lookup fails, or the dead node is removed.
         """

@@ -98,7 +98,7 @@ class Directory:
             os.unlink(name, dir_fd=self.descriptor)
 
     def written_segments(self) -> dict[str, wal.SegmentHeader]:
-        """The segments that are begun, in the order of the log, by the names of their files."""
+        """Map the name of each WAL segment file that has data to its header, in log order."""
         found = {}
         for name in self.names():
             segment = name.removesuffix(wal.PARTIAL)
@@ -125,7 +125,7 @@ class LastSegment(NamedTuple):
     system: int
 
     def series(self, of_group: str) -> str:
-        """The name of the history that this log belongs to.
+        """An ID for the unbroken history of the database to which this WAL segment belongs.
 
         It contains the database's system ID, so a database that is created anew gets another name.
         """

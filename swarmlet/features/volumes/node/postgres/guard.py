@@ -1,4 +1,4 @@
-"""Carries out the leader's order for one database on its own node, also while no manager answers.
+"""Keeps one database's replication as the leader has instructed, even without managers.
 
 The database's file of settings is the only record of the receivers for which commits wait. A term
 leaves that file only when an order lacks it, unless its copy may not take over by itself.

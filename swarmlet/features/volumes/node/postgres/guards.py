@@ -1,4 +1,4 @@
-"""The databases of which this node is the primary, and their orders in ``databases.json``."""
+"""Looks after the databases on this node, and saves their instructions in ``databases.json``."""
 
 import math
 from collections.abc import Collection
@@ -126,7 +126,7 @@ class DatabaseGuards:
         return self._directory / FILE
 
     async def run(self) -> None:
-        """Go on with the orders of the daemon before this one, and run those that come."""
+        """Resume the instructions that were saved before a restart, and carry out new ones."""
         async with trio.open_nursery() as nursery:
             if self._ledger.attempts:  # each order leaves a fencing token
                 async with self._lock:
@@ -171,7 +171,7 @@ class DatabaseGuards:
     # --- orders ---------------------------------------------------------------------------------
 
     async def _answer(self, request: GuardDatabase, _caller: str) -> DatabaseReport:
-        """Follow an order, and reply as soon as there is news for the leader."""
+        """Apply the leader's instructions, and reply as soon as the database's report changes."""
         order = request.order
         if not order.path:
             container = await find_container(self._engine, order.service_id, order.names)
@@ -220,7 +220,7 @@ class DatabaseGuards:
             return guarded
 
     async def _save_or_warn(self) -> None:
-        """Save the orders to disk, and only log a failure.
+        """Save the leader's instructions to disk, and only log a failure.
 
         A full disk must not keep the commits waiting for a receiver that is lost.
         """
@@ -298,7 +298,7 @@ def _fence(volume: str) -> str:
 
 
 def _as_stored(order: DatabaseOrder) -> DatabaseOrder:
-    """An order as it is written to disk: without the backups' place and its secret."""
+    """The leader's instructions as saved on disk: without the backup location and secret."""
     return replace(order, log_place=None)
 
 

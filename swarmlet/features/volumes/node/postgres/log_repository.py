@@ -84,13 +84,13 @@ class LogRepository:
         await self._repository.open(create=True)
 
     async def pieces(self) -> list[LogPiece]:
-        """All pieces; none if the store clearly says that there is no such repository."""
+        """List the saved parts of the log; none if the repository certainly does not exist."""
         with suppress(RepositoryMissing):
             return list(filter(None, map(_piece_of, await self._repository.snapshots())))
         return []
 
     async def save(self, piece: LogPiece, parent: str, top: Path) -> LogPiece:
-        """Save the files in ``FOLDER`` below ``top`` as a piece, and return it with its ID."""
+        """Save the WAL files in ``FOLDER`` below ``top`` as a snapshot; return it with its ID."""
         tags = {
             "series": piece.series,
             "first": piece.first,
@@ -109,7 +109,7 @@ class LogRepository:
         return piece._replace(id=SnapshotSummary.of(output).snapshot_id)
 
     async def unpack(self, pieces: Sequence[LogPiece], work: Path) -> Path:
-        """Write the segments of a chain into one folder below ``work``, and return that."""
+        """Restore the WAL segments of these snapshots into a folder below ``work``; return it."""
         target = trio.Path(work, "pieces")
         await target.mkdir(parents=True)
         for piece in pieces:
@@ -126,7 +126,7 @@ class LogRepository:
     async def trace_failure(
         self, failure: files.ProgramFailed, pieces: Sequence[LogPiece], work: damage.WorkFolder
     ) -> set[str]:
-        """The IDs of the pieces whose data the store has lost or altered. It writes nothing.
+        """Find the log snapshots whose data is lost or corrupted, without writing anything.
 
         Raises ``failure`` if that is not its cause. Nobody must give up commits for an outage.
         """
@@ -141,7 +141,10 @@ class LogRepository:
         await self._repository.remove(sorted(idents), prunes=True)
 
     async def damaged(self, pieces: Collection[LogPiece], work: damage.WorkFolder) -> set[str]:
-        """Mend the index, so that lost data is saved again. Returns the pieces that lack some."""
+        """Repair restic's index, and return the IDs of the log snapshots that lack data.
+
+        After the repair, lost data is saved again.
+        """
         if await damage.inspect(self._repository) is None:
             return set()
         async with damage.inspecting(self._repository, work) as inspector:

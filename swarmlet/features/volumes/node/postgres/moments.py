@@ -48,7 +48,10 @@ def _database_volume(backups: Sequence[Backup]) -> str:
 
 
 async def read_spans(repository: Repository, backups: Sequence[Backup]) -> list[LogSpan]:
-    """The times to which some backups can be brought. Raises FailedPrecondition or OSError."""
+    """The periods to which a database can be restored from these backups and its log.
+
+    Raises FailedPrecondition or OSError.
+    """
     volume = _database_volume(backups)
     if not volume:
         return []
@@ -58,7 +61,7 @@ async def read_spans(repository: Repository, backups: Sequence[Backup]) -> list[
 
 
 async def with_log_ends(repository: Repository, backups: Sequence[Backup]) -> list[ListedBackup]:
-    """List backups, the latest of each database with the end of its log if that can be read."""
+    """List backups, and add to each database's latest how far its saved log reaches."""
     latest = {_database_volume([backup]): log_repository.base_of(backup) for backup in backups}
     ends = {}
     for volume, base in latest.items():

@@ -92,7 +92,7 @@ class LogReceivers:
 
     @asynccontextmanager
     async def _alone(self, volume: str) -> AsyncGenerator[None]:
-        """End the streams of a volume, and let none begin during the block."""
+        """End all log streams of a volume, and let none begin while the block runs."""
         for scope in self._streams[volume]:
             scope.cancel()
         async with self._locks[volume]:
@@ -294,7 +294,7 @@ def _history_of(snapshot: _Snapshot) -> str:
 
 
 def _prepare_log(snapshot: _Snapshot, home: Path) -> tuple[int, int]:
-    """Make a log's folder, such that the receiver leaves no gap after the snapshot."""
+    """Create the folder for a received log, so that streaming starts at the snapshot."""
     uid, gid = snapshot.folder.owner()
     for folder in (home.parent, home, home / "log", home / "socket"):
         durable.make_directory(folder)

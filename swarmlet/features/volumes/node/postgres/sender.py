@@ -1,4 +1,4 @@
-"""Connects a running database to the receiver of one copy, for one term."""
+"""Streams a running database's write-ahead log to the node that has one of its copies."""
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -102,7 +102,10 @@ class SqlSession:
         self._unread = b""
 
     async def row(self, select: str, kind: type[_Row], *, after: str = "") -> _Row:
-        """The one row of a query, which follows a statement. Raises FailedPrecondition."""
+        """Run the statement ``after``, then a query, and return the query's only row.
+
+        Raises FailedPrecondition.
+        """
         text = f"{after};\nSELECT row_to_json(answer) FROM ({select}) answer;\n"
         complaints: list[str] = []
         try:

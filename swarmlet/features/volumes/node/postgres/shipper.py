@@ -53,7 +53,7 @@ _FAILURES: Final = (SwarmletError, OSError, msgspec.DecodeError)
 
 
 class _Store(NamedTuple):
-    """The backups and log pieces as last listed, plus the pieces that were saved since."""
+    """A cached listing of a database's backups and of the saved parts of its log."""
 
     repository: LogRepository
     place: tuple[str, str]
@@ -228,7 +228,10 @@ class LogShipper:
         return is_asked or trio.current_time() - self._saved_at > _IDLE_PERIOD
 
     async def _check(self, known: _Store, place: LogPlace) -> None:
-        """Find pieces that the store has lost. The next round saves them again, or sees a gap."""
+        """Find the saved parts of the log that the repository has lost.
+
+        The next round saves them again, or notices a gap.
+        """
         is_first = self._checked_at == -math.inf
         self._checked_at = trio.current_time()
         # restic may have named a new piece by the start of its ID, so each is known by its time.
@@ -288,7 +291,7 @@ def _has_gone_back(folder: DataFolder, pieces: list[LogPiece]) -> bool:
 def _fill_spool(
     folder: DataFolder, spool: Path, starts: list[str], earlier: _Spooled | None, blank: LogPiece
 ) -> _Spooled:
-    """Copy the segments of the next piece, from the first of ``starts`` that is still there."""
+    """Copy the WAL segments to save next, from the first of ``starts`` that still exists."""
     spool.mkdir(exist_ok=True)
     kept = [n for n in os.listdir(spool) if earlier and n < earlier.piece.last]  # noqa: PTH208
     kept = list(filter(wal.SEGMENT.fullmatch, kept))
