@@ -16,12 +16,6 @@ JOIN_ANEW: Final = (
 )
 RESTORE_FILE: Final = f"restore only this file from a backup; or {JOIN_ANEW}"
 
-#: What to do on a worker that has outlived its managers.
-IF_MANAGERS_LOST: Final = (
-    "if all managers are lost for good, restore a backup here, which keeps this machine's data: "
-    "swarmlet setup --restore PLACE USER@HOST..., or swarmlet system restore FILE"
-)
-
 UNLOCK: Final = (
     "run swarmlet unlock on your computer, or sudo swarmlet unlock on that manager, with your copy "
     "of the key, or the one that swarmlet unlock-key shows while another manager is not locked"

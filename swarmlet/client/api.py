@@ -349,11 +349,8 @@ class Client:
         Raises DaemonUnreachable if none does.
         """
         failed: dict[DaemonAddress, DaemonUnreachable] = {}
-        addresses = dict.fromkeys((self.path, *self.others))
-        for address in addresses:
-            dial_timeout = SSH_DIAL_TIMEOUT if isinstance(address, SshAddress) else DIAL_TIMEOUT
-            last = len(failed) == len(addresses) - 1
-            timeout = self.timeout if last else min(self.timeout, dial_timeout)
+        addresses = tuple(dict.fromkeys((self.path, *self.others)))
+        for address, timeout in self._attempts(addresses, failed):
             try:
                 connection = connect(address, timeout, needs_manager=len(addresses) > 1)
             except DaemonUnreachable as error:
@@ -361,15 +358,36 @@ class Client:
                 if len(addresses) == 1:
                     raise
                 continue
-            self.others = tuple(addresses)
+            self.others = addresses
             self.path = address
             if failed and self.on_switch is not None:
                 self.on_switch(address)
             return connection
         if other := next((a for a, e in failed.items() if isinstance(e, ManagerGone)), None):
+            # That daemon will only say that it is no manager, which hides the real cause.
+            for failure in failed.values():
+                if self.on_error is not None and not isinstance(failure, ManagerGone):
+                    self.on_error(f"{failure.message}: {failure.why}; asking {other} instead")
             self.path, self.others = other, ()
             return connect(other, self.timeout)
         raise NoneReachable(failed)
+
+    def _attempts(
+        self, addresses: Sequence[DaemonAddress], failed: Mapping[DaemonAddress, DaemonUnreachable]
+    ) -> Iterator[tuple[DaemonAddress, float]]:
+        """The addresses to try, with their timeouts. The caller adds each failure to ``failed``."""
+        *earlier, last = addresses
+        hurried = []
+        for address in earlier:
+            dial_timeout = SSH_DIAL_TIMEOUT if isinstance(address, SshAddress) else DIAL_TIMEOUT
+            yield address, min(self.timeout, dial_timeout)
+            if dial_timeout < self.timeout and isinstance(failed[address], DaemonTimeout):
+                hurried.append(address)
+        yield last, self.timeout
+        # A manager that is only slow gets the time that the last address has not used.
+        if not isinstance(failed[last], DaemonTimeout):
+            for address in hurried:
+                yield address, self.timeout / len(hurried)
 
     def connection_errors(self) -> AbstractContextManager[None]:
         """Turn socket and TLS errors into errors that name the daemon's address."""

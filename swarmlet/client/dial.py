@@ -108,6 +108,9 @@ class DaemonUnreachable(Unavailable):
         super().__init__(message, why=why, advice=_connection_hint(address))
 
 
+_TRY_AGAIN: Final = "try again, since the manager may be busy or the line slow"
+
+
 class DaemonTimeout(DaemonUnreachable):
     def __init__(self, address: DaemonAddress, why: str) -> None:
         super().__init__(address, why)
@@ -116,6 +119,11 @@ class DaemonTimeout(DaemonUnreachable):
                 installed=address == DEFAULT_SOCKET and systemd.is_installed()
             )
             self.advice = f"if it hangs, {restart} (containers continue)"
+        else:
+            self.advice = (
+                f"{_TRY_AGAIN}; if it never answers, check that its machine is up, and that no "
+                "firewall blocks its port"
+            )
 
 
 _TRUNCATED: Final = "the connection ended in the middle of an answer"
@@ -153,8 +161,10 @@ class NoneReachable(DaemonUnreachable):
         addresses, errors = list(failed), list(failed.values())
         super().__init__(addresses[0], "; ".join(f"{p}: {e.why}" for p, e in failed.items()))
         self.message = f"cannot reach any of {len(addresses)} managers"
-        refusals = (error for error in errors if isinstance(error, CertificateRefused))
-        self.advice = next(refusals, errors[0]).advice
+        # A host that is no manager, or is switched off, says least about what would help.
+        refusals = [error for error in errors if isinstance(error, CertificateRefused)]
+        timeouts = [error for error in errors if isinstance(error, DaemonTimeout)]
+        self.advice = [*refusals, *timeouts, *errors][0].advice
 
 
 class SocketDenied(NotAllowed):
@@ -177,7 +187,7 @@ def connection_errors(address: DaemonAddress, timeout: float) -> Generator[None]
         yield
     except TimeoutError as exc:
         raise DaemonTimeout(address, f"no answer within {timeout:g} s") from exc
-    except ConnectionResetError as exc:
+    except (ConnectionResetError, BrokenPipeError) as exc:
         raise _hung_up(address) from exc
     except ssl.SSLError as exc:
         raise _tls_error(address, exc) from exc
@@ -217,14 +227,14 @@ def _connection_hint(address: DaemonAddress) -> str:
     match address:
         case TlsAddress():
             return (
-                "run swarmlet update --remote-access on a manager, and open the port in all "
-                "firewalls"
+                "if the manager is restarting, try again; else run swarmlet update --remote-access "
+                "on a manager, and open the port in all firewalls"
             )
         case SshAddress():
             return (
-                f"check that this works without a prompt: ssh {address.destination} swarmlet "
-                "version; if only swarmlet fails there, swarmlet upgrade repairs it; if all "
-                "managers are lost for good, see swarmlet setup --restore"
+                "if the machine is restarting, try again; else check that this works without a "
+                f"prompt: ssh {address.destination} swarmlet version; if only swarmlet fails "
+                "there, swarmlet upgrade repairs it; for lost machines, see docs/recovery.md"
             )
         case _:
             # Any other socket belongs to a playground, or to a daemon that was started by hand.
@@ -241,8 +251,11 @@ def _refusal_reason(address: DaemonAddress) -> str:
 def _hung_up(address: DaemonAddress) -> DaemonUnreachable:
     closed = "it closed the connection without an answer"
     if isinstance(address, TlsAddress):
-        reason = "your certificate is not valid for its cluster, or it is not a manager"
-        return CertificateRefused(address, f"{closed}: {reason}")
+        # A manager closes the connection in the same way in all these cases.
+        reason = "it is busy, it is not a manager, or your certificate is not valid for its cluster"
+        error = CertificateRefused(address, f"{closed}: {reason}")
+        error.advice = f"{_TRY_AGAIN}; if that never helps: {error.advice}"
+        return error
     return DaemonUnreachable(address, f"{closed}: it was stopped, or it crashed")
 
 
@@ -252,7 +265,9 @@ _OTHER_NAME: Final = (62, 64)
 
 def _tls_error(address: DaemonAddress, exc: ssl.SSLError) -> DaemonUnreachable:
     if isinstance(exc, ssl.SSLEOFError):
-        return DaemonUnreachable(address, _TRUNCATED)
+        cut_off = DaemonUnreachable(address, _TRUNCATED)
+        cut_off.advice = _TRY_AGAIN  # the port is open, so remote access is on
+        return cut_off
     if not isinstance(exc, ssl.SSLCertVerificationError):
         is_alert = "ALERT" in str(exc.reason)  # else the other side may not speak TLS
         kind = CertificateRefused if is_alert else DaemonUnreachable

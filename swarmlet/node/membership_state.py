@@ -13,7 +13,6 @@ from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.api.core import messages
 from swarmlet.errors import (
     AFTER_ROLLBACK,
-    IF_MANAGERS_LOST,
     NotASwarmManager,
     SwarmLocked,
     Unavailable,
@@ -155,7 +154,8 @@ class MembershipState:
 def _advice_for_worker(membership: Membership) -> str:
     if addrs := membership.seeks_leader_at():
         return (
-            f"this worker reaches no leader at {', '.join(addrs)}: start the managers, and run "
-            f"the command on one of them; {IF_MANAGERS_LOST}"
+            f"this worker reaches no leader at {', '.join(addrs)}: wait if the managers are busy "
+            "or restarting, or else start them, and run the command on one of them; if they do "
+            "not return, run sudo swarmlet doctor here"
         )
     return "run the command on a manager, or run swarmlet node promote NODE there first"

@@ -129,11 +129,16 @@ class BatchListener(trio.abc.Listener[trio.SocketStream]):
 
 
 async def handshake(
-    raw: trio.SocketStream, secured: Callable[[trio.SocketStream], T], handshakes: HandshakeLimiter
+    raw: trio.SocketStream,
+    secured: Callable[[trio.SocketStream], T],
+    handshakes: HandshakeLimiter,
+    *,
+    extra_time: float = 0.0,
 ) -> tuple[T, str]:
     """Do the server's TLS handshake; return the stream and the peer's IP. Raises ConnectionLost.
 
     ``secured`` wraps the socket in TLS, and is called only once the peer has a handshake slot.
+    Only then does the peer get ``extra_time`` seconds more, since others can evict it from there.
     """
     with trio.move_on_after(HANDSHAKE_TIMEOUT) as scope, stream_errors("caller"):
         host = str(raw.socket.getpeername()[0])
@@ -141,6 +146,7 @@ async def handshake(
         async with handshakes.acquire(host, scope):
             if has_hung_up(raw.socket):  # under overload, skip clients that gave up
                 raise ConnectionLost("the caller hung up before its handshake")
+            scope.deadline += extra_time
             stream = secured(raw)
             await stream.do_handshake()
         return stream, host

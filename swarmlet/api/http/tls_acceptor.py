@@ -14,6 +14,10 @@ from swarmlet.rpc.listener import enable_keepalive, handshake
 
 log: Final = structlog.get_logger("swarmlet.api")
 
+#: A client gets so many seconds more for its handshake than a node. Its line may be slow, and it
+#: cannot tell a closed connection from a refusal of its certificate.
+_EXTRA_TIME: Final = 25.0
+
 
 class TlsAcceptor:
     """Performs the handshake of each TCP connection, and passes its TLS stream to ``serve``."""
@@ -47,7 +51,9 @@ class TlsAcceptor:
             raise Unavailable("too many connections have not finished their TLS handshake")
         self._pending += 1
         try:
-            stream, _ = await handshake(raw, self._wrap_tls, self._handshakes)
+            stream, _ = await handshake(
+                raw, self._wrap_tls, self._handshakes, extra_time=_EXTRA_TIME
+            )
         finally:
             self._pending -= 1
         return stream

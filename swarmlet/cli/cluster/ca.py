@@ -126,8 +126,8 @@ def _wait(app: App, limit: float | None) -> bool:
     raise DidNotConverge(
         f"the CA was not replaced within {limit:g} s",
         why=before,
-        advice="start the missing nodes, or remove them with swarmlet node rm NODE; "
-        "the replacement continues, and swarmlet ca --wait shows the progress",
+        advice="the replacement continues, and swarmlet ca --wait shows the progress; start any "
+        "node that is down, or only if it is lost for good, run swarmlet node rm NODE",
     )
 
 

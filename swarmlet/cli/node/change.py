@@ -284,7 +284,8 @@ def _drain_obstacle(name: str, drain: _Drain, *, patient: bool) -> DidNotConverg
     if drain.node.status.state == "down":
         return DidNotConverge(
             f"{name} is drained, but it is down and its tasks may still run there",
-            advice=f"start it again, or switch it off and run swarmlet node rm {name}",
+            advice="start it again, or wait for it; only if it is lost for good, switch it off "
+            f"and run swarmlet node rm {name}",
         )
     if drain.lacks_targets and not patient:
         advice = "change the constraints, or add --force"

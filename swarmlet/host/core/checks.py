@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.engine.core.versions import OLDEST_API
-from swarmlet.errors import IF_MANAGERS_LOST, LET_THROUGH, UNLOCK
+from swarmlet.errors import LET_THROUGH, UNLOCK
 from swarmlet.host.core.network_checks import REOPEN_NETWORKS
 from swarmlet.model import older_texts
 from swarmlet.model.allowed_clients import ALLOW
@@ -70,7 +70,9 @@ _EXPIRED: Final = "the node gets a new certificate as soon as a manager answers;
 _NO_LEADER: Final = (
     "start more than half of the managers, and let this machine connect to these ports; if the "
     'managers have other addresses now, set managers = "ADDRESS" in /etc/swarmlet/swarmletd.toml '
-    f"and restart swarmletd; {{}}; {IF_MANAGERS_LOST}"
+    "and restart swarmletd; {}; only if all managers are lost for good, restore a backup here, "
+    "which keeps this machine's data: swarmlet setup --restore PLACE USER@HOST..., or swarmlet "
+    "system restore FILE"
 )
 
 #: When to warn of the CA's expiry. Nodes ignore the CA's dates, but API clients do not.

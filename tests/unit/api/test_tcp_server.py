@@ -339,6 +339,22 @@ async def test_a_client_that_trusts_a_replaced_ca_is_advised_to_get_a_new_certif
     assert several.advice == refused.value.advice
 
 
+async def test_a_client_on_a_slow_line_can_finish_its_handshake(rig, mock_clock):
+    stream = await rig.connect(await rig.enroll("laptop"))
+    line = stream.transport_stream
+
+    async def receive_late(max_bytes=None):
+        del line.receive_some  # only the manager's first message is late
+        data = await line.receive_some(max_bytes)
+        mock_clock.jump(7)
+        await trio.testing.wait_all_tasks_blocked()
+        return data
+
+    line.receive_some = receive_late
+    await stream.send_all(PING)
+    assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+
+
 async def test_plain_http_gets_no_answer(rig):
     stream = await rig.dial()
     await stream.send_all(PING)

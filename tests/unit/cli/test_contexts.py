@@ -21,7 +21,13 @@ from swarmlet.cli.contexts import ConnectionFlags, ContextSelection, select_cont
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.client.api import Client, SshAddress, TlsAddress
 from swarmlet.client.connections import IdleConnections
-from swarmlet.client.dial import DEFAULT_SOCKET, DaemonUnreachable, SocketDenied
+from swarmlet.client.dial import (
+    DEFAULT_SOCKET,
+    DaemonTimeout,
+    DaemonUnreachable,
+    ManagerGone,
+    SocketDenied,
+)
 from swarmlet.client.stdio import plain_socket
 
 from tests.fakes import swarm
@@ -426,7 +432,28 @@ def test_a_context_passes_over_a_host_that_is_no_longer_a_manager(
         assert (
             anywhere("--context", "with", "service", "ls", "--format", "{{.Name}}").out == "lab\n"
         )
-        assert "not a swarm manager" in anywhere("--context", "without", "service", "ls").err
+        without = anywhere("--context", "without", "service", "ls").err
+    assert "not a swarm manager" in without
+    assert f"warning: cannot reach the swarmlet daemon on {hosts['down']}" in without
+
+
+def test_a_slow_manager_is_waited_for_before_a_worker_is_asked(lab, tmp_path):
+    manager, worker = SshAddress("a"), SshAddress("b")
+
+    class SlowLine(IdleConnections):
+        def dial(self, address, timeout, *, needs_manager=False):
+            if address == worker and needs_manager:
+                raise ManagerGone(address)
+            if timeout < 20:
+                raise DaemonTimeout(address, "no answer")
+            return super().dial(tmp_path / "lab.sock", timeout)
+
+        def keep(self, connection):
+            connection.close()
+
+    client = Client(manager, [worker], idle=SlowLine())
+    client.get("/services")
+    assert client.path == manager
 
 
 def test_a_context_begins_with_the_manager_that_answered_last(anywhere, lab, tmp_path):

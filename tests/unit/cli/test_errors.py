@@ -2,6 +2,7 @@
 
 import os
 import socket
+import ssl
 import subprocess
 import sys
 from functools import partial
@@ -64,6 +65,19 @@ def test_hung_daemon_error_advises_a_restart(tmp_path):
         with pytest.raises(DaemonTimeout) as caught:
             Client(path, timeout=0.01).get("/nodes")
     assert caught.value.advice == "if it hangs, restart swarmletd (containers continue)"
+
+
+@pytest.mark.parametrize("address", [dial.TlsAddress("a", 2376, Path()), dial.SshAddress("a")])
+@pytest.mark.parametrize(
+    "failure", [TimeoutError, ConnectionResetError, BrokenPipeError, ssl.SSLEOFError]
+)
+def test_the_first_advice_for_a_manager_that_may_be_slow_is_to_try_again(address, failure):
+    with pytest.raises(DaemonUnreachable) as caught, dial.connection_errors(address, 1):
+        raise failure
+    advice = caught.value.advice
+    assert "try again" in advice.partition(";")[0]
+    assert "--remote-access" not in advice
+    assert "restore" not in advice
 
 
 def test_advice_mentions_systemctl_only_if_the_unit_is_installed(tmp_path, monkeypatch):

@@ -167,7 +167,7 @@ async def test_neither_an_update_nor_a_restore_of_its_own_backup_ends_a_rehearsa
 
 
 @scenario("Worker")
-async def test_a_worker_advises_setup_restore_only_while_it_reaches_no_leader(manager, worker):
+async def test_a_worker_that_reaches_no_leader_advises_waiting_and_no_restore(manager, worker):
     def advice():
         with pytest.raises(NotASwarmManager) as refusal:
             backup_of(worker)
@@ -175,5 +175,6 @@ async def test_a_worker_advises_setup_restore_only_while_it_reaches_no_leader(ma
 
     assert "node promote" in advice()
     await lose(manager)
-    assert "setup --restore" in advice()
+    assert "wait if the managers are busy" in advice()
+    assert "restore" not in advice()
     assert "node promote" not in advice()
