@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 from swarmlet.api.core import shapes
 from swarmlet.api.handler import ApiCall, fresh_view, require_cluster
 from swarmlet.api.routing import typed_route
-from swarmlet.control.access import client_rights
+from swarmlet.control.access import client_rights, missing_grants
 from swarmlet.control.problems.clients import notice_period
 from swarmlet.errors import (
     AlreadyExists,
@@ -157,11 +157,15 @@ async def create_client(call: ApiCall, body: NewClient) -> CreatedClient:
     client_rights.require_enforceable(view, client, is_limited=body.deploy_only)
     client_rights.require_apart(view, client)
     await _put(call, cluster, (*retained, client))
+    view = call.backend.view()
     return CreatedClient(
         **asdict(_report(client, cluster, now)),
         certificate=cert,
         ca=cluster.root_ca.cert,
-        warnings=tuple(client_rights.name_warnings(call.backend.view(), stacks)),
+        warnings=(
+            *client_rights.name_warnings(view, stacks),
+            *missing_grants.warnings(view, client),
+        ),
     )
 
 
@@ -224,7 +228,11 @@ async def update_client(call: ApiCall, body: ClientChange) -> ChangedClient:
         if (role, stacks) != (old.role, old.stacks):  # nothing may hold up a revocation or a limit
             client_rights.require_apart(view, new)
         await _put(call, cluster, tuple(new if c is old else c for c in cluster.api_clients))
-    warnings = client_rights.name_warnings(call.backend.view(), set(stacks) - set(old.stacks))
+    view = call.backend.view()
+    added = set(stacks) - set(old.stacks)
+    warnings = list(client_rights.name_warnings(view, added))
+    if added or role is not old.role:
+        warnings += missing_grants.warnings(view, new)
     return ChangedClient(
         **asdict(_report(new, cluster, call.backend.now())), warnings=tuple(warnings)
     )

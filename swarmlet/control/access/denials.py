@@ -29,6 +29,8 @@ class Denial(NamedTuple):
     remedy: str = ADMIN_ONLY
     #: The name of the object that has the field, if the request has several objects.
     subject: str = ""
+    #: The kind and the canonical value of the grant that would allow the field, if one would.
+    grant: tuple[GrantKind, str] | None = None
 
     def of(self, name: str) -> "Denial":
         """A copy of the denial whose path is prefixed with the object's name."""
@@ -81,5 +83,10 @@ class StackScope:
 
     def require(self, kind: GrantKind, value: str, path: str, reason: str) -> Denials:
         """Yield a denial unless a grant covers the value."""
-        if not self.grants.allows(kind, value):
-            yield Denial(path, reason, grant_remedy(self.stack, kind, value))
+        if self.grants.allows(kind, value):
+            return
+        try:
+            grant = (kind, kind.canonical(value))
+        except ValueError:
+            grant = None
+        yield Denial(path, reason, grant_remedy(self.stack, kind, value), grant=grant)

@@ -89,7 +89,9 @@ def _main_denials(scope: StackScope) -> Denials:
         return
     if denials := judge_stored(scope.view, main):
         reason = f"service {main.spec.name} exceeds the grants of its stack: {denials[0].reason}"
-        yield Denial(f"Labels.{sidecars.OF.name}", reason, denials[0].remedy)
+        yield Denial(
+            f"Labels.{sidecars.OF.name}", reason, denials[0].remedy, grant=denials[0].grant
+        )
 
 
 def judge_write(view: StoreView, service: Service) -> list[Denial]:

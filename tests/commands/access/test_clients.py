@@ -12,6 +12,7 @@ from swarmlet.model.access.roles import Caller
 
 from tests.commands.zones import time_zone
 from tests.sim.cluster.backups import DAY
+from tests.sim.cluster.users import service_spec
 
 DEPLOYER = ("--role", "deployer", "--stack", "shop")
 WITH_REMOTE_ACCESS = ("client", "create", "ci", *DEPLOYER, "--credential", "--remote-access")
@@ -155,3 +156,21 @@ def test_client_create_does_not_say_that_remote_access_is_off_if_a_manager_canno
     assert "remote access is off" in cluster.ok("client", "create", "a", "--out=a").err
     cluster.script("GET /swarmlet/daemon-ports", (404, {"message": "page not found"}))
     assert "remote access is off" not in cluster.ok("client", "create", "b", "--out=b").err
+
+
+def test_the_admin_gets_the_one_command_that_lets_a_new_deployer_deploy_a_running_stack(cluster):
+    in_shop = {"Labels": {"com.docker.stack.namespace": "shop"}}
+    for port in (8000, 8001):
+        published = {"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": port}]}}
+        cluster.create(service_spec(f"shop_{port}", "serves:1") | in_shop | published)
+    command = "grant add shop --port 8000 --port 8001"
+    assert f"swarmlet {command}\n" in cluster.ok("client", "create", "bob", *DEPLOYER).err
+    assert (
+        "cannot" not in cluster.ok("client", "create", "ann", "--role=viewer", "--stack=shop").err
+    )
+    assert command in cluster.ok("client", "update", "ann", "--role=deployer").err
+    cluster.ok(*command.split())
+    assert "cannot" not in cluster.ok("client", "create", "cy", *DEPLOYER).err
+    folder = {"Mounts": [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]}
+    cluster.create(service_spec("shop_files", "serves:1", container=folder) | in_shop)
+    assert "di cannot deploy shop_files" in cluster.ok("client", "create", "di", *DEPLOYER).err
