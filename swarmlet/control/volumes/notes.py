@@ -203,6 +203,8 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     if group.backup_pause:
         yield f"the last backup paused the tasks for {pause_of_limit(view, group)}"
     yield from map(str, protection.problems(view, group))
+    if last_resort := protection.last_resort(view, group):
+        yield last_resort
     schedule = labels.SCHEDULE.read(volumes.group_labels(view, group))
     if schedule and group.scheduled_at and not view.is_rehearsal:
         due = schedule.next_after(group.scheduled_at)

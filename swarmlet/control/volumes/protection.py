@@ -386,7 +386,7 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     if group.outdated:
         yield Problem(
             f"node {node} has lost the data, or has older data in its place, so it is not copied",
-            sources.recovery_advice(view, group),
+            _overview_advice(view, group),
         )
         return
     # Without stamps, an empty or older volume of this name would overwrite the good copies.
@@ -402,6 +402,42 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     )
 
 
+def _is_rebooting(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a group's node is down for a reboot, so that waiting should bring all data back."""
+    node = view.node(group.primary)
+    if node is None or not settings.is_lost(view, node.id):
+        return False
+    return node.status.shutdown is HostShutdown.REBOOT and not group.found_on
+
+
+def _overview_advice(view: StoreView, group: VolumeGroup) -> str:
+    """The ways to a group's data for lists of problems, from which people copy in a hurry.
+
+    They never include the removal of the volume, nor older data while its node only reboots.
+    """
+    services = settings.services_of(view, group)
+    pointer = "see swarmlet volume ls"
+    if services:
+        pointer = f"swarmlet service why {services[0].spec.name} names the last resort"
+    if _is_rebooting(view, group):
+        return pointer
+    return sources.recovery_advice(view, group, without_data=pointer)
+
+
+def last_resort(view: StoreView, group: VolumeGroup) -> str:
+    """The advice for lost data that lists of problems leave out; "" if they leave out none."""
+    if group.shared or not group.primary:
+        return ""
+    if not (group.outdated or settings.is_lost(view, group.primary)):
+        return ""
+    if sources.ways_to_data(view, group) and not _is_rebooting(view, group):
+        return ""
+    return (
+        f"the last resort, only if the data on {node_name(view, group.primary)} is lost for good: "
+        f"{sources.recovery_advice(view, group)}"
+    )
+
+
 def _how_node_returns(node: Node) -> str:
     if node.status.shutdown is HostShutdown.REBOOT:
         return f"wait for {node.hostname}, which reboots"
@@ -410,7 +446,7 @@ def _how_node_returns(node: Node) -> str:
 
 def _lost_primary_advice(view: StoreView, group: VolumeGroup) -> str:
     """What to do about a lost primary. The way that loses the fewest writes comes first."""
-    advice = sources.recovery_advice(view, group)
+    advice = _overview_advice(view, group)
     primary = view.node(group.primary)
     op = group.operation
     if op and op.kind is Kind.FAILOVER and op.blocks_tasks and settings.is_ready(view, op.target):
@@ -424,7 +460,7 @@ def _lost_primary_advice(view: StoreView, group: VolumeGroup) -> str:
         advice = f"{_how_node_returns(primary)}; only if it is lost for good, {advice}"
     if note := takeover_note(view, group):
         advice = f"{note}; {advice}"  # a user must know that waiting may drop writes too
-    if group.by_default:
+    if group.by_default and not _is_rebooting(view, group):
         for service in settings.services_of(view, group)[:1]:
             command = f"swarmlet service update {labels.POLICY.flag} none {service.spec.name}"
             advice += f"; if it is only a cache, and need never be waited for: {command}"
@@ -442,12 +478,20 @@ def _copy_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator
             )
         return
     if len(copies) < wanted:
-        yield Problem(
-            f"{len(copies) + 1} of {wanted + 1} copies; each needs a node that suits the service"
-        )
+        yield Problem(f"{len(copies) + 1} of {wanted + 1} copies; {_why_copy_lacks(view, group)}")
     for copy in copies:
         if obstacle := _failover_obstacle(view, group, copy):
             yield _cannot_take_over(view, copy, obstacle)
+
+
+def _why_copy_lacks(view: StoreView, group: VolumeGroup) -> str:
+    holders = {group.primary, *(copy.node_id for copy in complete_copies(group))}
+    for operation in group.operations:
+        if operation.kind is Kind.COPY and operation.target not in holders:
+            return f"the next one is being made on {node_name(view, operation.target)}"
+    if settings.choose_target(view, group, Kind.COPY, lambda _: True):
+        return "the next one has not been made yet"
+    return "each needs a node that suits the service"
 
 
 def _cannot_take_over(view: StoreView, copy: VolumeCopy, obstacle: _Obstacle) -> Problem:
@@ -602,7 +646,7 @@ def require_dispensable(view: StoreView, node_id: str) -> None:
     if settings.is_lost(view, group.primary):
         remedy = sources.recovery_advice(view, group)
         if view.node(group.primary) and not settings.is_ready(view, group.found_on):
-            remedy = f"start that node again, or {remedy}"
+            remedy = f"start that node again, or if it is lost for good, {remedy}"
     elif labels.COPIES.get(volumes.group_labels(view, group), 1) > 1:
         remedy = f"to make a last copy, run swarmlet node drain --wait {node} on a manager"
     else:

@@ -265,13 +265,17 @@ def _log_note(group: VolumeGroup, source: VolumeSource) -> str:
     return ", with the database's log since" if _log_rank(group, source) else ""
 
 
-def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
-    """Advice on how to recover when the primary's data is lost or bad."""
-    advice = ways_to_data(view, group) or (
-        "to use data that swarmlet volume ls shows: "
+def recovery_advice(view: StoreView, group: VolumeGroup, *, without_data: str = "") -> str:
+    """Advice on how to recover when the primary's data is lost or bad.
+
+    If no other data is known, it says how to start empty, unless ``without_data`` replaces that.
+    """
+    last_resort = without_data or (
+        "if swarmlet volume ls shows the data on another node: "
         f"swarmlet volume move {group.id} NODE --from NODE; "
         f"to start empty: swarmlet volume rm -f {group.id}"
     )
+    advice = ways_to_data(view, group) or last_resort
     if away := _newer_copy_away(view, group):
         node = node_name(view, away.node_id)
         advice = f"start {node}, which has {title_of(view, away)}; or {advice}"

@@ -323,7 +323,7 @@ def test_a_volume_that_lacks_copies_is_a_problem_of_its_service():
     world.rest()
     (problem,) = problems(world)
     assert (problem.id, problem.service) == ("volume-unprotected/data", "name-web")
-    assert "3 of 4 copies" in problem.reason
+    assert "3 of 4 copies; each needs a node that suits" in problem.reason
 
 
 def test_a_lost_node_is_the_root_cause_of_the_problems_of_its_volume_and_service():

@@ -170,7 +170,9 @@ def test_a_service_waits_for_its_lost_node_and_the_problem_lists_the_remedies():
     lose(world, home)
     assert nodes_of(world, "db") == []
     assert f"start host-{home} again" in problems(world)
-    assert "swarmlet volume rm -f data" in problems(world)
+    assert "swarmlet service why name-db" in problems(world)
+    assert "swarmlet volume" not in problems(world), "there is no copy, and the node may return"
+    assert "swarmlet volume rm -f data" in protection.last_resort(world.store, world.group())
     assert "swarmlet service update --volume-policy none name-db" in problems(world)
     with pytest.raises(FailedPrecondition, match="only node"):
         protection.require_dispensable(world.store, home)

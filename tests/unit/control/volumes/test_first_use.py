@@ -51,8 +51,11 @@ def test_a_service_waits_for_a_node_that_was_lost_before_it_reported_and_says_ho
     lose(world, first)
     assert places(world) == [waiting_for("data", first)]
     assert "its first task may have written there" in notes(world)
-    assert f"start host-{first} again; only if it is lost for good, to " in problems(world)
-    assert "to start empty: swarmlet volume rm -f data" in problems(world)
+    assert (
+        f"start host-{first} again; only if it is lost for good, swarmlet service why"
+        in problems(world)
+    )
+    assert "to start empty: swarmlet volume rm -f data" in notes(world)
     user_requests.require_unused(world.store, "data", force=True)
     world.ok(*user_requests.forget(world.store, "data", world.new_id))
     world.rest()
@@ -83,7 +86,7 @@ def test_a_node_that_has_not_reported_is_removed_only_by_force_and_the_service_s
     world.ok(DeleteNode(id=node.id, expect=node.version))
     wait(world, 10)
     assert places(world) == [f"volume data is on node {node.id}, which was removed"]
-    assert "swarmlet volume rm -f data" in problems(world)
+    assert "swarmlet volume rm -f data" in notes(world)
 
 
 @pytest.mark.parametrize("has_written", [True, False])

@@ -314,7 +314,15 @@ def note_copy(world, *, is_there, image_error):
 def test_a_volume_copy_that_its_node_has_lost_does_not_count():
     world = deployed(**COPIES)
     note_copy(world, is_there=False, image_error="")
-    assert "1 of 2 copies" in problems(world)
+    assert "1 of 2 copies; the next one has not been made yet" in problems(world)
+
+
+def test_a_first_copy_that_is_under_way_is_not_blamed_on_a_lack_of_nodes():
+    world = VolumeWorld()
+    world.hanging = {Kind.COPY}
+    world.service(with_volumes("web", "data", **COPIES))
+    world.rest()
+    assert problems(world) == "1 of 2 copies; the next one is being made on host-n2"
 
 
 def test_a_restore_starts_a_service_that_has_used_up_its_attempts_on_bad_data():

@@ -7,12 +7,13 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import grouping, operations, protection, sources, user_requests
 from swarmlet.control.volumes.settings import backup_spec
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.objects import NodeState
+from swarmlet.model.objects import HostShutdown, NodeState
 from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
 from swarmlet.model.volumes.records import BackupSpec, StaleData, VolumeCopy
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
 from swarmlet.runtime.clock import SECOND, format_time
+from swarmlet.state.commands import PutNode
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.unit.control.volumes.cluster import change_group, deployed, exclude_node, lose, wait
@@ -126,10 +127,10 @@ def test_a_backup_that_the_record_does_not_know_is_named_in_place_of_an_empty_st
     world = backed_up()
     lose(world)
     change_group(world, backups=(), backed_up_at=0)
-    assert "to start empty" in problems(world)
+    assert "to start empty" in protection.last_resort(world.store, world.group())
     list_backups(world, [ListedBackup("1", world.now, ("data",))])
     assert commands(world) == [TO_BACKUP]
-    assert "to start empty" not in problems(world)
+    assert not protection.last_resort(world.store, world.group())
 
 
 def test_advice_leaves_out_a_vanished_backup_and_mentions_an_unreadable_repository():
@@ -203,3 +204,15 @@ def test_nobody_is_told_to_start_a_node_whose_machine_has_joined_again():
     with pytest.raises(FailedPrecondition) as refusal:
         protection.require_dispensable(world.store, "n1")
     assert refusal.value.advice.startswith("to use the newest data, which is on host-n3")
+
+
+def test_no_restore_is_advised_in_the_list_of_problems_while_the_node_only_reboots():
+    world = backed_up()
+    lose(world)
+    assert "volume restore" in problems(world)
+    node = world.store.node("n1")
+    status = replace(node.status, shutdown=HostShutdown.REBOOT)
+    world.ok(PutNode(node=replace(node, status=status), expect=node.version))
+    assert "which reboots" in problems(world)
+    assert "volume restore" not in problems(world)
+    assert "volume restore" in protection.last_resort(world.store, world.group())
