@@ -7,15 +7,16 @@ import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.older_managers import manager_lacks
-from swarmlet.cli.common.options import FORMAT
+from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.output import count_of, print_objects
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems
-from swarmlet.cli.common.risks import change_accepted, print_risks
+from swarmlet.cli.common.risks import change_accepted, print_risks, undo_command
 from swarmlet.cli.common.services import list_services
-from swarmlet.cli.errors import BadValue, DidNotConverge
+from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.client.system import get_info
-from swarmlet.errors import NoQuorum, Unavailable
+from swarmlet.errors import FailedPrecondition, NoQuorum, Unavailable
 from swarmlet.model import capabilities, rehearsal
+from swarmlet.model.access import stack_patterns
 from swarmlet.model.paths import name_first
 from swarmlet.model.problems import ProblemKind
 from swarmlet.model.risks import RiskKind
@@ -28,7 +29,9 @@ _RISK: Final = click.Choice([kind.value for kind in RiskKind])
 
 @click.command(
     epilog=example(
-        "swarmlet status", "swarmlet status --format json", "swarmlet status --accept one-disk"
+        "swarmlet status",
+        "swarmlet status --format json",
+        "swarmlet status --accept one-disk --stack staging",
     )
 )
 @click.option(
@@ -39,22 +42,37 @@ _RISK: Final = click.Choice([kind.value for kind in RiskKind])
     help="Stop showing this risk, for everybody and for good; repeatable.",
 )
 @click.option("--unaccept", multiple=True, type=_RISK, metavar="RISK", help="Show this risk again.")
+@click.option(
+    "--stack",
+    "stacks",
+    multiple=True,
+    type=STACK,
+    metavar="STACK",
+    help="Accept or show the risk only for this stack, or a pattern such as 'pr-*'; repeatable.",
+)
 @FORMAT
 @pass_app
-def status(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> None:
+def status(
+    app: App, accept: tuple[str, ...], unaccept: tuple[str, ...], stacks: tuple[str, ...]
+) -> None:
     """List all problems of the cluster, the worst first. It needs a manager.
 
     The exit status is 0 without a problem, 9 with any, 5 without a quorum, and 6 if not everything
     could be checked. A deployer sees the problems of the nodes and of its own stacks.
 
-    Up to three risks follow on stderr: protection that is missing, such as backups. They change no
-    exit status.
+    One line on stderr names the risks: protection that is missing, such as backups. They change no
+    exit status, and swarmlet doctor --only risks explains them.
 
     For one stack or service: swarmlet stack ps STACK, or swarmlet service why SERVICE.
     """
     if accept or unaccept:
-        _accept(app, accept, unaccept)
+        _accept(app, accept, unaccept, stacks)
         return
+    if stacks:
+        raise UsageError(
+            "--stack has no effect without --accept or --unaccept",
+            advice=f"for the state of that stack: swarmlet stack ps {stacks[0]}",
+        )
     is_older = manager_lacks(app, capabilities.PROBLEM_SEVERITIES)
     report = fetch_problems(app, is_older=is_older)
     if (
@@ -78,17 +96,40 @@ def status(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> None
         raise click.exceptions.Exit((DidNotConverge if report.found else Unavailable).exit_status)
 
 
-def _accept(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> None:
+def _accept(
+    app: App, accept: tuple[str, ...], unaccept: tuple[str, ...], stacks: tuple[str, ...]
+) -> None:
     if both := set(accept) & set(unaccept):
         raise BadValue(
             f"--accept and --unaccept both name {min(both)}", advice="give only one of them"
         )
-    change_accepted(app, accept, unaccept)
-    for kind in accept:
-        undo = f"swarmlet status --unaccept {kind}"
-        app.note(f"{kind} is accepted, also for what you deploy later; to undo that: {undo}")
-    for kind in unaccept:
-        app.note(f"{kind} is shown again whenever it applies")
+    if stacks:
+        _check_stacks(app, (*accept, *unaccept), stacks)
+    selectors = stacks or ("",)
+    change_accepted(app, accept, unaccept, selectors)
+    for selector in selectors:
+        scope = selector or "the whole cluster"
+        for kind in accept:
+            app.note(
+                f"{kind} is accepted for {scope}, also for what you deploy there later; "
+                f"to undo that: {undo_command(kind, selector)}"
+            )
+        for kind in unaccept:
+            app.note(f"{kind} is shown again for {scope}, whenever it applies")
+
+
+def _check_stacks(app: App, kinds: tuple[str, ...], stacks: tuple[str, ...]) -> None:
+    """Refuse a ``--stack`` with which an acceptance would have no effect."""
+    for selector in stacks:
+        stack_patterns.require_selector(selector)
+    for kind in kinds:
+        if not RiskKind(kind).concerns_stacks:
+            raise BadValue(f"{kind} is a risk of the whole cluster", advice="leave out --stack")
+    if manager_lacks(app, capabilities.RISKS_OF_STACKS):
+        raise FailedPrecondition(
+            "this manager has an older release, which cannot accept a risk for one stack",
+            advice="run swarmlet upgrade first",
+        )
 
 
 def _stopped_note(app: App, report: ProblemReport) -> list[str]:

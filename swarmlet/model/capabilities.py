@@ -106,5 +106,6 @@ PASSWORD_RECEIPTS: Final = Capability(
     "0.6", "cannot store that nobody has seen the backups' password"
 )
 PLANS: Final = Capability("0.6", "cannot carry out plans")
+RISKS_OF_STACKS: Final = Capability("0.6", "cannot accept a risk for one stack")
 RESTORES_TO_A_TIME: Final = Capability("0.6", "does not support volume restore --at")
 STAGED_ENCRYPTION: Final = Capability("0.6", "cannot go through the stages itself")

@@ -5,10 +5,8 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model.access import stack_patterns
 from swarmlet.model.labels import Label, LabelGroup, Place, never
-
-#: More lines would be skipped by their readers.
-MAX_SHOWN: Final = 3
 
 
 class RiskKind(enum.StrEnum):
@@ -23,6 +21,11 @@ class RiskKind(enum.StrEnum):
     ONE_DISK = "one-disk"
     UNMANAGED_DATA = "unmanaged-data"
 
+    @property
+    def concerns_stacks(self) -> bool:
+        """Whether a stack can have this risk. The others belong to the cluster as a whole."""
+        return self not in {self.NO_RECEIVER, self.NO_HEARTBEAT}
+
 
 class Risk(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """What one failure would cost, and the command that prevents it."""
@@ -34,6 +37,19 @@ class Risk(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     is_accepted: bool = msgspec.field(default=False, name="Accepted")
     #: The command that accepts the risk; "" for a caller who may not.
     acceptance: str = ""
+    #: "" for the cluster itself and for services outside stacks, and from swarmlet 0.5.
+    stack: str = ""
+
+
+def acceptance_entry(kind: str, selector: str) -> str:
+    """The entry in :data:`ACCEPTED` for a stack or a pattern of stacks, or with "" for all."""
+    return f"{kind}:{selector}" if selector else kind
+
+
+def accepting_selectors(entries: frozenset[str], kind: str, selector: str) -> list[str]:
+    """The stacks and patterns whose entries accept a risk for ``selector``; "" stands for all."""
+    candidates = ("", *stack_patterns.wider_patterns(selector), selector)
+    return [each for each in candidates if acceptance_entry(kind, each) in entries]
 
 
 def _parse_kinds(text: str) -> frozenset[str]:
@@ -44,7 +60,7 @@ def _parse_kinds(text: str) -> frozenset[str]:
 ACCEPTED: Final = Label(
     "swarmlet.accepted-risks",
     _parse_kinds,
-    help="The risks that `status --accept` has accepted, with commas.",
+    help="The risks that `status --accept` has accepted, with commas: `RISK` or `RISK:STACK`.",
     places=(Place.CLUSTER,),
     since="0.5",
     needs_upgrade=never,

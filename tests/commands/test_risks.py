@@ -11,10 +11,12 @@ from tests.sim.cluster.users import service_spec
 LABEL = "swarmlet.accepted-risks"
 
 NO_BACKUP = "the cluster's secrets and stacks have no backup, and would be lost with n1"
+DETAILS = "; for details and fixes: swarmlet doctor --only risks\n"
 
 
-def add_database(cluster):
-    cluster.create(writer_spec("shop_db", "data", {"com.docker.stack.namespace": "shop"}))
+def add_database(cluster, stack="shop"):
+    labels = {"com.docker.stack.namespace": stack}
+    cluster.create(writer_spec(f"{stack}_db", f"{stack}_data", labels))
     cluster.sleep(3)
 
 
@@ -26,10 +28,7 @@ def test_risks_change_neither_stdout_nor_the_exit_status(make_cluster):
     cluster = make_cluster(workers=1)
     cluster.create(service_spec("web", "serves:1", 0))
     cluster.ok("status", "--accept", "no-receiver")
-    line = (
-        f"risk: {NO_BACKUP}; fix: swarmlet backup enable PLACE; "
-        "or: swarmlet status --accept no-backup\n"
-    )
+    line = f"risks: no-backup{DETAILS}"
     assert cluster.run("status") == (0, "No problems.\n", line)
     assert cluster.run("status", "--format", "json") == (0, "", "")
     assert cluster.run("-q", "status") == (0, "", "")
@@ -39,23 +38,39 @@ def test_risks_change_neither_stdout_nor_the_exit_status(make_cluster):
     assert "risk" not in done.out
 
 
-def test_status_shows_at_most_three_risks_and_names_the_command_for_the_rest(cluster, cli):
-    add_database(cluster)
-    folder = {"Type": "bind", "Source": "/srv/files", "Target": "/files"}
-    cluster.create(service_spec("web", "serves:1", container={"Mounts": [folder]}))
-    titles = [risk["Title"] for risk in cluster.get("/swarmlet/risks")]
-    lines = cli("status").err.splitlines()
-    assert [line.partition("; fix:")[0] for line in lines] == [f"risk: {t}" for t in titles[:3]]
-    assert lines[2].endswith("; 1 more in: swarmlet doctor --only risks")
-    cluster.ok("status", "--accept", "no-backup")
-    assert cli("status").err.endswith("--accept unmanaged-data\n")
+def test_status_has_one_line_of_risks_from_which_single_stacks_can_be_taken(cluster, cli):
+    for stack in ("shop", "pr-7"):
+        add_database(cluster, stack)
+    both = f"risks: no-backup, no-receiver, one-disk (shop, pr-7){DETAILS}"
+    assert cli("status").err == both
+    assert "or: swarmlet status --accept one-disk --stack pr-7" in cli("doctor", "--only=risks").out
+    done = cluster.ok("status", "--accept=one-disk", "--stack=pr-*")
+    assert "swarmlet status --unaccept one-disk --stack 'pr-*'" in done.err
+    assert cli("status").err == f"risks: no-backup, no-receiver, one-disk (shop){DETAILS}"
+    assert "not for pr-7 alone" in cli("status", "--unaccept=one-disk", "--stack=pr-7").err
+    cluster.ok("status", "--accept=one-disk", "--stack=shop")
+    cluster.ok("status", "--unaccept=one-disk", "--stack=pr-*")
+    assert labels_of(cluster)[LABEL] == "one-disk:shop"
+    cluster.ok("status", "--unaccept=one-disk")
+    assert cli("status").err == both
+
+
+def test_a_stack_for_which_an_acceptance_would_have_no_effect_is_refused(cluster, cli):
+    assert "without --accept" in cli("status", "--stack=shop").err
+    assert "whole cluster" in cli("status", "--accept=no-receiver", "--stack=shop").err
+    assert "invalid stack name" in cli("status", "--accept=one-disk", "--stack=").err
+    older = {"Components": [{"Name": "swarmlet", "Version": "0.5.0"}]}
+    cluster.script("GET /version", (200, older))
+    assert "older release" in cli("status", "--accept=one-disk", "--stack=shop").err
+    assert LABEL not in labels_of(cluster)
 
 
 def test_a_caller_who_may_not_accept_risks_gets_no_advice_to_accept_them(cluster, cli):
     add_database(cluster)
-    done = cli("status", caller=Caller(role=ClientRole.DEPLOYER, name="ci", stacks=("shop",)))
-    assert "on one disk only" in done.err
-    assert "; or:" not in done.err
+    deployer = Caller(role=ClientRole.DEPLOYER, name="ci", stacks=("shop",))
+    done = cluster.ok("doctor", "--only", "risks", caller=deployer)
+    assert "on one disk only" in done.out
+    assert "--accept" not in done.out
 
 
 def test_status_warns_but_succeeds_if_the_risks_cannot_be_fetched(cluster, cli):

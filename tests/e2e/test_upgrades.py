@@ -278,12 +278,14 @@ def test_a_volume_without_settings_is_protected_or_named_as_a_risk_after_an_upgr
     cluster.create("notes", "--mount=src=notes,dst=/notes", "--stop-signal=KILL")
     [before] = cluster.wait_running("notes", 1)
     if mixed.format < formats.V0_5:
-        assert "notes can start on another" in cluster.swarmlet("m1", "status", check=False).stderr
+        assert "empty-volume" in cluster.swarmlet("m1", "status", check=False).stderr
+        risks = cluster.swarmlet("m1", "doctor", "--only=risks", "--format=json", check=False)
+        assert "notes can start on another" in risks.stdout
         choice = ("m1", "update", "--default-volume-policy", "move")
         eventually(lambda: not cluster.swarmlet(*choice, check=False).returncode, "it may choose")
 
     eventually(lambda: cluster.get("m1", "/swarmlet/volumes/notes")["Node"], "it has a node")
-    assert "an empty volume" not in cluster.swarmlet("m1", "status", check=False).stderr
+    assert "empty-volume" not in cluster.swarmlet("m1", "status", check=False).stderr
     assert [task["ID"] for task in cluster.wait_running("notes", 1)] == [before["ID"]]
     cluster.remove("notes")
 

@@ -31,7 +31,7 @@ from swarmlet.cli.https.route import PROXY_CHECK, ROUTES_CHECK, route_findings
 from swarmlet.cli.notifications import describe_silence, receiver_fault
 from swarmlet.client.api import DaemonUnreachable, RemoteError, SocketDenied, TlsAddress
 from swarmlet.client.system import get_info
-from swarmlet.client.typed import ask
+from swarmlet.client.typed import ask, ask_if_supported
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.errors import SwarmletError
 from swarmlet.host import probe
@@ -59,6 +59,7 @@ from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.api.volumes import LIST_PROTECTION
 from swarmlet.model.api_routes import Nothing, Reply, TypedRoute
 from swarmlet.model.problems import ProblemKind
+from swarmlet.model.risks import Risk
 from swarmlet.runtime import clock, systemd
 from swarmlet.runtime.plain_text import one_line
 
@@ -147,6 +148,9 @@ def doctor(app: App, *, cluster: bool, mend: tuple[str, ...], only: tuple[str, .
     if cluster:
         listed = fetch_problems_or_doubt(app)
         findings = _check_cluster(app, only, listed)
+    elif set(only) == {_RISKS} and not mend:
+        # status sends everybody here, and only an admin may read the facts about a host.
+        findings = list(_risk_findings(ask_if_supported(app.client, LIST_RISKS) or ()))
     else:
         findings = _check_local(app, mend, _validate_checks(only, [*CHECKS, *_OF_MANAGERS]))
         wanted = set() if mend else _OF_MANAGERS.intersection(only or _OF_MANAGERS)
@@ -319,7 +323,7 @@ def _manager_findings(
     if _NOTIFICATIONS in wanted:
         yield from _notification_findings(app)
     if _RISKS in wanted:
-        yield from _risk_findings(app)
+        yield from _risk_findings(_ask_optional(app, LIST_RISKS) or ())
 
 
 def _ask_optional(app: App, route: TypedRoute[Nothing, Reply]) -> Reply | None:
@@ -344,12 +348,13 @@ def _notification_findings(app: App) -> Iterator[CheckResult]:
         yield CheckResult("cluster", _NOTIFICATIONS, OK, describe_silence(silence))
 
 
-def _risk_findings(app: App) -> Iterator[CheckResult]:
-    for risk in _ask_optional(app, LIST_RISKS) or ():
+def _risk_findings(risks: Sequence[Risk]) -> Iterator[CheckResult]:
+    for risk in risks:
         if risk.is_accepted:
             yield CheckResult("cluster", _RISKS, NOTE, f"{risk.kind}, accepted: {risk.title}")
         else:
-            yield CheckResult("cluster", _RISKS, NOTE, f"{risk.kind}: {risk.title}", risk.advice)
+            fix = f"{risk.advice}; or: {risk.acceptance}" if risk.acceptance else risk.advice
+            yield CheckResult("cluster", _RISKS, NOTE, f"{risk.kind}: {risk.title}", fix)
 
 
 def _volume_findings(app: App) -> Iterator[CheckResult]:

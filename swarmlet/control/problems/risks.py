@@ -4,6 +4,7 @@ What was asked for and does not work is a problem (:mod:`.listing`), and is not 
 """
 
 import shlex
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -19,7 +20,7 @@ from swarmlet.model.notifications.receiver_urls import parse_receiver_url
 from swarmlet.model.notifications.records import NotificationReceiver
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.paths import name_first
-from swarmlet.model.risks import ACCEPTED, Risk, RiskKind
+from swarmlet.model.risks import ACCEPTED, Risk, RiskKind, accepting_selectors
 from swarmlet.model.specs import Mount, Role, stack_of
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.anchors import is_anchor
@@ -60,49 +61,90 @@ class _Data(NamedTuple):
         return sorted(owners or self.services, key=lambda service: service.spec.name)
 
 
+class _StackData:
+    """Where the services of one stack keep their data."""
+
+    def __init__(self) -> None:
+        self.managed: list[_Data] = []
+        self.unmanaged: list[tuple[Service, Mount]] = []
+        self.anonymous: list[AnonymousFiles] = []
+        #: The names of the services that could start on another node without their volumes.
+        self.may_start_empty: list[str] = []
+
+
 def find_risks(
     view: StoreView, caller: Caller, now: Instant, anonymous: Sequence[AnonymousFiles] = ()
 ) -> Iterator[Risk | None]:
     """The risks that a caller may know of, also the accepted ones, and None after each step.
+
+    Each stack has risks of its own, so that neither the advice for a preview nor its acceptance
+    stands in for production's. Within a kind, the oldest stack comes first.
 
     ``view`` must be unfiltered. A caller's own hides receivers and settings, which would then seem
     to be missing.
     """
     if view.is_rehearsal:
         return  # it is meant to be lost, and refuses every remedy
-    data: list[_Data] = []
+    stacks = defaultdict(_StackData, {"": _StackData()})
+    yield from _collect_data(view, caller, anonymous, stacks)
+    found: list[Risk] = []
+    accepted = ACCEPTED.get(view.cluster_labels, frozenset())
+    for stack, data in stacks.items():
+        # Nobody but an admin could follow the advice about the cluster itself.
+        with_cluster = caller.is_admin and not stack
+        risks = (
+            _anonymous_data(data.anonymous),
+            _no_backup(view, data.managed, is_admin=caller.is_admin, with_state=with_cluster),
+            _long_pause(view, data.managed),
+            _nobody_told(view, now) if with_cluster else None,
+            _empty_volume(data.may_start_empty),
+            _one_disk(view, data.managed),
+            _unmanaged(view, data.unmanaged),
+        )
+        for risk in filter(None, risks):
+            is_accepted = bool(accepting_selectors(accepted, risk.kind, stack))
+            acceptance = _acceptance(risk.kind, stack) if caller.is_admin else ""
+            found.append(replace(risk, stack=stack, is_accepted=is_accepted, acceptance=acceptance))
+        yield None
+    for kind in RiskKind:
+        yield from (risk for risk in found if risk.kind == kind)
+
+
+def _collect_data(
+    view: StoreView,
+    caller: Caller,
+    anonymous: Sequence[AnonymousFiles],
+    stacks: defaultdict[str, _StackData],
+) -> Iterator[None]:
+    """Add the data that a caller sees to ``stacks``, in steps, beginning with the oldest stack."""
+    at_risk = set(default_policy.services_at_risk(view))
     # The loops run over copies, because the state may change at each yield.
+    visible = (service for service in view.services() if caller.sees(service.spec.labels))
+    for service in sorted(visible, key=lambda service: (service.created_at, service.spec.name)):
+        data = stacks[stack_of(service.spec)]
+        if service.spec.name in at_risk:
+            data.may_start_empty.append(service.spec.name)
+        elif _may_matter(service):
+            data.unmanaged += ((service, mount) for mount in unmanaged_mounts(view, service))
+        yield None
+
     for group in view.volumes.ordered():
         users = [] if group.shared else settings.services_of(view, group)
         each = _Data(group, users, volumes.group_labels(view, group))
         if users and each.names and all(caller.sees(user.spec.labels) for user in users):
-            data.append(each)
+            for stack in sorted({stack_of(owner.spec) for owner in each.owners}):
+                stacks[stack].managed.append(each)
         yield None
 
-    at_risk = set(default_policy.services_at_risk(view))
-    may_start_empty: list[str] = []
-    unmanaged: list[tuple[Service, Mount]] = []
-    visible = (service for service in view.services() if caller.sees(service.spec.labels))
-    for service in sorted(visible, key=lambda service: service.spec.name):
-        if service.spec.name in at_risk:
-            may_start_empty.append(service.spec.name)
-        elif _may_matter(service):
-            unmanaged += ((service, mount) for mount in unmanaged_mounts(view, service))
-        yield None
+    for files in anonymous:
+        owner = view.service_by_name(files.service)
+        if owner and _may_matter(owner):
+            stacks[stack_of(owner.spec)].anonymous.append(files)
 
-    found = (
-        _anonymous_data(view, anonymous),
-        _no_backup(view, data, is_admin=caller.is_admin),
-        _long_pause(view, data),
-        _nobody_told(view, now) if caller.is_admin else None,
-        _empty_volume(may_start_empty),
-        _one_disk(view, data),
-        _unmanaged(view, unmanaged),
-    )
-    accepted = ACCEPTED.get(view.cluster_labels, frozenset())
-    for risk in filter(None, found):
-        acceptance = f"swarmlet status --accept {risk.kind}" if caller.is_admin else ""
-        yield replace(risk, is_accepted=risk.kind in accepted, acceptance=acceptance)
+
+def _acceptance(kind: str, stack: str) -> str:
+    command = f"swarmlet status --accept {kind}"
+    return f"{command} --stack {shlex.quote(stack)}" if stack else command
 
 
 def _volumes(data: Sequence[_Data], one: str, several: str) -> str:
@@ -115,8 +157,9 @@ def _volumes(data: Sequence[_Data], one: str, several: str) -> str:
 
 def _update(service: Service, options: str) -> str:
     command = f"swarmlet service update {options} {service.spec.name}"
-    # The next deployment undoes a change by hand.
-    return f"now, and then in its stack file: {command}" if stack_of(service.spec) else command
+    if stack_of(service.spec):  # the next deployment undoes a change by hand
+        return f"run this, and make the same change in the stack's file: {command}"
+    return command
 
 
 def _with_policy(view: StoreView, data: _Data, options: str) -> str:
@@ -130,14 +173,16 @@ def _with_policy(view: StoreView, data: _Data, options: str) -> str:
 # --- backups --------------------------------------------------------------------------------------
 
 
-def _no_backup(view: StoreView, data: Sequence[_Data], *, is_admin: bool) -> Risk | None:
+def _no_backup(
+    view: StoreView, data: Sequence[_Data], *, is_admin: bool, with_state: bool
+) -> Risk | None:
     """One risk for all that has no regular backup: the cluster's state, and volumes."""
     if view.is_recovering:
         return None  # that is a problem, and backups wait for its end
     progress = progress_of(view)
     # A backup of the state that fails is a problem, and would be listed twice.
     was_tried = bool(progress.saved_at or progress.failures)
-    lacks_state = is_admin and not was_tried  # nobody else could follow the advice
+    lacks_state = with_state and not was_tried
     lacking = [each for each in data if _lacks_backups(view, each)]
     if not lacks_state and not lacking:
         return None
@@ -341,8 +386,7 @@ def _unmanaged(view: StoreView, found: Sequence[tuple[Service, Mount]]) -> Risk 
     return Risk(kind=RiskKind.UNMANAGED_DATA, title=title, advice=_managing_advice(view, found))
 
 
-def _anonymous_data(view: StoreView, found: Sequence[AnonymousFiles]) -> Risk | None:
-    found = [f for f in found if (owner := view.service_by_name(f.service)) and _may_matter(owner)]
+def _anonymous_data(found: Sequence[AnonymousFiles]) -> Risk | None:
     if not found:
         return None
     names = list(dict.fromkeys(f"{each.path} of {each.service}" for each in found))

@@ -50,6 +50,7 @@ from swarmlet.model.dashboard import (
 )
 from swarmlet.model.https.reports import NameReport
 from swarmlet.model.objects import Task
+from swarmlet.model.risks import Risk, RiskKind
 from swarmlet.model.since import FORMATS, knows
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
@@ -268,6 +269,8 @@ REFRESH_EVERY: Final = 5.0
 #: A search is repeated after this many times its duration at the earliest.
 _PAUSE_FACTOR: Final = 10
 
+_RISKS_PER_KIND: Final = 5
+
 
 class ProblemWatch:
     """Searches the state for problems, less often in a cluster where that takes long."""
@@ -293,10 +296,17 @@ class ProblemWatch:
             found = tuple(await self._finder.find(call.backend.view()))
             now = call.backend.now()
             risks = await run_steps(find_risks(call.unfiltered.view(), call.caller, now))
-            unaccepted = tuple(risk for risk in risks if not risk.is_accepted)
+            unaccepted = tuple(_risks_to_show(risks))
             self._latest = ProblemList(found=found, is_complete=self._is_complete, risks=unaccepted)
             self._due_at = started_at + min(_PAUSE_FACTOR * (trio.current_time() - started_at), 5)
         return self._latest
+
+
+def _risks_to_show(risks: list[Risk]) -> Iterator[Risk]:
+    """The first unaccepted risks of each kind. With all, a board would grow with each stack."""
+    for kind in RiskKind:
+        unaccepted = [risk for risk in risks if risk.kind == kind and not risk.is_accepted]
+        yield from unaccepted[:_RISKS_PER_KIND]
 
 
 ROUTES: Final = routes(

@@ -39,13 +39,13 @@ def test_a_failing_service_is_reported_with_its_reason_and_no_url_is_shown(accep
         return [p for message in messages for p in message["Problems"]]
 
     cluster = make_cluster(managers=2)
-    assert "nobody is told" in cluster.run("status", on="n2").err
+    assert "no-receiver" in cluster.run("status", on="n2").err
     cluster.ok("notify", "add", "--cluster-name=prod", stdin=URL, on="n2")
     create(cluster, "web", "-d", image="crashes:1")
     cluster.ok("notify", "add", "--name=gone", f"{URL}/gone", on="n2")
     cluster.ok("notify", "add", "--heartbeat", f"{URL}/beat", on="n2")
     cluster.ok("status", "--accept=no-backup")
-    assert "risk: " not in cluster.run("status", on="n2").err
+    assert "risks: " not in cluster.run("status", on="n2").err
 
     tried = cluster.run("notify", "test", "json", "gone", on="n2")
     assert tried.out == "json has accepted the test: HTTP 204\n"

@@ -69,6 +69,17 @@ def test_an_accepted_risk_is_marked_and_a_kind_of_a_later_release_does_no_harm()
     assert [kind for kind, risk in risks(world).items() if risk.is_accepted] == ["one-disk"]
 
 
+def test_each_stack_gets_its_own_advice_and_its_own_acceptance():
+    world = cluster()
+    for stack in ("shop", "pr-7"):
+        deploy(world, labelled(service(stack, f"{stack}_data"), {STACK_LABEL: stack}))
+    change_cluster(world, spec=ClusterSpec(labels={ACCEPTED.name: "one-disk:pr-*"}))
+    found = list(filter(None, find_risks(world.store, LOCAL_ADMIN, world.now)))
+    assert [(risk.kind, risk.stack) for risk in found if risk.is_accepted] == [("one-disk", "pr-7")]
+    advised = {risk.stack: risk.advice.split()[-1] for risk in found if risk.kind == "one-disk"}
+    assert advised == {"shop": "name-shop", "pr-7": "name-pr-7"}
+
+
 def test_a_rehearsal_has_no_risks():
     world, _ = with_database()
     change_cluster(world, is_rehearsal=True)
@@ -91,11 +102,12 @@ def test_a_deployer_learns_only_of_its_own_data():
     ]
     assert found["no-backup"].advice.startswith("ask an admin")
     assert not any(risk.acceptance for risk in found.values())
-    assert found["one-disk"].advice.startswith("now, and then in its stack file: swarmlet")
+    assert "the same change in the stack's file: swarmlet" in found["one-disk"].advice
     choose(world, "none")
     change_cluster(world, spec=ClusterSpec(), volume_policy="none")
     deploy(world, labelled(service("late", "bank_late"), {STACK_LABEL: "bank"}))
-    assert "late" in risks(world)["empty-volume"].title
+    bank = Caller(role=ClientRole.DEPLOYER, stacks=("bank",))
+    assert "late" in risks(world, bank)["empty-volume"].title
     assert "late" not in str(risks(world, SHOP))
 
 

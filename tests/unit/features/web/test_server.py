@@ -159,6 +159,13 @@ async def test_views_show_only_the_sessions_stacks_and_actions(browser, ids, cal
     assert actions == ({"scale", "force", "back", "run"} if caller is DEPLOYER else set())
 
 
+async def test_the_overview_shows_services_before_risks(browser):
+    await browser.log_in()
+    async with browser.tab() as tab:
+        html = await tab.view("/", "No problems, but")
+    assert re.findall(r'<section data-key="(\w+)"', html) == ["services", "nodes", "risks"]
+
+
 async def test_a_view_follows_changes_and_reports_old_data(browser, api, backend):
     await browser.log_in()
     async with browser.tab() as tab:
