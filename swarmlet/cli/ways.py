@@ -173,7 +173,7 @@ WAYS: Final = (
         "label, service label"),
     Way("swarmlet node reboot NODE", "drain a node, and reboot it", "node restart"),
     Way("swarmlet node rm --uninstall NODE", "take a node out of the cluster",
-        "node leave, node uninstall"),
+        "teardown, node leave, node uninstall"),
     Way("swarmlet upgrade", "install this version of swarmlet on all nodes", "node upgrade"),
     Way("ssh USER@HOST", "log in to a machine", "ssh, node ssh, node exec"),
     Way("ssh USER@HOST journalctl -u swarmletd", "show the log of a node's daemon",
@@ -191,5 +191,6 @@ WAYS: Final = (
         "config get-contexts, config current-context, context current, system ls"),
     Way("swarmlet context rm NAME", "forget a cluster", "logout"),
     Way("swarmlet notify add URL", "send messages about problems to a URL", "notify create"),
+    Way("swarmlet client rm NAME", "withdraw a client's access", "client revoke"),
     Way("swarmlet grant add STACK", "allow the deployers of a stack more", "grant create"),
 )  # fmt: skip

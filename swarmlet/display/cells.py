@@ -61,5 +61,11 @@ def short_image(name: str) -> str:
     return name.partition("@sha256:")[0]
 
 
+def abbreviate_image_id(image: str) -> str:
+    """An image's ID with the twelve digits that Docker shows. A name stays as it is."""
+    digits = image.removeprefix("sha256:")
+    return image if digits == image else f"sha256:{digits[:12]}"
+
+
 def format_labels(labels: Mapping[str, str], separator: str = ", ") -> str:
     return separator.join(f"{key}={value}" for key, value in sorted(labels.items()))

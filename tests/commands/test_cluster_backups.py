@@ -63,6 +63,7 @@ def test_backup_enable_reads_the_env_file_and_its_ca_and_prints_only_the_passwor
     assert b"AWS_ACCESS_KEY_ID=a\n" in settings(cluster).secret
     assert ca.encode() in settings(cluster).secret
     assert "- the certificate of the S3 server's CA" in result.err
+    assert "- the line with RESTIC_PASSWORD that this command writes to stdout" in result.err
     assert f"setup --restore {PLACE}" in result.err
     assert f"volume data: backed up as {last_backup(cluster)}" in result.err
 

@@ -41,7 +41,7 @@ from swarmlet.model.https.requests import RouteLoads, route_name
 from swarmlet.model.https.routes import RouteRecord
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import Network, Node, Service, Task, TaskState, UpdateState
+from swarmlet.model.objects import Network, Node, Service, Task, TaskCause, TaskState, UpdateState
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Resources, Role
@@ -190,7 +190,7 @@ class BoardTables:
                 yield ident
                 continue
             row = task_row(lost_nodes.displayed_task(view, task), template(task.service_id))
-            if task.status.reason:  # the loss of its node is an event of the node
+            if _has_trouble(task):  # the loss of its node is an event of the node
                 self._errors[ident] = row.state
                 # A new error in the same state is no event: nodes come and go while a task waits.
                 if row.state != before:
@@ -443,6 +443,14 @@ def _updates(state: str) -> str:
     if state == UpdateState.UPDATING:
         return "update started"
     return state.replace("_", " ") if state.startswith("rollback") else f"update {state}"
+
+
+def _has_trouble(task: Task) -> bool:
+    """Whether a task's status is worth an event. In a normal start, the first checks fail too."""
+    status = task.status
+    if status.state is TaskState.STARTING and status.cause is not TaskCause.UNHEALTHY:
+        return bool(status.err)
+    return bool(status.reason)
 
 
 def describe_task(task: Task, view: StoreView) -> BoardEvent:

@@ -202,7 +202,11 @@ def _print_what_to_keep(app: App, enabled: EnabledBackups, env_file: str) -> Non
         )
     if enabled.password:
         is_addition = bool(env_file) or needs_keys
-        app.note(f"  - this line{', added to that' if is_addition else ', as a file'}:\n")
+        form = "added to that" if is_addition else "as a file"
+        if app.is_terminal():
+            app.note(f"  - this line, {form}:\n")
+        else:
+            app.note(f"  - the line with {PASSWORD} that this command writes to stdout, {form}")
         app.out(f"{PASSWORD}={shlex.quote(enabled.password)}")
     file = env_file if env_file not in {"", "-"} else "FILE"
     app.note("\nWith that, new machines become this cluster again:\n")

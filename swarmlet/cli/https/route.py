@@ -87,8 +87,6 @@ def ls(app: App, wanted: FilterValues) -> None:
     rows = [_row(route, selected, listed) for route in routes]
     print_table(app, _COLUMNS, rows, key="Name")
     _print_findings(app, reports, listed)
-    if downgrade := _describe_downgrade(routes):
-        app.note(one_line(f"{downgrade}; {http2.REMEDY}"))
 
 
 def _describe_downgrade(routes: Sequence[RouteReport]) -> str:

@@ -41,6 +41,15 @@ class TaskProblem(NamedTuple):
     lacks_room: bool = False
     #: The errors of health and readiness checks that the message includes.
     check_errors: frozenset[str] = frozenset()
+    #: Its health check has not passed yet, and has retries left.
+    is_starting: bool = False
+
+    @property
+    def progress_line(self) -> str:
+        """The text for a command that waits, to which a normal start must not look like a fault."""
+        if self.is_starting:
+            return str(self._replace(message=f"still starting ({self.message})"))
+        return str(self)
 
     def __str__(self) -> str:
         location = f" on {self.node}" if self.node else ""
@@ -288,6 +297,7 @@ def _problem_of_slot(slot: SlotReport) -> TaskProblem:
         lacking=slot.lacking,
         lacks_room=bool(slot.lacks_room),
         check_errors=frozenset(slot.check_errors or ()),
+        is_starting=slot.cause == SlotProblemCause.CHECK_FAILS and slot.task_state == "starting",
     )
 
 

@@ -68,7 +68,8 @@ def render_progress(
         text.append(full * done + empty * (BAR - done), style=_bar_colour(status))
         text.append(f" {one_line(status.line)}\n")
         for problem in status.troubles[:SHOWN_TROUBLES]:
-            text.append(f"  {one_line(str(problem))}\n", style="yellow")
+            style = "dim" if problem.is_starting else "yellow"
+            text.append(f"  {one_line(problem.progress_line)}\n", style=style)
     if len(visible) < len(statuses):
         text.append(f"… and {len(statuses) - len(visible)} more\n")
     if stable_in is not None:

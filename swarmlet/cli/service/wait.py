@@ -96,7 +96,7 @@ class PlainProgress:
         key = (problem.task, error, problem.times.bit_length())
         if key not in self._printed:
             self._printed.add(key)
-            self.print_line(f"  {problem}")
+            self.print_line(f"  {problem.progress_line}")
 
     def print_line(self, text: str) -> None:
         self._app.note(one_line(text))

@@ -22,7 +22,8 @@ from swarmlet.cli.errors import CliError, NotConfirmed
 from swarmlet.cli.system import man
 from swarmlet.client.api import Client, DaemonUnreachable
 from swarmlet.client.error_record import ASKS_FOR_RECORD, recording_errors
-from swarmlet.errors import About
+from swarmlet.client.system import get_info
+from swarmlet.errors import About, SwarmletError
 from swarmlet.host.repair import SYSCTL_FILE, detect_engine, engine_unit, uses_podman
 from swarmlet.runtime import durable, systemd
 
@@ -391,12 +392,15 @@ class Uninstaller:
             )
         self._print_plan(installed, member=member)
         self._app.confirm("This cannot be undone.", assume_yes=assume_yes)
+        is_still_listed = False
         if member:
+            self._require_daemon()
+            is_still_listed = not self._is_last_manager()
             self._leave()
         self._stop()
         self._remove()
         self._app.note("swarmlet was removed from this machine.")
-        if member:
+        if is_still_listed:
             self._app.note("The managers still list the node: run swarmlet node rm on one of them.")
 
     def _print_plan(self, installed: list[str], *, member: bool) -> None:
@@ -411,8 +415,8 @@ class Uninstaller:
         if not Path(sys.prefix).is_relative_to(VERSIONS):
             note(f"The program stays in {sys.prefix}.\n")
 
-    def _leave(self) -> None:
-        """Leave the cluster through the daemon, which undoes its kernel and engine changes."""
+    def _require_daemon(self) -> None:
+        """Start the daemon unless it runs. Raises CliError if it does not answer."""
         if _node_id(self._paths) is None and self._paths.unit.exists():
             self._manage("start", self._paths.unit.name)
             limit = self._app.monotonic() + _START
@@ -424,6 +428,14 @@ class Uninstaller:
                 advice="start it (sudo swarmlet daemon) and repeat the command; if it does not "
                 f"start, remove {self._paths.state}, repeat the command, and reboot",
             )
+
+    def _is_last_manager(self) -> bool:
+        with suppress(SwarmletError):  # a broken node must be able to leave too
+            return get_info(Client(self._paths.socket)).swarm.managers == 1
+        return False
+
+    def _leave(self) -> None:
+        """Leave the cluster through the daemon, which undoes its kernel and engine changes."""
         Client(self._paths.socket, timeout=FORMING).post("/swarm/leave", query={"force": "1"})
 
     def _stop(self) -> None:

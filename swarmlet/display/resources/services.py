@@ -4,7 +4,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display import amounts
-from swarmlet.display.cells import HALTED, UPDATING, Span, format_mode, sparkline
+from swarmlet.display.cells import (
+    HALTED,
+    UPDATING,
+    Span,
+    abbreviate_image_id,
+    format_mode,
+    sparkline,
+)
 from swarmlet.display.cluster import (
     NOTHING,
     TREND,
@@ -110,8 +117,8 @@ def _pending_summary(cluster: ClusterModel, summary: TaskSummary) -> str:
 
 
 def _image_cell(_: ClusterModel, row: ServiceRow) -> Span:
-    current = row.image
-    before = row.before
+    current = abbreviate_image_id(row.image)
+    before = abbreviate_image_id(row.before)
     if row.update not in UPDATING or not before:
         return Span(current)
     if before == current:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from swarmlet.display.cells import ENDED, Span
+from swarmlet.display.cells import ENDED, Span, abbreviate_image_id
 from swarmlet.display.cluster import (
     BROKEN,
     NOTHING,
@@ -55,7 +55,7 @@ def _image_cell(cluster: ClusterModel, task: TaskRow) -> Span:
     )
     is_ambiguous = any(name == task.image and digest != task.digest for name, digest in versions)
     text = image_version(task.image, task.digest) if is_ambiguous else task.image
-    return Span(text, "" if task.current else "dim")
+    return Span(abbreviate_image_id(text), "" if task.current else "dim")
 
 
 def task_node(cluster: ClusterModel, task: TaskRow) -> str:

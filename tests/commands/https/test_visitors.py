@@ -17,10 +17,12 @@ def cluster(make_cluster):
     return cluster
 
 
-def test_route_ls_names_the_nodes_without_http2_and_the_remedy(cluster):
-    result = cluster.ok("route", "ls")
-    assert "a.test: no HTTP/2 with the HAProxy of n1, n2" in result.err
-    assert "Debian 13" in result.err
+def test_doctor_names_the_nodes_without_http2_and_the_remedy_and_route_ls_does_not(cluster):
+    assert "HTTP/2" not in cluster.ok("route", "ls").err
+    with cluster.app() as app:
+        findings = str(route_findings(app, ProblemReport(), cluster=False))
+    assert "a.test: no HTTP/2 with the HAProxy of n1, n2" in findings
+    assert "Debian 13" in findings
 
 
 def test_doctor_says_on_managers_and_workers_that_http2_is_missing(cluster):

@@ -80,6 +80,11 @@ def test_timeout_of_service_create_shows_the_failing_health_check(cluster):
     assert f"  why:  web.1 on n1: {CHECK}\n" in result.err
 
 
+def test_a_waiting_command_calls_a_task_still_starting_until_its_check_passes(cluster):
+    result = run(cluster, f"service create --timeout 10s --name web {PATIENT} deaf:1")
+    assert f"  web.1 on n1: still starting ({CHECK})\n" in result.err
+
+
 def test_successful_service_create_warns_of_a_failing_health_check(cluster):
     line = f"service create --name web --update-monitor 15s {PATIENT} serves:1"
     command = cluster.start(*line.split())

@@ -73,7 +73,7 @@ def _header_facts(cluster: ClusterModel) -> Iterator[Span]:
     for availability, word in (("drain", "drained"), ("pause", "paused")):
         if inactive := sum(node.availability == availability for node in ready):
             yield Span(f"{inactive} {word}")
-    if risks := cluster.problems.risks:
+    if risks := {risk.kind for risk in cluster.problems.risks}:
         yield Span(f"{format_count(len(risks), 'risk')}: swarmlet status", "dim")
 
 
@@ -116,7 +116,7 @@ def tabs(state: DashboardState) -> tuple[list[Line], list[ClickTarget]]:
         return [fit_line(crumbs, width)], [
             ClickTarget(0, 0, line_width(crumbs[:1]), KeyPressed("esc"))
         ]
-    rows = _tab_rows(width)
+    rows = _tab_rows(width, root.name)
     if height < _HEIGHT_FOR_ALL_TABS:
         rows = [row for row in rows if root.name in map(VIEWS.get, row)] or rows[:1]
     lines = []
@@ -139,10 +139,12 @@ def _tab_text(key: str) -> str:
     return f" {key} {VIEWS[key].capitalize()} "
 
 
-def _tab_rows(width: int) -> list[list[str]]:
+def _tab_rows(width: int, open_view: str) -> list[list[str]]:
     """The keys of the views, in as many rows as their tabs need."""
     rows: list[list[str]] = [[]]
-    for key in VIEWS:
+    for key, view in VIEWS.items():
+        if view == "raft" and view != open_view:
+            continue  # few need it, and the banner of a lost quorum names its key
         if sum(len(_tab_text(other)) for other in (*rows[-1], key)) > width:
             rows.append([])
         rows[-1].append(key)

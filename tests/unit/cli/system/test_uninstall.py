@@ -76,3 +76,11 @@ def test_uninstall_refuses_while_another_host_is_selected(cli, machine, monkeypa
     assert "SWARMLET_HOST sends commands to unix:///run/swarmlet-playground" in refused.err
     here = f"unix://{machine.places.socket}"
     assert cli("-H", here, "uninstall", "--yes").status == 0
+
+
+@pytest.mark.parametrize(("managers", "is_advised"), [(1, False), (3, True), (None, True)])
+def test_uninstall_advises_node_rm_only_if_a_manager_is_left(cli, machine, managers, is_advised):
+    machine.install(member=True)
+    machine.api.on("GET /info", {"Swarm": {"Managers": managers}})
+    result = cli("uninstall", "--force", "--yes")
+    assert (result.status, "node rm" in result.err) == (0, is_advised)

@@ -110,3 +110,8 @@ def test_the_small_overview_shows_a_node_that_is_down_in_whatever_room_is_left(s
 
 def test_the_theme_removes_control_characters_from_every_span():
     assert Theme(colours=False).encode((Span("a\x1b[2J\x9b\u202eb"),)) == "a [2J  b"
+
+
+def test_an_image_id_is_shortened_in_the_table_of_services():
+    row = boards.service("web", 1, image="sha256:" + "ab" * 32)
+    assert " sha256:abababababab " in User(board(row), "services").line(" web ")
