@@ -224,7 +224,8 @@ class Enrolment:
         # An engine that was off shows only now that it is in a Swarm.
         plan.check_ports_beside_swarm(machine.name, machine.node, self.ports, exists=False)
         if not machine.node.is_current:
-            machine.request("activate")
+            with self.app.note_if_slow(f" · {machine.name}: installing and starting swarmlet …"):
+                machine.request("activate")
         machine.report(f"swarmlet {__version__} runs")
         if not machine.node.has_systemd:
             self.app.warn(

@@ -150,11 +150,12 @@ class Machine:
         source = (_HERE / "remote/unpack.py").read_text()
         self.session.replace_shell([self.system.python, "-I", "-c", source, ssh.MARK, str(folder)])
         if self._receive():
-            self.report(f"copying swarmlet {folder.name}", done=False)
+            self.report(f"copying swarmlet {folder.name}, which the checks need", done=False)
             archive = bundle.pack(self.system.platform)
             self.session.send(b"%d\n%b" % (len(archive), archive))
-        self._receive()
-        self.check()
+        with self._app.note_if_slow(f" · {self.name}: checking the machine …"):
+            self._receive()
+            self.check()
 
     def request(self, operation: str, **arguments: object) -> Json:
         """Run an operation of :mod:`swarmlet.cli.machines.remote` there; returns its result."""

@@ -151,10 +151,13 @@ def clean_up() -> None:
     client = _client()
     _remove_services(client)
     deadline = time.monotonic() + _GONE_WITHIN
+    users = {"all": "1", **encode_filters(ancestor=[NAME])}
     while time.monotonic() < deadline:
-        with suppress(RemoteError):  # the container still uses it
-            remove_if_present(client, f"/images/{NAME}")
-            return
+        with suppress(RemoteError):  # the engine may not have released the image yet
+            # Each removal that is refused would be an entry in the audit log.
+            if not client.get("/containers/json", users):
+                remove_if_present(client, f"/images/{NAME}")
+                return
         time.sleep(_PAUSE)
     remove_if_present(client, f"/images/{NAME}")
 

@@ -2,6 +2,7 @@
 
 import socket
 import threading
+from unittest import mock
 
 import pytest
 from swarmlet.cli.machines.core import traffic
@@ -41,3 +42,14 @@ def test_the_traffic_check_passes_only_on_the_complete_answer_of_the_expected_ta
         threading.Thread(target=serve).start()
         assert remote._fetch(port, "b") == failure
     assert remote._fetch(port, "b") == "connection refused"
+
+
+def test_the_removal_of_the_image_is_not_tried_while_a_container_uses_it(monkeypatch):
+    client = mock.Mock()
+    client.get.side_effect = [[{"Id": "task"}], []]
+    monkeypatch.setattr(remote, "_client", lambda: client)
+    monkeypatch.setattr(remote, "_remove_services", lambda _: None)
+    monkeypatch.setattr(remote, "_PAUSE", 0)
+    remote._needs_cleaning.set()
+    remote.clean_up()
+    assert [name for name, *_ in client.method_calls] == ["get", "get", "delete"]
