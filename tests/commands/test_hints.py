@@ -40,6 +40,7 @@ WRITTEN = {
 
 #: For the other ways: where the help of the command, or of its options, promises the job.
 PROMISED = {
+    "client rm": "Revoke the certificates",
     "service ls --watch": "show changes",
     "stack deploy -c": "Each image is the newest of its tag",
     "stack deploy -c --build": "Build the images",

@@ -150,7 +150,7 @@ def doctor(app: App, *, cluster: bool, mend: tuple[str, ...], only: tuple[str, .
         findings = _check_cluster(app, only, listed)
     elif set(only) == {_RISKS} and not mend:
         # status sends everybody here, and only an admin may read the facts about a host.
-        findings = list(_risk_findings(ask_if_supported(app.client, LIST_RISKS) or ()))
+        findings = list(_risk_findings(ask_if_supported(app.client, LIST_RISKS, Nothing()) or []))
     else:
         findings = _check_local(app, mend, _validate_checks(only, [*CHECKS, *_OF_MANAGERS]))
         wanted = set() if mend else _OF_MANAGERS.intersection(only or _OF_MANAGERS)
@@ -323,7 +323,7 @@ def _manager_findings(
     if _NOTIFICATIONS in wanted:
         yield from _notification_findings(app)
     if _RISKS in wanted:
-        yield from _risk_findings(_ask_optional(app, LIST_RISKS) or ())
+        yield from _risk_findings(_ask_optional(app, LIST_RISKS) or [])
 
 
 def _ask_optional(app: App, route: TypedRoute[Nothing, Reply]) -> Reply | None:
@@ -348,7 +348,7 @@ def _notification_findings(app: App) -> Iterator[CheckResult]:
         yield CheckResult("cluster", _NOTIFICATIONS, OK, describe_silence(silence))
 
 
-def _risk_findings(risks: Sequence[Risk]) -> Iterator[CheckResult]:
+def _risk_findings(risks: list[Risk]) -> Iterator[CheckResult]:
     for risk in risks:
         if risk.is_accepted:
             yield CheckResult("cluster", _RISKS, NOTE, f"{risk.kind}, accepted: {risk.title}")

@@ -234,9 +234,9 @@ def test_files_in_an_anonymous_volume_are_named_and_never_replaced(script, shop,
     volume = "a" * 64
     shop.engine.create_volume(volume, {})
     shop.containers("web")[0]["Mounts"].append({"Name": volume, "Destination": "/db", "RW": True})
-    assert "/db of shop_web" not in shop.run("status").err
+    assert "/db of shop_web" not in shop.run("doctor --only risks").out
     (shop.engine.folder(volume) / "rows").write_text("1")
-    assert "/db of shop_web" in shop.run("status").err
+    assert "/db of shop_web" in shop.run("doctor --only risks").out
     stranger = replace(DEPLOYER, stacks=("blog",))
     assert script("GET /swarmlet/anonymous-files", caller=stranger).body["Found"] == []
 

@@ -184,8 +184,10 @@ async def test_a_service_row_has_its_ports_as_data_and_as_text(backend, dashboar
 async def test_a_failing_check_is_an_event_only_after_the_start(backend, dashboard, autojump_clock):
     web = service(backend)
     await dashboard.until(lambda line: line.rows.tasks)
-    task = replace(tasks(backend, web)[0], id="new", status=TaskStatus())
-    backend.apply(ChangeTasks(create=(task,)))
+    task = replace(
+        tasks(backend, web)[0], id="new", status=TaskStatus(state=TaskState.READY, at=backend.now())
+    )
+    backend.store.put_task(task)
     for state, count in ((TaskState.STARTING, 0), (TaskState.RUNNING, 1)):
         status = TaskStatus(state=state, at=backend.now(), failed_check="health check failed")
         backend.apply(ChangeTasks(changes=(TaskChange(id=task.id, status=status),)))
