@@ -68,7 +68,9 @@ def test_backup_enable_reads_the_env_file_and_its_ca_and_prints_only_the_passwor
     assert f"volume data: backed up as {last_backup(cluster)}" in result.err
 
 
-def test_enable_refuses_an_ambiguous_password_that_no_existing_backups_need(cli, cluster, env_file):
+def test_enable_refuses_an_ambiguously_quoted_password_for_a_location_without_backups(
+    cli, cluster, env_file
+):
     env_file.write_text(f"export RESTIC_PASSWORD=s3$cret # mine\n{KEYS}")
     assert "backup.env: line 1" in cli(*ENABLE).err, "the place has no backups that need it"
     assert settings(cluster) is None
@@ -83,7 +85,7 @@ def test_enable_takes_no_keys_from_the_environment(cli, cluster):
     assert cluster.sent(f"POST {PATH}/enable")[0].body["Secret"] == ""
 
 
-def test_a_new_schedule_starts_no_backup_unless_a_volume_has_none_yet(cluster, store):
+def test_a_new_schedule_starts_a_backup_only_if_a_volume_has_never_been_backed_up(cluster, store):
     first = last_backup(cluster)
     assert "backed up as" not in cluster.ok(*ENABLE, "--schedule", "@hourly").err
     assert (settings(cluster).schedule, last_backup(cluster)) == ("@hourly", first)
@@ -123,7 +125,7 @@ def test_a_password_that_a_killed_enable_has_not_shown_is_a_problem_until_it_is_
     cluster.until(lambda: "No problems" in cli("status").out)
 
 
-def test_the_leader_saves_volumes_and_state_for_a_killed_backup_now(cluster, store):
+def test_backup_now_completes_on_the_leader_after_the_command_is_killed(cluster, store):
     first, state = last_backup(cluster), progress_of(cluster.world.view)
     assert not state.is_password_unseen
 
@@ -236,7 +238,7 @@ def test_a_command_that_finds_the_latest_backup_lost_warns_and_status_then_lists
     assert latest[:8] in cluster.run("status").out
 
 
-def test_enable_refuses_a_place_that_is_one_of_the_repositories(cli, cluster):
+def test_enable_refuses_a_location_that_is_itself_one_of_the_clusters_repositories(cli, cluster):
     cluster.ok(*ENABLE)
     cluster.world.volumes.state_restic.store.lose("config")  # it stands for PLACE/volumes/cluster
     result = cli("backup", "enable", "--env-file", "backup.env", f"{PLACE}/volumes")
@@ -263,7 +265,9 @@ def give_up_damaged(cluster):
     cluster.ok("backup", "check", "--forget-damaged", "--yes")
 
 
-def test_a_given_up_backup_that_returns_is_whole_and_its_next_loss_is_noticed(cli, cluster, store):
+def test_a_backup_accepted_as_lost_counts_as_intact_if_it_reappears_and_is_checked_again(
+    cli, cluster, store
+):
     lost = lose_backup_of_unused_volume(cluster, store)
     give_up_damaged(cluster)
     assert "damaged" in cli("backup", "ls").out
@@ -283,7 +287,7 @@ def test_forget_damaged_spares_a_backup_that_has_returned_since_the_last_check(c
 
 
 @pytest.mark.parametrize("verb", ["check", "now"])
-def test_given_up_backups_that_return_count_again_after_a_check_or_a_backup(
+def test_backups_accepted_as_lost_are_tracked_again_once_a_check_or_backup_finds_them(
     cli, cluster, store, verb
 ):
     idents = (last_backup(cluster), progress_of(cluster.world.view).backup_id[:8])
@@ -299,7 +303,9 @@ def test_given_up_backups_that_return_count_again_after_a_check_or_a_backup(
     assert all(ident in result.err for ident in idents)
 
 
-def test_a_given_up_backup_is_not_reported_again_in_a_copy_of_the_place(cluster, store):
+def test_a_backup_accepted_as_lost_is_not_reported_again_after_the_location_is_copied(
+    cluster, store
+):
     lose_backup_of_unused_volume(cluster, store)
     cluster.world.volumes.state_restic.store.lose("snapshots")
     give_up_damaged(cluster)
@@ -343,9 +349,7 @@ def test_a_wrong_password_for_the_place_of_a_service_is_blamed_on_its_secret(cli
 
 
 @pytest.mark.parametrize("place", [PLACE, f"{PLACE}-found"])
-def test_the_backups_go_on_in_a_repository_that_returns_after_it_was_replaced(
-    cluster, store, place
-):
+def test_backups_continue_in_the_original_repository_when_it_is_put_back(cluster, store, place):
     first = last_backup(cluster)
     store.files.update(begin_anew(cluster, store))
     result = cluster.ok("backup", "enable", "--env-file", "backup.env", place)
@@ -516,7 +520,7 @@ def test_a_backup_whose_reply_was_lost_is_not_taken_for_an_old_one_after_a_wrong
         assert "the latest backup" not in result.out + result.err
 
 
-def test_the_backups_go_on_in_a_place_to_which_they_were_moved_while_disabled(cluster):
+def test_backups_continue_in_a_location_to_which_they_were_moved_while_disabled(cluster):
     add_volume(cluster, "data")
     add_volume(cluster, "logs")
     cluster.ok(*ENABLE)
@@ -535,7 +539,7 @@ def find_altered_data(cluster, store):
 
 
 @pytest.mark.parametrize("disables", [False, True])
-def test_altered_data_stays_a_problem_in_a_copy_of_the_place_until_it_is_whole(
+def test_corrupted_data_stays_a_problem_in_a_copied_backup_location_until_it_is_repaired(
     cluster, store, disables
 ):
     opt_out(cluster)
@@ -549,7 +553,7 @@ def test_altered_data_stays_a_problem_in_a_copy_of_the_place_until_it_is_whole(
     cluster.ok("backup", "check")
 
 
-def test_altered_data_stays_a_problem_in_a_copy_of_a_services_own_repository(cluster):
+def test_corrupted_data_stays_a_problem_in_a_copy_of_a_services_own_repository(cluster):
     wait(cluster.world.keeper.create_password)
     add_volume(cluster, "data", BACKUPS)
     cluster.ok("volume", "backup", "data")
@@ -561,7 +565,7 @@ def test_altered_data_stays_a_problem_in_a_copy_of_a_services_own_repository(clu
     assert "backups in /mnt/copy are damaged" in cluster.run("status").out
 
 
-def test_the_first_backup_into_a_whole_copy_of_a_services_damaged_repository_succeeds(cluster):
+def test_the_first_backup_into_an_intact_copy_of_a_damaged_repository_succeeds(cluster):
     wait(cluster.world.keeper.create_password)
     add_volume(cluster, "data", BACKUPS)
     cluster.ok("volume", "backup", "data")

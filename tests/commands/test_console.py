@@ -19,7 +19,7 @@ def test_escaped_json_output_decodes_to_the_same_values(cluster, cli, terminal):
     assert ("\u202e" in text) != terminal
 
 
-def test_only_a_pipe_gets_the_data_of_a_config_unchanged(cluster, cli):
+def test_config_inspect_prints_control_characters_to_a_pipe_but_not_to_a_terminal(cluster, cli):
     cluster.ok("config", "create", "conf", "-", stdin=HOSTILE)
     assert cli("config", "inspect", "--pretty", "conf").out.endswith(f"Data:\n{HOSTILE}")
     assert "\x1b[2J" not in cli("config", "inspect", "--pretty", "conf", terminal=True).out

@@ -46,7 +46,7 @@ def test_service_ls_joins_consecutive_ports_into_ranges(cluster, cli, published,
     assert cli("service", "ls", "--format", "{{.Ports}}").out == f"{shown}\n"
 
 
-def test_node_ls_marks_itself_and_the_leader_unless_it_is_quiet(make_cluster):
+def test_node_ls_marks_the_current_node_and_the_leader_and_prints_only_ids_if_quiet(make_cluster):
     cluster = make_cluster(workers=1)
     manager, worker = (machine.node_id for machine in cluster.machines.values())
     assert cluster.ok("node", "ls").out.splitlines() == [

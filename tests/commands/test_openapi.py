@@ -71,7 +71,7 @@ def test_each_answer_to_a_get_has_the_documented_fields_and_no_others(
         ("GET /swarmlet/audit?last=2", 200, '{"Status":1}\n{"Status":"1"}', "not of type"),
     ],
 )
-def test_an_answer_that_the_document_does_not_allow_is_found(line, status, body, complaint):
+def test_a_reply_that_violates_the_openapi_document_is_detected(line, status, body, complaint):
     method, target = line.split()
     with pytest.raises(AssertionError, match=complaint):
         require_documented(method, target.encode(), status, f"{body}\n".encode())

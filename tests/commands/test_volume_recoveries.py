@@ -61,7 +61,7 @@ def _shop_in_berlin(cluster):
         yield
 
 
-def test_a_restore_takes_the_last_backup_by_a_time_and_names_it(cluster):
+def test_restore_with_a_time_uses_the_last_backup_up_to_that_time_and_says_which(cluster):
     ids = {}
     for name, time in {"a": "19T02:00:20", "b": "20T22:30:00", "c": "20T23:30:00"}.items():
         skip_to(cluster, f"2030-01-{time}Z")
@@ -93,7 +93,7 @@ def test_a_restore_by_day_of_a_recreated_volume_names_the_backup_of_the_earlier_
     assert f"for the earlier one's data, use --backup {earlier}" in result.err
 
 
-def test_a_day_before_all_backups_restores_nothing(cluster, cli):
+def test_restore_with_a_date_before_the_oldest_backup_is_refused(cluster, cli):
     back_up(cluster, {"file": "old"})
     result = cli(*RESTORE, "--backup", "2029-12-30", "shop_data")
     assert (result.status, files_of(cluster)) == (3, {"file": "spoiled"})
@@ -152,7 +152,7 @@ def test_a_copy_of_a_whole_volume_is_named_after_the_path_or_volume_in_the_comma
         assert (tmp_path / file).read_text() == "old"
 
 
-def test_a_path_outside_the_volumes_is_not_looked_for_in_them(cli):
+def test_cp_from_a_backup_refuses_a_path_outside_the_services_volumes(cli):
     for path in ("/etc/a", "/srv/cache/a"):
         result = cli("cp", "--backup", "latest", f"shop_web:{path}", ".")
         assert (result.status, "its volumes are at /srv\n" in result.err) == (3, True)

@@ -43,7 +43,9 @@ def backed_up(cluster):
         (("--at=yesterday 14:31:07", "--as=old"), "no backup of volume data has a database's log"),
     ],
 )
-def test_a_moment_that_cannot_be_restored_changes_nothing(cluster, cli, options, error):
+def test_a_restore_to_an_unavailable_point_in_time_fails_and_replaces_no_task(
+    cluster, cli, options, error
+):
     tasks = [task["ID"] for task in cluster.get("/tasks")]
     result = cli("volume", "restore", "--yes", *options, "data")
     assert result.status

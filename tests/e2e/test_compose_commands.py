@@ -36,7 +36,9 @@ volumes: {data: {}, uploads: {}}
 """
 
 
-def test_an_application_is_installed_upgraded_and_removed_by_its_guide(cluster, tmp_path):
+def test_an_application_is_installed_upgraded_and_removed_with_the_usual_compose_commands(
+    cluster, tmp_path
+):
     folder = tmp_path / "My Shop"
     folder.mkdir()
     (folder / "docker-compose.yml").write_text(COMPOSE)

@@ -26,7 +26,7 @@ def write(laptop: Laptop, word: str) -> None:
     laptop.run("exec", "shop", "sh", "-c", f"echo {word} >> /data/index.html")
 
 
-def test_the_survivor_of_two_machines_keeps_what_was_written_after_the_backup(
+def test_a_surviving_machine_keeps_the_data_that_was_written_after_the_last_backup(
     make_laptop, tmp_path
 ):
     if not all(map(shutil.which, ("restic", "haproxy", "curl"))):

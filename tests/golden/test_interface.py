@@ -84,7 +84,9 @@ def declarations(part: str) -> dict[str, since.Introduced]:
 
 
 @pytest.mark.parametrize("part", ["routes", "labels", "kinds of problems"])
-def test_each_since_names_the_release_that_has_really_brought_it(interfaces, part, request):
+def test_each_declared_since_matches_the_first_release_that_has_the_feature(
+    interfaces, part, request
+):
     level = FORMATS[request.node.callspec.params["interfaces"]]
     released = interfaces[0][part]
     wrong = {

@@ -109,11 +109,11 @@ def test_the_recordings_hold_no_secret_no_host_and_no_path():
         ({"Source": "/home/me"}, "Source: a path"),
     ],
 )
-def test_a_secret_a_host_or_a_path_in_a_recording_is_found(value, finding):
+def test_the_scan_of_recordings_detects_a_secret_a_host_name_or_a_path(value, finding):
     assert finding in list(findings(value))
 
 
-def test_a_key_beside_a_recorded_certificate_is_found():
+def test_the_scan_of_recordings_detects_a_private_key_appended_to_a_certificate():
     info = conversation("07-swarm-ca")[0].response["TLSInfo"]
     info["TrustRoot"] += "-----BEGIN EC PRIVATE KEY-----\nAAAA\n-----END EC PRIVATE KEY-----\n"
     assert list(findings({"TLSInfo": info})) == ["TLSInfo: more than a certificate"]

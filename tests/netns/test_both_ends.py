@@ -87,7 +87,9 @@ def test_a_server_learns_after_its_nodes_return_that_its_clients_were_reset(
 
 @ONE_MODE
 @pytest.mark.parametrize("restart", ["before the loss", "after the loss"])
-def test_a_restart_of_the_clients_daemon_leaves_no_end_open(fresh, open_connections, restart):
+def test_server_connections_are_reset_even_if_the_daemon_on_the_clients_node_restarts(
+    fresh, open_connections, restart
+):
     ended, entry = open_connections(), fresh.hosts[1]
     if restart == "before the loss":
         entry.kill()

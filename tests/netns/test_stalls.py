@@ -149,7 +149,7 @@ def test_new_connections_go_to_other_tasks_when_only_the_leader_suspects_the_nod
         assert answers.result() == {"web1", "web2"}
 
 
-def test_a_stalled_tunnel_is_avoided_although_its_node_answers(encrypted):
+def test_a_node_whose_encrypted_tunnel_drops_packets_gets_no_new_connections(encrypted):
     client = encrypted.containers["web1"].space
     watch_at_first_host(encrypted)
     eventually(lambda: at_once(ask, client, VIP) == {"web1", "web2", "web3"})

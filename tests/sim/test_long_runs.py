@@ -27,7 +27,7 @@ class IdleDay(Day):
         self.writes = {"syncs": sync.call_count, "files": changed, "log": self.story[lines:]}
 
 
-def test_idle_cluster_syncs_nothing_and_writes_only_its_peaks(tmp_path):
+def test_an_idle_cluster_never_syncs_to_disk_and_writes_only_its_usage_peaks(tmp_path):
     day = IdleDay(tmp_path, 2)
     day.simulate()
     assert day.checks.failure is None

@@ -101,7 +101,7 @@ def listed() -> set[str]:
     return {line for line in LISTED.read_text().splitlines() if not line.startswith("#")}
 
 
-def test_the_core_imports_no_further_feature(present, listed):
+def test_the_core_imports_no_feature_beyond_the_listed_exceptions(present, listed):
     assert sorted(present - listed) == [], "move this code into the feature (docs/architecture.md)"
 
 
@@ -126,7 +126,9 @@ def test_each_folder_of_features_is_in_the_table_of_features():
         ("control.https.requests", "model.problems", set()),
     ],
 )
-def test_only_an_import_of_an_optional_feature_by_the_core_is_found(importer, imported, found):
+def test_the_import_check_reports_only_imports_of_optional_features_by_the_core(
+    importer, imported, found
+):
     graph = grimp.ImportGraph()
     graph.add_import(importer=f"swarmlet.{importer}", imported=f"swarmlet.{imported}")
     assert imports_of_features(graph) == found

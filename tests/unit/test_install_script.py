@@ -223,7 +223,9 @@ def test_a_python_without_pidfd_open_is_chosen_only_for_a_client_install(
         ("darwin24", ["--no-engine"], "this machine has Python 3.9.0\n  fix:  install Python 3.11"),
     ],
 )
-def test_a_laptop_that_cannot_work_is_told_the_way_out(tmp_path, system, options, way_out):
+def test_the_installer_fails_with_advice_on_an_unsupported_computer(
+    tmp_path, system, options, way_out
+):
     machine = Machine(tmp_path, ROCKY_9)
     (tmp_path / "bin/dnf").unlink()
     done = machine.install(*options, system=system)

@@ -22,7 +22,7 @@ def test_grant_add_stores_canonical_values_and_prints_warnings(cli, cluster):
     assert stored == {("port", "80"), ("port", "53/udp"), ("managers", "true"), ("memory", "1536M")}
 
 
-def test_grant_rm_can_withdraw_all_of_one_stack(cluster):
+def test_grant_rm_all_withdraws_the_grants_of_one_stack_only(cluster):
     cluster.ok("grant", "add", "shop", "--port", "8080", "--cpus", "1")
     cluster.ok("grant", "add", "blog", "--cpus", "1")
     cluster.ok("grant", "rm", "shop", "--all")

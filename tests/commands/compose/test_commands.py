@@ -103,7 +103,9 @@ def test_restart_ignores_a_changed_mount_source_and_a_changed_secret_from_a_vari
 
 @pytest.mark.parametrize("line", ["start", "restart"])
 @pytest.mark.parametrize(("restart", "state"), [("'no'", "failed"), ("always", "paused")])
-def test_a_service_that_is_down_gets_its_corrected_file(compose, shop, line, restart, state):
+def test_a_service_that_is_down_gets_the_corrected_version_of_its_mounted_file(
+    compose, shop, line, restart, state
+):
     shop.write(WITH_FILE.replace("always", restart))
     shop.cluster.env["KEY"] = "first"
     settings = shop.folder / "production.conf"
@@ -188,7 +190,7 @@ def test_down_leaves_a_service_of_another_profile_only_while_it_runs(compose, sh
 
 
 @pytest.mark.usefixtures("running")
-def test_rm_removes_only_what_has_ended(compose, shop):
+def test_rm_removes_a_running_service_only_with_the_stop_option(compose, shop):
     compose("stop web")
     compose("rm -f")
     assert shop.services() == ["db"]

@@ -88,7 +88,7 @@ def test_a_renamed_project_can_take_its_data_along_and_the_old_name_is_then_refu
     assert "its data is in store_" in compose("-p shop up -d", STOPPED).err
 
 
-def test_a_folder_of_settings_may_be_renamed_once_its_old_volume_can_be_compared_with_it(
+def test_a_mounted_folder_may_be_renamed_once_its_old_volume_can_be_compared_with_it(
     make_cluster,
 ):
     cluster = make_cluster(workers=1)
@@ -224,7 +224,7 @@ def test_up_advises_no_restore_of_files_that_were_already_uploaded(shop, compose
     assert "restore" not in compose("up -d").err
 
 
-def test_up_refuses_to_mix_an_unpacked_backup_into_the_volume_of_a_sent_folder(
+def test_up_refuses_to_mix_an_unpacked_backup_into_the_volume_of_an_uploaded_folder(
     shop, compose, install
 ):
     put("data", {"settings": "mine"})
@@ -341,7 +341,7 @@ def test_a_fetch_replaces_no_file_of_the_user(compose, install, monkeypatch):
     assert files_of("data") == MONDAY
 
 
-def test_a_link_in_fetched_data_leads_no_fetch_out_of_the_project(shop, compose):
+def test_fetch_does_not_follow_a_symlink_in_fetched_data_out_of_the_project(shop, compose):
     mount("./data:/d", "./data/inner:/i")
     compose("up -d --no-send ./data/inner")
     put("../home", {})
@@ -354,7 +354,7 @@ def test_a_link_in_fetched_data_leads_no_fetch_out_of_the_project(shop, compose)
     assert files_of("../home") == {}
 
 
-def test_a_note_is_not_written_through_a_symbolic_link_in_the_checkout(tmp_path):
+def test_the_notice_file_of_a_data_folder_is_not_written_through_a_symlink(tmp_path):
     put(tmp_path / "elsewhere", {})
     (tmp_path / DATA_MARKS).symlink_to("elsewhere")
     leave_note(tmp_path, is_readable=True)
@@ -397,16 +397,16 @@ def test_the_data_is_fetched_again_before_each_copy_that_a_script_makes(shop, in
         assert files_of("data") == TUESDAY | {"table": source}
 
 
-def test_a_copy_of_a_folder_of_projects_gets_their_data(shop, install, monkeypatch):
+def test_data_folders_are_fetched_before_a_script_copies_the_parent_of_their_project(
+    shop, install, monkeypatch
+):
     install()
     monkeypatch.chdir("..")
     assert before_copy(shop, ".") == ""
     assert files_of("shop/data") == TUESDAY
 
 
-def test_the_note_in_a_parent_folder_is_removed_once_all_its_data_folders_are_fetched(
-    shop, compose
-):
+def test_the_notice_file_in_a_parent_folder_is_removed_once_all_its_data_is_fetched(shop, compose):
     Path("volumes").mkdir()
     mount("./volumes/db:/d", "./volumes/files:/f")
     compose("up -d")
@@ -429,7 +429,9 @@ def test_up_asks_what_to_do_after_a_script_has_removed_a_data_folder_that_was_ne
     assert seen(shop) == {}
 
 
-def test_the_folder_of_a_removed_project_is_copied_once_its_marks_are_gone(shop, install):
+def test_a_script_may_copy_a_removed_projects_folder_once_its_marker_files_are_deleted(
+    shop, install
+):
     install()
     shop.run("stack rm --volumes --yes shop")
     shutil.rmtree(before_copy(shop, ".").partition("gone, remove ")[2])

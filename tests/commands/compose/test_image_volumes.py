@@ -51,7 +51,7 @@ def test_an_unchanged_image_that_nobody_can_read_keeps_its_volumes_without_a_pul
     assert len(pulls_for_volumes(shop)) == 1, "only that of the first deployment"
 
 
-def test_a_look_up_that_a_broken_manager_fails_is_repeated_with_a_pull(shop, compose):
+def test_a_failed_look_up_of_an_images_volumes_is_repeated_with_a_pull(shop, compose):
     def fail_without_pull(request):
         return None if "pull" in request.query else (500, {"message": "internal error"})
 
@@ -77,7 +77,9 @@ def test_an_upgrade_to_an_image_that_cannot_be_read_is_refused(shop, compose, re
     assert shop.version("db") == "1"
 
 
-def test_an_image_that_nobody_has_yet_is_deployed_with_a_warning(shop, cluster):
+def test_an_image_that_does_not_exist_yet_is_deployed_with_a_warning_about_its_volumes(
+    shop, cluster
+):
     use_image(shop, "later:1")
     command = cluster.start("compose", "up", "-d")
     cluster.until(shop.services)

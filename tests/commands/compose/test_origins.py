@@ -42,7 +42,7 @@ def test_a_deployed_variable_is_still_required_after_other_commands_and_a_rollba
     assert shop.history()[0]["Origin"]["Variables"] == ["COLOUR"]
 
 
-def test_file_may_be_left_out_if_that_changes_nothing(compose, shop):
+def test_an_earlier_compose_file_may_be_left_out_if_that_changes_no_service(compose, shop):
     Path("more.yml").write_text("services: {web: {restart: always}}")
     compose("-f compose.yml -f more.yml up -d")
     shop.run("stack deploy -c compose.yml shop")
@@ -104,7 +104,7 @@ def test_stack_deploy_refuses_to_prune_a_service_from_compose_swarmlet_yml(compo
 
 
 @pytest.mark.usefixtures("running")
-def test_override_of_a_developer_is_deployed_only_if_it_is_named(compose):
+def test_a_new_override_file_is_deployed_only_if_the_command_names_it(compose):
     Path("compose.override.yml").write_text("services: {db: {environment: [TRUST=all]}}")
     compose("up -d --no-deps web")
     assert "without compose.override.yml" in compose("up -d", 7).err
@@ -127,7 +127,9 @@ def test_a_queued_deployment_is_refused_if_it_lacks_a_variable_of_the_one_before
     assert "Zoë" not in shop.run("stack history --format {{.Who}} shop").out
 
 
-def test_older_commit_gets_a_warning_also_at_a_restart(compose, shop, monkeypatch):
+def test_up_and_restart_warn_if_the_checkout_is_older_than_the_deployed_commit(
+    compose, shop, monkeypatch
+):
     monkeypatch.setattr(git, "checked_out", lambda _: Commit(id="b" * 40, time=2))
     compose("up -d db")
     assert "bbbbbbb: compose.yml" in shop.run("stack history shop").out
@@ -178,7 +180,7 @@ def test_only_those_who_may_deploy_a_stack_get_its_dotenv(cluster, compose, shop
         assert "blue" not in shown.out
 
 
-def test_deployer_cannot_give_variables_to_the_command_of_an_admin(compose, shop):
+def test_a_dotenv_that_a_deployer_has_stored_is_not_used_by_an_admins_command(compose, shop):
     line = "config create --stack shop shop_eu.swarmlet.env -"
     assert "only if an admin creates it" in shop.run(line, stdin="COLOUR=blue", caller=DEPLOYER).err
     assert "blue" not in compose("-p shop_eu config").out
@@ -190,7 +192,7 @@ def test_deployer_deploys_a_fresh_clone_with_the_stored_dotenv(compose, shop):
     assert shop.container("web")["Env"] == ["COLOUR=blue"]
 
 
-def test_storing_a_dotenv_says_that_it_names_no_project_and_how_to_replace_it(shop):
+def test_storing_a_dotenv_warns_that_its_project_name_is_ignored_and_says_how_to_replace_it(shop):
     line = "config create shop.swarmlet.env -"
     assert "write name: shop" in shop.run(line, stdin="A=1\nCOMPOSE_PROJECT_NAME=shop").err
     assert "config rm shop.swarmlet.env" in shop.run(line, 4, stdin="A=2").err

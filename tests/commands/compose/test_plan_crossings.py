@@ -30,7 +30,9 @@ def test_status_still_reports_an_unfinished_deployment_after_compose_run(site, m
     assert "but not shop_web" in site.run("status", 9).out
 
 
-def test_a_busy_manager_reports_on_a_plan_while_services_are_created(shop, monkeypatch):
+def test_a_deployment_succeeds_if_services_are_created_while_its_progress_is_computed(
+    shop, monkeypatch
+):
     async def after_other_tasks(steps):
         await trio.sleep(1)
         return await run_steps(steps)
@@ -104,7 +106,7 @@ def test_an_unrelated_job_does_not_keep_a_service_stopped_after_a_failed_migrati
     site.until_runs(web=1, export=2)
 
 
-def test_a_job_that_runs_gets_its_new_labels_after_its_end(shop):
+def test_a_deployment_changes_the_labels_of_a_running_job_after_the_job_has_ended(shop):
     shop.deploy(JOB % "", "--detach")
     [job] = shop.cluster.until(shop.containers)
     command = shop.start_deploying(JOB % "swarmlet.schedule: '0 3 * * *'")

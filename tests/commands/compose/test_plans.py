@@ -116,7 +116,7 @@ def test_a_new_leader_finishes_a_deployment(make_cluster):
     assert site.versions() == {"web": 2, "worker": 2}
 
 
-def test_a_handover_whose_answer_is_lost_is_repeated_without_a_second_effect(site):
+def test_a_plan_whose_reply_is_lost_is_sent_again_and_runs_only_once(site):
     answers = iter([LOST])
     command = site.migrating(
         2, on_request=lambda _, r: next(answers, None) if is_handover(r) else None
@@ -127,14 +127,14 @@ def test_a_handover_whose_answer_is_lost_is_repeated_without_a_second_effect(sit
     assert site.take_starts().count("migrate") == 1
 
 
-def test_a_service_that_the_cluster_refuses_keeps_all_others_unchanged(site):
+def test_no_service_is_changed_if_the_cluster_refuses_one_of_them(site):
     site.write(FILE.replace("deploy: {", "deploy: {labels: {swarmlet.privileged: 'true'}, "))
     assert site.status_of(site.up(2)) == 7
     assert site.take_events() == []
 
 
 @pytest.mark.usefixtures("rare_polls")
-def test_a_migration_that_outlasts_the_default_timeout_still_gets_its_new_program(site):
+def test_a_deployment_finishes_in_the_cluster_if_its_migration_outlasts_the_commands_timeout(site):
     command = site.migrating(2)
     assert site.status_of(command) == 9
     assert "the deployment goes on in the cluster" in error_of(command)
@@ -151,7 +151,7 @@ def test_changes_that_do_not_fit_into_one_plan_are_written_by_the_command(site, 
     assert site.versions() == {"web": 2, "worker": 2}
 
 
-def test_a_write_that_no_log_entry_can_hold_fails_its_plan(site, monkeypatch):
+def test_a_deployment_fails_if_a_service_is_too_large_for_a_raft_log_entry(site, monkeypatch):
     monkeypatch.setattr("swarmlet.control.stacks.plan_steps.MAX_SERVICE_BYTES", 100)
     assert site.status_of(site.up(2)) == 8
     site.until_runs(web=1, worker=1)
@@ -192,7 +192,7 @@ def test_a_command_that_is_suspended_in_the_queue_loses_its_place_and_changes_no
         assert site.status_of(sleeper) == 9
 
 
-def test_a_command_suspended_before_its_handover_does_not_undo_a_later_deployment(site):
+def test_a_command_suspended_before_it_sends_its_plan_does_not_undo_a_later_deployment(site):
     site.cluster.env["V"] = "2"
     sleeper = site.hold_before_its_first_change("compose", "up", "-d")
     site.cluster.sleep(6)
@@ -205,7 +205,7 @@ def test_a_command_suspended_before_its_handover_does_not_undo_a_later_deploymen
     assert site.versions() == {"web": 3, "worker": 3}
 
 
-def test_a_command_suspended_before_its_handover_does_not_undo_a_later_removal(site):
+def test_a_command_suspended_before_it_sends_its_plan_does_not_undo_a_later_removal(site):
     sleeper = site.hold_before_its_first_change("compose", "up", "-d", "--accept-inputs")
     site.cluster.sleep(6)
     site.run("compose down")
@@ -214,7 +214,7 @@ def test_a_command_suspended_before_its_handover_does_not_undo_a_later_removal(s
     assert site.services() == []
 
 
-def test_a_command_suspended_before_its_handover_does_not_undo_a_later_rollback(site):
+def test_a_command_suspended_before_it_sends_its_plan_does_not_undo_a_later_rollback(site):
     second = site.up(2)
     site.end_migration()
     assert site.status_of(second) == 0
@@ -591,7 +591,7 @@ def test_a_migration_is_not_tried_again_once_the_old_program_is_back(site):
 
 
 @pytest.mark.parametrize("verb", ["restart", "start"])
-def test_a_start_of_the_old_program_leaves_out_the_failed_migration(site, monkeypatch, verb):
+def test_starting_the_old_version_does_not_rerun_the_failed_migration(site, monkeypatch, verb):
     monkeypatch.setattr("swarmlet.state.plans.KEPT", 1)
     if verb == "start":
         site.run("compose stop")
@@ -696,7 +696,7 @@ def test_a_rollback_returns_to_the_successful_retry_of_a_failed_deployment(site)
     assert site.versions() == {"web": 2, "worker": 2}
 
 
-def test_replicas_serve_throughout_a_migration(site):
+def test_a_service_with_several_replicas_keeps_serving_during_a_migration(site):
     command = site.migrating(2, env={"REPLICAS": "2"})
     assert site.versions()["web"] == 1
     assert "serves with its old version during shop_migrate: it has several" in command.err

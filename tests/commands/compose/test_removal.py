@@ -62,7 +62,7 @@ def test_an_up_waits_for_a_removal_and_keeps_its_images(shop):
     assert (shop.running(), shop.images()) == (["db", "web"], images)
 
 
-def test_a_removal_also_takes_what_the_replaced_deployment_has_just_created(shop):
+def test_down_also_removes_a_service_that_the_interrupted_deployment_has_just_created(shop):
     shop.write("""
         services:
           db: {image: "db:17", healthcheck: {test: check, interval: 5s}}
@@ -116,7 +116,9 @@ def test_a_removal_spares_the_data_of_what_dockers_client_deploys_meanwhile(shop
 
 
 @pytest.mark.usefixtures("deployed")
-def test_the_record_of_a_volume_goes_although_its_nodes_answer_was_lost(shop, compose, monkeypatch):
+def test_down_deletes_the_record_of_a_volume_although_the_nodes_reply_was_lost(
+    shop, compose, monkeypatch
+):
     async def lose_first_answer(*arguments, **options):
         had_data = "shop_data" in shop.engine.volumes
         await remove_from(*arguments, **options)
@@ -129,7 +131,7 @@ def test_the_record_of_a_volume_goes_although_its_nodes_answer_was_lost(shop, co
     assert shop.cluster.world.view.volumes.get("shop_data") is None
 
 
-def test_no_volume_goes_after_its_removal_was_cancelled(shop, compose):
+def test_a_volume_is_not_deleted_after_the_removal_of_its_stack_was_cancelled(shop, compose):
     shop.engine.create_volume("shop_data", {STACK_LABEL: "shop"})
     with refusing(shop.engine, "DELETE /volumes/shop_data", "it is in use"):
         removal = begin(shop, "stack rm --yes --volumes shop")
@@ -141,7 +143,7 @@ def test_no_volume_goes_after_its_removal_was_cancelled(shop, compose):
     assert "shop_data" in shop.engine.volumes
 
 
-def test_a_removal_in_a_restored_or_old_state_takes_no_volumes():
+def test_a_removal_keeps_the_volumes_if_it_is_too_old_or_the_cluster_was_restored_since():
     plan = Plan(id="p", kind=PlanKind.REMOVAL, generation=1)
     require_consent(plan, 1, CONSENT)
     for generation, now in [(2, 0), (1, CONSENT + 1)]:

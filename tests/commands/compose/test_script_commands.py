@@ -132,7 +132,7 @@ def test_up_with_an_abort_option_stops_all_services_at_an_exit_and_returns_its_s
         assert shop.running() == []
 
 
-def test_a_script_finds_the_exits_of_containers_on_stdout(compose, shop):
+def test_under_as_docker_up_reports_the_exits_of_containers_on_stdout(compose, shop):
     shop.write("services: {tests: {image: 'completes:1'}}")
     assert "tests-1 exited with code 0" in compose("up").err
     assert "tests-1 exited with code 0" in compose("up", env={AS_DOCKER: "1"}).out
@@ -179,7 +179,7 @@ def test_run_needs_only_its_own_services_files_and_finds_those_of_an_included_fi
 
 
 @pytest.mark.usefixtures("with_data", "running")
-def test_run_mounts_the_clusters_volume_and_leaves_data_folders_out_of_a_lent_folder(
+def test_run_mounts_the_clusters_volume_and_omits_data_folders_when_it_copies_a_local_folder(
     compose, shop, one_offs
 ):
     for name in ("library", "from"):

@@ -100,7 +100,7 @@ def test_a_plain_container_does_not_start_while_its_volume_is_moved(api, monkeyp
     assert "is being moved" in api("POST /containers/backup/start").body
 
 
-def test_a_bind_mount_that_a_remote_client_may_take_for_its_own_is_refused_or_warned_of(
+def test_a_bind_mount_that_a_remote_client_may_mistake_for_a_local_path_fails_or_warns(
     api, tmp_path, monkeypatch
 ):
     missing = create(api, Binds=["shop_site:/site", f"{tmp_path}/laptop:/backup"])
@@ -112,7 +112,7 @@ def test_a_bind_mount_that_a_remote_client_may_take_for_its_own_is_refused_or_wa
     assert "swarmlet compose fetch" in create(api, Binds=binds[1:]).body
 
 
-def test_outside_as_docker_replicas_have_no_compose_names_and_the_real_compose_is_warned(api):
+def test_outside_as_docker_replicas_lack_compose_names_and_docker_compose_gets_a_warning(api):
     assert "shop-db-1" not in names(api)
     assert api("GET /containers/shop-db-1/json").status == 404
     [warning] = create(api, labels={CREATED_LABEL: "1"}).body["Warnings"]
@@ -184,7 +184,7 @@ def test_a_network_that_a_script_creates_can_be_the_external_network_of_its_proj
     assert script("POST /networks/create", local).body is None  # it is left to the engine
 
 
-def test_a_scripts_network_with_a_dot_is_left_to_the_engine(script):
+def test_a_scripts_network_with_a_dot_in_its_name_is_not_made_an_overlay(script):
     assert script("POST /networks/create", {"Name": "example.org"}).body is None
 
 
@@ -230,7 +230,9 @@ def test_a_container_that_a_script_stops_stays_stopped_until_the_script_starts_i
     assert "front" in names(script)
 
 
-def test_files_in_an_anonymous_volume_are_named_and_never_replaced(script, shop, compose):
+def test_files_in_an_anonymous_volume_are_reported_and_block_replacing_their_container(
+    script, shop, compose
+):
     volume = "a" * 64
     shop.engine.create_volume(volume, {})
     shop.containers("web")[0]["Mounts"].append({"Name": volume, "Destination": "/db", "RW": True})
@@ -289,7 +291,7 @@ def test_a_script_on_the_manager_archives_a_data_folder_only_after_a_fetch(
     assert create(script, Binds=binds).ok
 
 
-def test_a_script_sees_the_health_for_which_up_has_waited(shop, compose, script):
+def test_a_script_sees_a_container_as_healthy_once_up_has_waited_for_it(shop, compose, script):
     shop.write(FILE.replace("container_name: front", "healthcheck: {test: check}"))
     compose("up -d --wait")
     for of_engine, shown in (("starting", "healthy"), ("unhealthy", "unhealthy")):

@@ -27,7 +27,7 @@ def test_up_creates_the_named_services_after_their_dependencies(compose, shop, l
 
 
 @pytest.mark.usefixtures("running")
-def test_up_changes_only_what_is_asked(compose, shop):
+def test_up_starts_new_containers_only_for_the_services_that_its_options_ask_for(compose, shop):
     with shop.unchanged(but_history=True):
         compose("up -d")
     for line, starts in (
@@ -140,7 +140,9 @@ def test_up_fails_if_a_service_cannot_start_even_without_the_wait_option(compose
 
 
 @pytest.mark.parametrize("takes_plans", [True, False])
-def test_a_service_whose_image_is_still_being_pulled_has_not_started(compose, shop, takes_plans):
+def test_up_keeps_waiting_for_a_service_whose_image_is_still_being_pulled(
+    compose, shop, takes_plans
+):
     def slow_down_after_the_lookup(_request):
         shop.cluster.world.registry.delays["reg.test"] = 100
 
@@ -211,5 +213,5 @@ def test_sigterm_stops_the_services_of_an_attached_up_with_status_130(cluster, s
 
 
 @pytest.mark.usefixtures("running")
-def test_up_does_not_ask_a_manager_that_takes_plans_for_its_version(cluster):
+def test_up_sends_no_version_request_to_a_manager_that_supports_plans(cluster):
     assert not cluster.sent("GET /version")

@@ -56,7 +56,9 @@ def test_a_repeated_acme_dns_option_keeps_all_domains_also_with_an_older_manager
     assert settings(shop.cluster)["swarmlet.acme.dns"] == "a.test=ovh:s,b.test=desec:t"
 
 
-def test_only_a_changed_domain_that_a_manager_cannot_serve_is_refused(make_cluster, lego):
+def test_an_acme_dns_setting_that_fails_on_a_manager_is_refused_only_if_it_has_changed(
+    make_cluster, lego
+):
     cluster = make_cluster(managers=3)
     cluster.ok("secret", "create", "s", "-", stdin="TOKEN=1")
     cluster.machines["n3"].kill()

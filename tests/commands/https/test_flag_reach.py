@@ -36,7 +36,7 @@ def test_an_http_option_names_the_routes_that_it_does_not_change(shop, option, m
     assert f"route: {missed}; to reach all, add --http-all-routes" in result.err
 
 
-def test_create_warns_of_a_second_route_without_the_guard_but_not_of_its_different_port(shop):
+def test_create_warns_if_a_second_route_lacks_the_allow_list_but_not_of_its_other_port(shop):
     shop.run("service rm web")
     first = "--http-hosts a.test --http-port 2 --http-allow ::1"
     [warning] = shop.run(f"{CREATE} web {first} --route b.test,port=1 x").err.splitlines()
@@ -63,7 +63,7 @@ def test_a_password_survives_the_replacement_of_its_route_in_the_same_command(sh
     assert labels_of(shop, "password") == ["password"]
 
 
-def test_an_option_without_a_first_route_is_refused_unless_it_is_for_all(shop):
+def test_an_http_option_without_a_main_route_is_refused_unless_it_is_for_all_routes(shop):
     shop.run("service rm web")
     create = f"{CREATE} web --http-allow ::2 {ROUTES}"
     assert "add --http-all-routes" in shop.run(f"{create} x", 8).err

@@ -38,7 +38,7 @@ def test_update_warns_of_a_route_that_no_node_serves_and_does_not_announce_it(sh
 
 
 @pytest.mark.parametrize("outdated", [{"urls": {}}, {"certified": ()}], ids=["name", "certificate"])
-def test_a_new_name_is_announced_when_the_proxies_have_loaded_it(cluster, outdated):
+def test_a_new_host_name_is_printed_only_after_the_proxies_have_loaded_it(cluster, outdated):
     publish(cluster)
     cluster.world.sites.outdated = outdated
     command = cluster.start("service", "update", "--label-add=swarmlet.http.hosts=b.test", "web")

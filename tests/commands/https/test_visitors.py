@@ -33,5 +33,5 @@ def test_doctor_says_on_managers_and_workers_that_http2_is_missing(cluster):
 
 
 @pytest.mark.parametrize("command", ["drain", "update --availability=drain", "rm --force"])
-def test_taking_a_node_out_names_the_sites_that_point_to_it(shop, command):
+def test_taking_a_node_out_of_service_warns_of_the_sites_whose_dns_points_to_it(shop, command):
     assert "interrupts a.test: DNS leads visitors only to n2" in shop.run(f"node {command} n2").err

@@ -150,7 +150,9 @@ def test_node_add_with_an_invalid_replace_option_changes_and_copies_nothing(make
     assert (logins.steps, logins.copies) == ([], [])
 
 
-def test_a_public_cluster_and_a_taken_host_name_are_refused_before_anything_is_copied(make_logins):
+def test_node_add_refuses_unencrypted_public_traffic_and_a_taken_host_name_before_copying(
+    make_logins,
+):
     cluster, logins = make_logins(spare=1)
     assert "swarmlet update --encrypt" in logins.run("node", "add", "root@n2").err
     cluster.machines["n2"].hostname = "n1"
@@ -322,7 +324,9 @@ def test_node_add_only_warns_of_a_dns_setting_that_lego_cannot_serve(make_encryp
     assert (result.status, result.err.count("warning: n2: orders fail; use a token")) == (0, 1)
 
 
-def test_the_hosts_of_the_context_follow_the_managers(make_cluster, save_context):
+def test_the_saved_context_is_updated_when_managers_are_promoted_demoted_or_removed(
+    make_cluster, save_context
+):
     cluster = make_cluster(managers=3)
     store = save_context(cluster)
 

@@ -184,7 +184,9 @@ def test_the_quorum_is_counted_again_before_the_reboot(make_logins):
     assert logins.steps == ["drain n2"]
 
 
-def test_a_manager_is_unlocked_after_a_restart_by_the_run_option_and_after_its_reboot(make_logins):
+def test_reboot_unlocks_a_manager_both_after_the_run_option_restarts_it_and_after_the_boot(
+    make_logins,
+):
     cluster, logins = make_logins()
     key = cluster.ok("update", "--autolock").out.strip()
     cluster.sleep(1)

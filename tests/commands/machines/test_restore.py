@@ -62,7 +62,9 @@ def cluster(disaster):
     return disaster.cluster
 
 
-def test_a_second_run_goes_on_only_with_the_cluster_of_the_first(disaster, cluster, tmp_path):
+def test_a_repeated_restore_continues_only_a_cluster_that_the_same_restore_has_begun(
+    disaster, cluster, tmp_path
+):
     disaster.save()
     assert "is a node of a cluster that runs" in disaster.refusal(on="n1")
     cluster.machines["n1"].power_off()
@@ -109,7 +111,7 @@ def test_a_rehearsal_gives_no_dns_advice_and_cannot_be_continued_as_a_real_recov
     assert "is a node of a rehearsal" in disaster.refusal()
 
 
-def test_each_service_that_fails_is_named(disaster, cluster):
+def test_a_restore_names_each_service_that_fails_to_run(disaster, cluster):
     for name in ("db", "web"):
         create(cluster, name=name, image="crashes:1")
     disaster.strike()
@@ -180,7 +182,7 @@ def test_a_recovery_fails_if_a_route_is_not_served(disaster, cluster):
     assert "not serving: web\n" in result.err
 
 
-def test_other_problems_of_the_cluster_are_named(make_disaster):
+def test_a_restore_also_lists_the_problems_that_are_not_about_services(make_disaster):
     disaster = make_disaster(spare=2)
     cluster = disaster.cluster
     disaster.strike()
@@ -192,7 +194,9 @@ def test_other_problems_of_the_cluster_are_named(make_disaster):
     assert f"  - {problem['Title']}: " in disaster.restore().err
 
 
-def test_a_restore_shows_the_age_of_a_survivors_backup_and_offers_one_other_cluster(make_disaster):
+def test_a_restore_shows_the_backups_age_for_a_surviving_node_and_offers_one_other_backup(
+    make_disaster,
+):
     disaster = make_disaster(workers=1)
     cluster = disaster.cluster
     start(cluster, "--mount src=data,dst=/data --constraint node.role==worker")

@@ -77,7 +77,7 @@ def clients(make_clients):
     return make_clients(workers=1)
 
 
-def test_clients_come_in_through_every_machine_on_ports_that_no_service_has(clients):
+def test_the_traffic_check_connects_through_every_machine_on_unused_ports(clients):
     create(clients.cluster, "--replicas 0 -p 61001:80")
     result = clients.check("n2", "n1")
     assert (result.status, "not checked" in result.err) == (0, False)
@@ -101,7 +101,9 @@ def test_a_failed_connection_is_reported_with_the_findings_of_network_doctor(cli
     assert "why:  n2: the map entries differs\n" in result.err
 
 
-def test_a_closed_port_to_a_node_without_a_login_fails_unless_that_node_was_down(make_clients):
+def test_the_traffic_check_fails_on_a_blocked_port_of_a_third_node_unless_that_was_down(
+    make_clients,
+):
     def boot():
         """Daemons ping no node that is down, so it matters only if it returns meanwhile."""
         clients.cluster.machines["n3"].power_on()

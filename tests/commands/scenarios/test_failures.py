@@ -106,7 +106,9 @@ def cut_off(machine):
 
 
 @pytest.mark.parametrize("silent", [cut_off, frozen])
-def test_a_silent_node_keeps_its_container_and_the_replacement_stops(make_cluster, silent):
+def test_a_node_that_returns_from_silence_keeps_its_container_and_the_replacement_stops(
+    make_cluster, silent
+):
     cluster = make_cluster(workers=1)
     create(cluster, "web", "--replicas=2")
     before = starts(cluster, "web")

@@ -8,7 +8,9 @@ from swarmlet.features.images.node import NodeImages
 
 
 @pytest.mark.parametrize(("line", "stays"), [("leave", True), ("leave --force", False)])
-def test_only_force_deletes_the_images_of_a_node_without_a_manager(make_cluster, line, stays):
+def test_a_node_that_leaves_without_reaching_a_manager_deletes_its_images_only_with_force(
+    make_cluster, line, stays
+):
     cluster = make_cluster(workers=1)
     layer = cluster.machines["n2"].disk.root / "images/blobs/layer"
     layer.parent.mkdir(parents=True)

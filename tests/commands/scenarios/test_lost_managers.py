@@ -43,7 +43,7 @@ def force_new_cluster(cluster, name: str) -> None:
     cluster.ok(*FORCE_NEW_CLUSTER, on=name)
 
 
-def test_a_manager_on_an_old_disk_stops_until_it_is_demoted_and_promoted(make_cluster):
+def test_a_manager_whose_disk_was_set_back_halts_until_it_is_demoted_and_promoted(make_cluster):
     cluster = make_cluster(managers=3)
     old_disk = cluster.machines["n3"].disk.image()
     create(cluster, "later", "--replicas=0")
@@ -65,7 +65,7 @@ def test_a_manager_on_an_old_disk_stops_until_it_is_demoted_and_promoted(make_cl
     assert service_names(cluster, "n3") == {"later", "latest", "meanwhile"}
 
 
-def test_a_sole_manager_on_an_old_disk_stops_until_a_new_cluster_is_forced(make_cluster):
+def test_a_sole_manager_whose_disk_was_set_back_halts_until_force_new_cluster(make_cluster):
     cluster = make_cluster(workers=1)
     create(cluster, "early", "--constraint=node.role==worker")
     old_disk = cluster.machines["n1"].disk.image()
@@ -107,7 +107,7 @@ def test_a_cluster_and_its_secret_are_restored_from_a_demoted_managers_log(make_
     assert mounted_text(reader, "/run/secrets/word") == "sesame"
 
 
-def test_a_forced_cluster_keeps_its_containers_and_lost_managers_return_as_workers(make_cluster):
+def test_force_new_cluster_keeps_containers_and_lost_managers_return_as_workers(make_cluster):
     cluster = make_cluster(managers=3, workers=1)
     assert "have a quorum" in refusal(cluster, *FORCE_NEW_CLUSTER)
     cluster.ok("secret", "create", "word", "-", stdin="sesame")

@@ -141,7 +141,7 @@ def test_promoted_workers_vote_and_serve_the_api_until_they_are_demoted(make_clu
         assert "Worker nodes" in refusal(cluster, "node", "ls", on=name)
 
 
-def test_a_demoted_leader_hands_over_and_can_be_promoted_again(make_cluster):
+def test_a_demoted_leader_gives_up_the_leadership_and_can_be_promoted_again(make_cluster):
     cluster = make_cluster(managers=3)
     cluster.ok("node", "demote", "n1")
     wait_new_leader(cluster, "n1")

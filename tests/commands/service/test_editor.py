@@ -34,7 +34,7 @@ def test_an_edit_keeps_the_digest_and_all_other_fields(cluster, cli, editor):
     assert spec(cluster) == with_replicas(before, 3)
 
 
-def test_another_tag_gets_its_own_digest(cluster, editor):
+def test_an_edited_image_tag_is_pinned_to_its_own_digest(cluster, editor):
     pinned = cluster.world.registry.push("nginx:1.30")
     editor("s/:1.29/:1.30/")
     cluster.ok("service", "edit", "-d", "web")
@@ -42,7 +42,7 @@ def test_another_tag_gets_its_own_digest(cluster, editor):
 
 
 @pytest.mark.parametrize("edit", ["", "d", "$a# a comment"])
-def test_without_a_change_nothing_is_sent(cluster, editor, edit):
+def test_an_edit_that_changes_nothing_sends_no_update(cluster, editor, edit):
     editor(edit)
     result = run(cluster, "service edit web")
     assert (result.status, result.err, writes(result)) == (0, "Nothing was changed.\n", [])
@@ -57,7 +57,7 @@ def test_without_a_change_nothing_is_sent(cluster, editor, edit):
         ("s/Image:/Hostname:/", "Image is missing"),
     ],
 )
-def test_a_mistake_is_shown_in_the_editor_and_ends_the_command_if_it_stays(
+def test_an_invalid_edit_reopens_the_editor_and_fails_the_command_if_it_is_not_corrected(
     cluster, editor, edit, reason
 ):
     seen = editor(edit)

@@ -106,7 +106,7 @@ def test_image_whose_digest_cannot_be_resolved_keeps_its_tag_with_a_warning(
 
 
 @pytest.mark.parametrize("answer", [{"Descriptor": {"digest": "../../x"}}, {}, []])
-def test_a_broken_answer_is_not_taken_for_a_digest(cluster, answer):
+def test_a_look_up_reply_without_a_digest_leaves_the_tag_unpinned_with_a_warning(cluster, answer):
     cluster.script("GET /distribution/nginx:latest/json", (200, answer))
     result = cluster.ok(*CREATE.split(), "nginx")
     reason = "the engine's answer has no digest"

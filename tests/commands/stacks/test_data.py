@@ -25,7 +25,7 @@ def test_restored_volumes_are_removed_with_the_others_unless_they_are_external(s
     assert list(shop.engine.volumes) == ["shop_external"]
 
 
-def test_each_kind_of_data_that_stays_is_named_once(make_cluster):
+def test_stack_rm_names_each_kind_of_data_that_it_does_not_remove(make_cluster):
     shop = Shop(make_cluster(workers=1))
     shop.run("node update --availability=pause n2")
     shop.run("secret create password -", stdin="RESTIC_PASSWORD=sesame")

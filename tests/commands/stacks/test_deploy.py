@@ -529,7 +529,7 @@ def test_a_restart_limit_that_is_never_reached_is_warned_of_once(shop):
 
 
 @pytest.mark.parametrize("sends_only_texts", [False, True])
-def test_another_warning_of_the_manager_is_printed_beside_that_of_the_restart_limit(
+def test_deploy_prints_the_restart_limit_warning_and_another_warning_once_each(
     shop, sends_only_texts
 ):
     def answer_as_0_4(request):

@@ -43,7 +43,7 @@ def test_a_stopped_stack_shows_as_stopped_and_comes_back(shop):
     assert "migrate" not in shop.take_starts()
 
 
-def test_names_are_checked_before_anything_stops(shop):
+def test_stop_changes_nothing_if_one_of_its_names_is_unknown_or_ambiguous(shop):
     shop.run("service create -d --no-resolve-image --name shop app:1")
     with shop.unchanged():
         for line, status, advice in (
@@ -78,7 +78,7 @@ def test_a_stop_warns_of_a_node_that_it_cannot_reach(make_cluster):
     assert "n2 is down, and may run web until it returns" in cluster.ok("stop", "web").err
 
 
-def test_changes_leave_a_service_stopped_and_a_bad_one_fails_its_start(shop):
+def test_a_stopped_service_stays_stopped_when_updated_and_a_bad_update_fails_its_start(shop):
     shop.run("stop shop_web")
     for change in (
         "service scale shop_web=2",

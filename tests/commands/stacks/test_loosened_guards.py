@@ -56,7 +56,7 @@ def test_a_command_that_opens_a_guarded_path_warns_once(shop, line):
     assert run(shop, line).count(OPENED) == 1
 
 
-def test_a_wrong_name_does_not_hide_the_warning_of_a_removal(shop):
+def test_service_rm_warns_of_a_path_that_loses_its_protection_although_another_name_is_wrong(shop):
     assert OPENED in run(shop, "service rm shop_admin typo", 1)
 
 
@@ -74,7 +74,9 @@ def test_a_guarded_path_that_a_service_outside_the_stack_would_open_gets_a_warni
 
 
 @pytest.mark.parametrize(("options", "count"), [("", 0), ("--prune", 1), ("--prune --dry-run", 1)])
-def test_a_service_that_left_the_file_opens_its_path_only_if_pruned(shop, options, count):
+def test_a_protected_service_that_left_the_file_causes_a_warning_only_if_it_is_pruned(
+    shop, options, count
+):
     write_file(shop, web={"http": SITE})
     assert run(shop, f"{DEPLOY} {options} shop").count(OPENED) == count
 
@@ -96,19 +98,19 @@ def test_a_path_that_moves_to_another_service_gets_a_warning_only_if_it_loses_it
         "compose -p shop up -d --pull never",
     ],
 )
-def test_undoing_a_guard_and_a_policy_that_flags_have_set_warns_once_of_each(shop, line):
+def test_undoing_an_allow_list_and_a_network_policy_warns_once_of_each(shop, line):
     run(shop, "service update --http-allow ::1 --policy-to none shop_web")
     said = run(shop, line)
     assert said.count("a.test is no longer guarded by swarmlet.http.allow") == 1
     assert said.count(NO_POLICY) == 1
 
 
-def test_an_atomic_rollback_names_the_policy_that_it_takes_back(shop):
+def test_an_atomic_rollback_warns_that_it_removes_a_network_policy(shop):
     write_file(shop, web={"http": SITE, "policy": {"to": "none"}}, worker={"image": "crashes:1"})
     assert NO_POLICY in run(shop, f"{DEPLOY} --atomic shop", 9)
 
 
-def test_a_failed_update_names_the_policy_that_its_rollback_takes_back(shop):
+def test_a_failed_update_warns_that_its_rollback_removes_a_network_policy(shop):
     update = "service update --no-resolve-image --update-failure-action rollback --image crashes:1"
     assert NO_POLICY in run(shop, f"{update} --policy-to none shop_web", 9)
 
@@ -128,7 +130,7 @@ def test_trusting_a_proxy_warns_only_if_a_routes_guard_depends_on_client_address
     assert "limits of a.test\n" in run(shop, "update --http-trusted-proxies=0.0.0.0/0")
 
 
-def test_the_first_deployment_of_an_open_path_below_a_guarded_site_loosens_nothing(shop):
+def test_a_new_stack_with_an_open_path_below_a_protected_site_gets_no_warning(shop):
     site = {"hosts": "b.test", "port": 80}
     write_file(shop, app={"http": site | {"allow": "::1"}}, hook={"http": site | {"path": "/hook"}})
     assert "guarded" not in run(shop, f"{DEPLOY} blog")
@@ -138,7 +140,7 @@ def test_the_first_deployment_of_an_open_path_below_a_guarded_site_loosens_nothi
     ("port", "count"),
     [("81:80", 1), ("81:22", 0), ("81:80 --publish-allow=::1", 0), ("81:80 --policy-from=::1", 0)],
 )
-def test_a_new_guard_names_the_published_port_that_stays_open(shop, port, count):
+def test_a_new_allow_list_on_a_route_warns_that_the_published_port_stays_open(shop, port, count):
     run(shop, f"service update -d --publish-add {port} shop_web")
     said = run(shop, "service update -d --http-allow ::1 shop_web")
     said += run(shop, "service update -d --env-add A=1 shop_web")

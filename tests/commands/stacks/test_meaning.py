@@ -129,7 +129,7 @@ def test_a_relative_mount_that_a_silent_node_may_have_is_deployed(make_cluster):
     shop.cluster.until(shop.services)
 
 
-def test_a_node_names_the_paths_that_it_lacks(cluster, tmp_path):
+def test_check_paths_returns_the_paths_that_no_node_has(cluster, tmp_path):
     paths = [str(tmp_path), "/\0", str(tmp_path / "gone")]
     answer = cluster.post("/swarmlet/services/check-paths", {"Paths": paths})
     assert answer == {"Missing": paths[1:]}

@@ -73,7 +73,7 @@ def test_a_drain_moves_neither_a_migration_nor_its_database_until_the_migration_
     assert count_runs(shop) == 1
 
 
-def test_a_drain_that_waits_for_a_job_on_another_node_names_a_way_out_that_works(make_cluster):
+def test_a_drain_waits_for_a_job_on_another_node_until_the_job_is_stopped_as_advised(make_cluster):
     shop = migrating_on_n2(make_cluster, migrate=on("n1"))
     line = f"shop_db.1 keeps its node until the end of shop_migrate; {WAY_OUT}"
     assert line in shop.run("node drain n2").err

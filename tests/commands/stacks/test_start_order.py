@@ -107,7 +107,7 @@ def test_a_recovery_starts_a_service_only_after_a_database_that_lacked_its_data(
     assert_app_follows_db(shop, "n2")
 
 
-def test_a_backup_from_a_migration_recovers_the_old_version_and_runs_no_job(make_cluster):
+def test_a_backup_made_during_a_migration_recovers_the_old_version_and_runs_no_job(make_cluster):
     def release(version):
         needs = {"migrate": {"condition": "service_completed_successfully"}}
         file = stack({"image": f"app:{version}", "depends_on": needs})

@@ -29,14 +29,14 @@ def test_a_writable_folder_is_sent_only_on_request_while_a_silent_node_may_have_
     assert bool(shop.container("web").get("Secrets")) == (option == "--send")
 
 
-def test_a_stack_that_remembers_its_folders_is_deployed_beside_a_silent_node(shop):
+def test_a_stack_whose_folders_are_already_recorded_deploys_while_a_node_does_not_answer(shop):
     without_a_volume_yet = STACK.replace("volumes:", "scale: 0, volumes:")
     shop.deploy(without_a_volume_yet, "--as-compose")
     silence(shop.cluster, "n2")
     assert "n2" not in shop.deploy(STACK, "--detach").err
 
 
-def test_a_folder_without_files_is_deployed_beside_a_silent_node(shop):
+def test_an_empty_mounted_folder_deploys_while_a_node_does_not_answer(shop):
     (shop.folder / "data/rows").unlink()
     silence(shop.cluster, "n2")
     shop.deploy(STACK, "--as-compose", "--detach")

@@ -228,7 +228,7 @@ def test_unchanged_services_cost_no_request_of_their_own(cluster):
     assert len(again.requests) == 5
 
 
-def test_one_list_has_the_same_progress_as_a_request_for_each_service(shop):
+def test_fetching_the_progress_of_all_services_at_once_equals_fetching_each_alone(shop):
     shop.deploy(release(worker="crashes:1"), status=9)
     ids = sorted((shop.service(name)["ID"] for name in shop.services()), reverse=True)
     with shop.cluster.app() as app:

@@ -162,7 +162,7 @@ def hold_rollback(shop, *, is_automatic):
 
 
 @pytest.mark.parametrize("is_automatic", [False, True])
-def test_a_rollback_that_a_job_holds_names_the_way_out_everywhere(shop, is_automatic):
+def test_work_ls_and_status_say_how_to_stop_the_job_that_delays_a_rollback(shop, is_automatic):
     command = hold_rollback(shop, is_automatic=is_automatic)
     assert "swarmlet stop shop_migrate" in shop.run("work ls").out
     shop.cluster.world.time_skipped += 120 * SECOND
@@ -199,7 +199,7 @@ def test_a_queued_deployment_is_cancelled_by_its_id_and_follow_still_shows_the_f
         shop.run("work follow shop")
 
 
-def test_an_older_client_that_has_left_is_a_problem_until_the_next_deployment(shop):
+def test_a_deployment_abandoned_by_an_older_client_is_a_problem_until_the_next_deployment(shop):
     shop.refuse_plans()
     leave_in_migration(shop)
     assert "Ctrl-C" in shop.cluster.run("work", "cancel", "shop").err
@@ -252,7 +252,7 @@ def test_an_unfinished_start_stop_or_removal_is_a_problem_only_until_it_is_compl
         assert not problems(shop)
 
 
-def test_a_removal_that_is_cancelled_before_its_network_is_a_problem_until_it_is_repeated(shop):
+def test_a_cancelled_stack_rm_that_has_left_a_network_is_a_problem_until_it_is_repeated(shop):
     shop.deploy("services: {a: {image: 'app:1'}}")
     removal = shop.cluster.start("stack", "rm", "--yes", "shop")
     shop.cluster.until(lambda: not shop.services())

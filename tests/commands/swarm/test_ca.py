@@ -32,7 +32,7 @@ def test_ca_wait_succeeds_without_a_rotation(cli):
     assert cli("ca", "--wait") == (0, "", "The CA is not being replaced.\n")
 
 
-def test_an_interrupted_rotation_can_be_looked_at_and_followed(lacking_n2):
+def test_a_ca_rotation_can_be_followed_again_after_its_command_was_interrupted(lacking_n2):
     """Repeating the command would rotate the CA again."""
     old = root_of(lacking_n2)
     rotating = lacking_n2.start("ca", "--rotate")

@@ -95,7 +95,7 @@ def test_an_older_daemon_is_not_asked_to_encrypt(cli, cluster):
     assert not cluster.sent("POST /swarmlet/encryption/change")
 
 
-def test_with_older_managers_the_command_goes_on_from_the_stage_of_a_killed_one(cluster):
+def test_with_older_managers_update_encrypt_resumes_where_a_killed_command_has_stopped(cluster):
     cluster.script("POST /swarmlet/encryption/change", (501, {"message": "an older manager"}))
     command = cluster.start("update", "--encrypt")
     pass_through(cluster, "send")

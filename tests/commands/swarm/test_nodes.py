@@ -83,7 +83,9 @@ def test_a_repeated_demotion_fails_until_the_first_is_complete(make_cluster):
     cluster.ok("node", "demote", "n2")
 
 
-def test_a_node_is_called_a_worker_already_only_if_the_daemon_answers(cli, cluster, update_route):
+def test_demote_does_not_claim_that_a_node_is_already_a_worker_if_the_reply_is_lost(
+    cli, cluster, update_route
+):
     assert "already a worker" in cli("node", "demote", "n2").out
     cluster.script(update_route, LOST)
     assert cli("node", "demote", "n2")[:2] == (6, "")

@@ -202,7 +202,7 @@ def test_undo_restarts_a_service_on_the_node_of_its_data(move, option, expected)
     assert (move.docker.candidates, move.docker.services["db"]["Spec"]) == ([expected], spec)
 
 
-def test_undo_restarts_a_service_at_its_data_even_if_it_had_no_running_task(move):
+def test_undo_restarts_a_service_on_the_node_with_its_data_even_if_it_had_no_running_task(move):
     add_database(move, VOLUME)
     move.docker.tasks.clear()
     move.run()
@@ -210,7 +210,7 @@ def test_undo_restarts_a_service_at_its_data_even_if_it_had_no_running_task(move
     assert move.docker.candidates == ["a"]
 
 
-def test_undo_schedules_each_slot_at_its_volume_and_resumes_what_a_killed_run_has_paused(move):
+def test_undo_puts_each_replica_on_its_volumes_node_and_unpauses_nodes_after_a_killed_run(move):
     def paused():
         return [n["ID"] for n in swarm.nodes.values() if n["Spec"]["Availability"] != "active"]
 
@@ -280,7 +280,7 @@ def test_a_finish_that_was_killed_as_the_swarms_manager_left_can_be_repeated_but
     assert (move.services(), cluster.get("/configs")) == ([], [])
 
 
-def test_import_on_the_same_machines_warns_of_the_swarm_and_its_undo_copies_nothing(move):
+def test_import_on_the_same_machines_warns_that_the_swarm_remains_and_undo_copies_nothing(move):
     move.old["a"] = move.new
     move.new.swarm_node_id = "a"
     rows = add_database(move, VOLUME)

@@ -53,7 +53,7 @@ def add(move, cluster, monkeypatch):
         always=[("is deaf", "--timeout=", 1), ("crashes", "", 9)],
     ),
 )
-def test_a_service_that_is_slow_or_crashes_has_the_whole_timeout(
+def test_an_import_waits_the_whole_timeout_for_a_slow_or_crashing_service(
     move, add, trouble, option, minutes
 ):
     add("db", trouble, minutes * MINUTE)

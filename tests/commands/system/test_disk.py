@@ -171,7 +171,7 @@ def filled(cluster):
     return machine
 
 
-def test_df_adds_the_free_space_and_the_largest_owners_beside_its_table(cluster, filled):
+def test_df_also_prints_the_free_space_and_the_largest_users_of_each_disk(cluster, filled):
     lines = [" ".join(line.split()) for line in cluster.ok("system", "df").err.splitlines()]
     assert lines[3] == "NODE DISK FREE SIZE USED BY"
     assert re.fullmatch(r"n2 \S+ 50MiB of 1GiB 95\d\S*MiB everything else", lines[5])
@@ -203,7 +203,7 @@ def test_df_prints_its_usual_table_although_other_nodes_run_other_releases(clust
     assert done.err.endswith("warning: n1 is not included: runs an older version\n")
 
 
-def test_verbose_df_says_how_to_free_each_kind_and_does_not_wait_for_engines(cluster, filled):
+def test_verbose_df_says_how_to_free_space_and_does_not_call_the_engines_df(cluster, filled):
     (filled.root / "dump").write_bytes(b"x" * 2 * MIB)
     done = cluster.ok("system", "df", "-v", "n2")
     assert done.out.splitlines()[1].startswith("n2 ")

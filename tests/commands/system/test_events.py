@@ -35,7 +35,7 @@ def test_events_supports_templates(cli):
     assert cli(*SO_FAR, "--format", "{{.Actor.Attributes.name}}").out == "web\ndb\n"
 
 
-def test_events_follows_the_wanted_kinds_from_a_time_on(cli, cluster):
+def test_events_filters_by_type_and_starts_at_the_given_time(cli, cluster):
     cluster.sleep(60)
     cluster.ok("service", "rm", "db")
     wanted = ("-f", "type=node", "-f", "type=service", "--format", "{{.Type}} {{.Action}}")

@@ -50,7 +50,9 @@ def files(folder):
         ("/", "dir", ["dir/srv/file", "dir/srv/b"]),
     ],
 )
-def test_a_copy_lands_where_docker_puts_it(cluster, there, here, source, target, written):
+def test_a_copy_out_of_a_task_lands_where_docker_cp_would_put_it(
+    cluster, there, here, source, target, written
+):
     (there / "srv/file").chmod(0o4755)
     (there / "srv/b").hardlink_to(there / "srv/file")
     cluster.ok("cp", f"web:{source}", target)
@@ -91,7 +93,7 @@ def refusal(cluster, here, words):
     return result
 
 
-def test_a_wrong_copy_changes_no_file(cluster, there, here):
+def test_cp_with_invalid_paths_is_refused_and_changes_no_file(cluster, there, here):
     reasons = {
         "web:/srv/file missing/": "there is no folder",
         "web:/srv/file missing/a": "there is no folder",

@@ -16,7 +16,7 @@ def test_an_unknown_name_gets_the_advice_that_a_services_name_begins_with_its_st
         assert "begins with its stack" in done.err, line
 
 
-def test_a_name_without_its_stack_names_the_real_services_and_changes_none(cluster):
+def test_a_service_name_without_its_stack_fails_and_suggests_the_full_names(cluster):
     for name in ("blog_sql", "mysql", "wiki_sql"):
         create(cluster, "--replicas 0", name=name)
     for line in (

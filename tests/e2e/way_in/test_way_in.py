@@ -79,7 +79,7 @@ def test_the_proxy_protocol_is_turned_on_by_deploying_the_load_balancers_job_aga
         site.laptop.run("update", "--http-proxy-protocol", site.provider.balancer_address)
 
 
-def test_the_site_comes_back_by_all_ways_after_a_power_cut(site):
+def test_after_a_power_cut_the_floating_address_and_dns_both_lead_visitors_to_live_nodes(site):
     lost = site.provider.holder
     with site.visited(patience=2):  # ends only when all visitors are served again
         site.laptop.playground.kill(lost)

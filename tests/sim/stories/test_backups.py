@@ -116,7 +116,7 @@ async def test_a_new_leader_repeats_the_repository_check_that_the_lost_leader_ha
 
 
 @story(workers=2, uses="backups", breaks={"lost-lock-counts": 28})
-async def test_the_lock_of_a_lost_node_stops_no_backup(world, n2, n3):
+async def test_a_repository_lock_left_by_a_lost_node_does_not_block_backups(world, n2, n3):
     await start_database(world, n3, service="spare", volume="other")
     await protect(world, n2)
     locks, before = world.volumes.restic.store.files["locks"], latest(world, "other")
@@ -191,7 +191,9 @@ async def test_damage_stays_a_problem_until_its_backups_are_given_up(world, n1):
 
 
 @story(uses="backups")
-async def test_altered_data_is_found_and_is_saved_again_once_its_file_is_moved_out(world, n1):
+async def test_corrupted_backup_data_is_detected_and_saved_again_once_its_file_is_removed(
+    world, n1
+):
     await protect(world, n1)
     world.volumes.restic.store.alter(first_pack(world.volumes.restic))
     await world.archivist.check()
@@ -199,7 +201,9 @@ async def test_altered_data_is_found_and_is_saved_again_once_its_file_is_moved_o
 
 
 @story(uses="backups")
-async def test_a_backup_that_has_failed_its_verification_is_noted_and_not_restored(world, n1):
+async def test_a_backup_that_fails_verification_is_marked_in_the_repository_and_not_restored(
+    world, n1
+):
     await protect(world, n1)
     bad = await back_up(world)
     n1.engine.exit_code = 1
@@ -231,7 +235,7 @@ async def test_a_lost_backup_is_reported_although_the_next_backup_was_never_reco
 
 
 @story(uses="backups")
-async def test_the_lost_backup_of_a_volume_is_made_again_after_another_has_joined_it(world, n1):
+async def test_a_lost_backup_is_made_again_after_the_service_has_mounted_a_second_volume(world, n1):
     lost, restic = await protect(world, n1), world.volumes.restic
     world.keeper.spec = writer_spec("store", "data", {})
     await world.keeper.deploy("writes:1", "data", "logs")

@@ -243,7 +243,7 @@ async def test_an_old_primary_that_returns_just_before_the_failover_ends_cannot_
 
 
 @story(**THREE, breaks={"old-order-counts": 31})
-async def test_a_late_order_of_a_former_leader_does_not_stop_commits_from_waiting_for_a_copy(
+async def test_a_stale_instruction_from_the_leader_does_not_stop_commits_from_waiting_for_a_copy(
     world, n2, n3
 ):
     follow = DatabaseGuards._follow
@@ -309,7 +309,9 @@ async def test_commits_go_on_when_the_only_manager_is_lost_with_the_copy(world, 
 
 
 @story(**THREE)
-async def test_a_database_that_loses_its_label_while_it_starts_waits_for_no_copy(world, n2, n3):
+async def test_commits_wait_for_no_copy_if_the_database_label_is_removed_during_a_start(
+    world, n2, n3
+):
     database = await start(world, n2, n3)
     database.start_seconds = (10, 10)
     await database.crash()
@@ -318,7 +320,9 @@ async def test_a_database_that_loses_its_label_while_it_starts_waits_for_no_copy
 
 
 @story(**THREE)
-async def test_a_database_that_loses_its_label_while_it_moves_waits_for_no_copy(world, n2, n3):
+async def test_commits_wait_for_no_copy_if_the_database_label_is_removed_during_a_move(
+    world, n2, n3
+):
     database = await start(world, n2, n3)
     await world.request("POST", f"/swarmlet/volumes/{VOLUME}/move", {"Node": n3.name})
     sent = n3.engine.root / SNAPSHOTS / VOLUME / "incoming/data/postgresql.auto.conf"
@@ -334,7 +338,9 @@ async def test_a_database_that_loses_its_label_while_it_moves_waits_for_no_copy(
 
 
 @story(workers=1, uses="database")
-async def test_a_database_that_is_made_anew_without_its_label_waits_for_no_copy(world, n1, n2):
+async def test_commits_wait_for_no_copy_if_the_service_is_recreated_without_the_database_label(
+    world, n1, n2
+):
     database = await start(world, n2, n1)
     await database.crash()
     del database.spec["Labels"][LABEL]

@@ -89,7 +89,7 @@ async def test_a_stall_during_a_drain_does_not_start_a_single_replica_twice(worl
     breaks={"stop-before-successor": 23},
     reaches=("bad release", "stop for a successor"),
 )
-async def test_no_task_stops_for_a_release_that_cannot_start(world):
+async def test_no_task_is_stopped_for_a_new_version_that_cannot_start(world):
     user = Newcomer(world)
     for name in ("postgres", "front"):
         await world.create(plain_spec(name))
@@ -151,7 +151,9 @@ async def test_a_task_that_was_cut_off_while_starting_is_replaced_after_a_long_p
 
 
 @story(workers=1, breaks={"prune-without-lock": 8})
-async def test_a_node_that_joins_again_gives_no_task_a_network_that_it_is_removing(world, n2):
+async def test_tasks_on_a_rejoined_node_do_not_fail_on_a_network_that_is_still_being_removed(
+    world, n2
+):
     await world.request("POST", "/networks/create", {"Name": "net", "Driver": "overlay"})
     attached = {"Networks": [{"Target": "net"}]}
     spec = service_spec("web", "serves:1", template=attached, Mode={"Global": {}})

@@ -8,7 +8,9 @@ from tests.sim.stories.test_volumes import STAY, cut_power, start_database
 
 
 @story(workers=1, breaks={"moved-writer-restarts": 4})
-async def test_a_node_with_a_full_disk_does_not_restart_a_writer_that_has_moved(world, n1, n2):
+async def test_a_node_with_a_full_disk_does_not_restart_a_task_whose_volume_has_moved_away(
+    world, n1, n2
+):
     account = await start_database(world, n2, STAY)
     await trio.sleep(1)
     n2.disk.is_full = True

@@ -418,7 +418,9 @@ async def volume_problem(world):
 
 
 @story(workers=1)
-async def test_advice_stops_naming_a_copy_and_a_backup_that_are_gone(world, n1, n2):
+async def test_the_advice_for_a_lost_volume_stops_offering_a_copy_and_a_backup_that_are_gone(
+    world, n1, n2
+):
     labels = BACKUPS | COPIES | {"swarmlet.volumes.failover-after": "1h"}
     account = await start_database(world, n2, labels)
     assert await world.keeper.request("backup", {})

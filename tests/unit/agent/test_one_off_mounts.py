@@ -89,7 +89,7 @@ async def test_a_one_off_that_shares_volumes_is_restricted_only_if_it_runs_its_s
 
 
 @pytest.mark.parametrize(("writer", "guarded"), [(TASK, []), (WRITER, ["data"])])
-async def test_a_sharing_one_off_may_write_beside_other_services_but_not_a_plain_container(
+async def test_a_one_off_that_shares_volumes_may_write_beside_services_but_not_plain_containers(
     writer, guarded
 ):
     assert read_only(await plan(writer, has_tasks=False, shares_volumes=True)) == guarded

@@ -77,7 +77,7 @@ async def test_a_container_that_only_inherits_the_labels_of_a_one_off_counts_as_
     assert await outcome(container() | {"Labels": labels}) == WAITS
 
 
-async def test_a_task_does_not_wait_for_a_backup_container_if_its_volume_has_a_stamp():
+async def test_a_task_does_not_wait_for_a_backup_container_on_a_managed_volume():
     assert await outcome(container("restic"), volumes={"data": 7}) == "old-db-1"
 
 

@@ -185,7 +185,7 @@ async def test_collector_survives_unparsable_kernel_files(bench, nursery, autoju
         await next_usage()
 
 
-async def test_counting_that_keeps_failing_is_a_fault_until_it_works(
+async def test_usage_sampling_that_keeps_failing_is_reported_until_it_works_again(
     bench, nursery, autojump_clock
 ):
     bench.kernel.write("proc/stat", "nothing\n")

@@ -21,7 +21,7 @@ def test_the_daemon_serves_exactly_the_declared_routes():
     assert {route.declared for route in own_routes()} == declarations()
 
 
-def test_a_table_refuses_an_own_route_without_a_declaration():
+def test_the_routing_table_refuses_a_swarmlet_route_without_a_typed_declaration():
     with pytest.raises(TypeError, match="/swarmlet/new needs a TypedRoute"):
         routes(("GET", "/swarmlet/new", VIEW, ping))
 

@@ -28,7 +28,9 @@ def script_that_ignores_errors(_command, environment):
 
 
 @pytest.mark.parametrize(("error", "fails"), [(DataOutOfReach, True), (FailedPrecondition, False)])
-def test_a_script_cannot_hide_that_a_step_on_data_was_refused(monkeypatch, error, fails):
+def test_as_docker_fails_if_a_script_ignores_a_refused_request_for_data_on_another_node(
+    monkeypatch, error, fails
+):
     @contextmanager
     def connection_after(_path):
         near, daemon = socket.socketpair()
@@ -65,7 +67,7 @@ def test_a_script_cannot_hide_that_compose_has_refused_a_step(monkeypatch, tmp_p
     assert "swarmlet compose stop" in str(app.warn.call_args)
 
 
-def test_a_refusal_is_found_wherever_the_network_splits_it():
+def test_the_relay_detects_a_refusal_however_its_bytes_are_split_into_chunks():
     answer = answer_with(DataOutOfReach).rstrip()
     reader = RefusalReader()
     for cut in range(1, len(answer)):

@@ -48,14 +48,14 @@ def cluster(api):
         (b"RESTIC_PASSWORD='s3cret", None),
     ],
 )
-def test_a_file_for_a_shell_gives_the_values_that_restic_gets(cli, cluster, tmp_path, line, sent):
+def test_backup_enable_reads_the_env_file_as_a_shell_would(cli, cluster, tmp_path, line, sent):
     (tmp_path / "backup.env").write_bytes(line)
     result = cli("backup", "enable", "--env-file", str(tmp_path / "backup.env"), PLACE)
     assert [base64.b64decode(body["Secret"]) for body in cluster.sent] == ([sent] if sent else [])
     assert (result.status, "s3cret" in result.err) == (0 if sent else 2, False)
 
 
-def test_enable_names_the_right_form_of_a_copied_address_and_sends_nothing(cli, cluster):
+def test_enable_refuses_a_buckets_web_address_and_suggests_the_s3_form(cli, cluster):
     result = cli("backup", "enable", "https://prod.fra1.digitaloceanspaces.com")
     assert "s3:https://fra1.digitaloceanspaces.com/prod" in result.err
     assert (result.status, cluster.sent) == (2, [])

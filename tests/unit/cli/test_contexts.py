@@ -301,7 +301,7 @@ def test_the_first_request_reuses_the_ssh_connection_that_was_opened_in_advance(
             assert app.client.get("/services")
 
 
-def test_a_begun_connection_fails_at_the_first_request_without_a_second_login(ssh, tmp_path):
+def test_a_failed_early_ssh_login_is_reported_at_the_first_request_and_not_repeated(ssh, tmp_path):
     with closing(App(SshAddress("lab-1", path=tmp_path / "none.sock"))) as app:
         app.begin_connecting()
         with pytest.raises(DaemonUnreachable) as raised:

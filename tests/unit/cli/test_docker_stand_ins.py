@@ -47,7 +47,9 @@ def test_under_as_docker_only_swarmlet_itself_gets_the_users_original_docker_set
 @pytest.mark.parametrize(
     ("line", "is_seen"), [("mv data old", True), ("rm -fr data", True), ("rm -f lock", False)]
 )
-def test_swarmlet_learns_of_a_folder_that_is_moved_or_removed(tmp_path, monkeypatch, line, is_seen):
+def test_the_stand_ins_for_mv_and_rm_call_swarmlet_before_a_folder_is_moved_or_removed(
+    tmp_path, monkeypatch, line, is_seen
+):
     for name in ("python", "mv", "rm"):
         (tmp_path / name).write_text(f'#!/bin/sh\necho "{name} $*"')
         (tmp_path / name).chmod(0o700)

@@ -44,7 +44,7 @@ def test_each_option_of_a_service_stands_under_one_heading(cli, path):
     assert shown["Other options"] == ["-d, --detach", "-q, --quiet", "--timeout TIME", "-h, --help"]
 
 
-def test_each_name_below_a_heading_is_an_option():
+def test_each_option_listed_under_a_help_heading_exists():
     flags = [*flags_of("service create"), *flags_of("service update")]
     assert [
         name for names in HEADINGS.values() for name in names if not matching(flags, name)

@@ -135,7 +135,7 @@ def test_each_suggested_command_is_valid_and_is_found_by_each_of_its_phrases(way
         assert way.command.removeprefix("swarmlet ") in named(hints.advise([], phrase.split()))
 
 
-def test_each_synonym_leads_somewhere_and_has_one_meaning():
+def test_each_command_synonym_is_listed_once_and_gets_a_suggested_command():
     others = [other for words in SYNONYMS.values() for other in words.split()]
     assert len(set(others)) == len(others)
     assert [other for other in others if not named(hints.advise([], [other]))] == []

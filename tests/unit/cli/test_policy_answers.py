@@ -34,7 +34,9 @@ async def test_a_main_service_must_close_the_host_if_its_existing_sidecar_does(c
     await run(cluster, f"{CREATE} vpn --policy-host closed app:1")
 
 
-async def test_a_file_closes_the_host_of_a_sidecar_only_with_that_of_its_main_service(cluster):
+async def test_a_stack_file_may_close_a_sidecars_host_policy_only_with_that_of_its_main_service(
+    cluster,
+):
     app = {"sidecar": {"of": "vpn"}, "policy": CLOSED}
     write_file(cluster, vpn={})
     await run(cluster, f"{DEPLOY} shop")
@@ -46,7 +48,9 @@ async def test_a_file_closes_the_host_of_a_sidecar_only_with_that_of_its_main_se
     assert "host of shop_app has no effect" in await run(cluster, f"{DEPLOY} --dry-run shop")
 
 
-async def test_a_closed_host_that_an_older_release_stored_is_reported_and_blocks_nothing(cluster):
+async def test_an_ineffective_host_policy_stored_by_an_older_release_warns_and_blocks_no_command(
+    cluster,
+):
     await run(cluster, f"{CREATE} vpn app:1")
     await run(cluster, f"{SIDECAR} app:1")
     stored = cluster.store.service_by_name("app")

@@ -49,7 +49,9 @@ def test_an_invalid_or_future_time_is_refused(text):
         end_of(text, dt.datetime(2026, 1, 27, tzinfo=dt.UTC))
 
 
-def test_a_copy_fails_if_the_node_fails_after_the_archives_end(api, cli, tmp_path):
+def test_cp_from_a_backup_fails_if_the_stream_breaks_after_the_end_of_the_archive(
+    api, cli, tmp_path
+):
     backup = {"ID": "a" * 64, "CreatedAt": "2026-01-19T02:00:20Z"}
     api.on(f"GET {DATA}/backups", {"Backups": [backup]})
     api.on(f"GET {DATA}/archive", Pieces([tar_of({"a": "old"})], cut=True))

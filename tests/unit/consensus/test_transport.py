@@ -120,7 +120,7 @@ async def test_both_streams_are_replaced_when_a_restarted_peer_dials(member, aut
     assert await read(new) == [Pong()]
 
 
-async def test_a_live_stream_stays_known_if_a_dead_one_arrives_at_the_same_time(
+async def test_a_peer_stays_reachable_if_a_live_and_a_dead_connection_arrive_together(
     member, nursery, autojump_clock
 ):
     async def answer_pings(stream):

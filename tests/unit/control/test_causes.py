@@ -78,7 +78,7 @@ def reword_update(world):
         (None, "readiness check failed (exit code 1): no answer within 5s", False),
     ],
 )
-def test_a_budget_protects_a_member_for_minutes_only_if_its_check_times_out(
+def test_a_budget_keeps_protecting_an_unready_task_only_if_its_check_times_out(
     cause, unready, is_protected
 ):
     world = PlacementWorld()
@@ -130,7 +130,9 @@ def test_tasks_whose_budget_blocks_their_preemption_are_listed_as_due_to_stop(cl
 @pytest.mark.parametrize(
     ("cause", "is_newer"), [(NodeCause.SILENT, True), (NodeCause.UNHEARD, False)]
 )
-def test_a_node_that_the_leader_never_heard_may_have_kept_its_certificate(cause, is_newer):
+def test_whether_a_down_node_may_have_a_newer_certificate_depends_on_why_it_is_down(
+    cause, is_newer
+):
     status = NodeStatus(state=NodeState.DOWN, since=150, cause=cause, message="other words")
     assert has_newer_certificate(status, 100, responsive=False, now=200) is is_newer
 
@@ -230,7 +232,9 @@ def test_a_release_that_a_canary_aborts_keeps_its_cause_after_the_rollback(clust
 
 @pytest.mark.parametrize("cluster", [Releasing, OlderReleasing])
 @pytest.mark.parametrize(("cpus", "is_blocked"), [(1, False), (9, True)])
-def test_a_release_is_blocked_by_lack_of_room_and_not_by_a_start(cluster, cpus, is_blocked):
+def test_a_canary_step_counts_as_blocked_if_its_task_lacks_room_but_not_while_it_starts(
+    cluster, cpus, is_blocked
+):
     world = cluster()
     world.change(image=NEW, cpus=cpus)
     world.settle()

@@ -54,21 +54,21 @@ def world():
 
 
 @pytest.mark.parametrize("history", [0, 1, 5])
-def test_clients_wait_during_the_whole_gap_of_an_update(world, history):
+def test_clients_wait_and_are_never_refused_while_an_update_replaces_the_only_task(world, history):
     world.history_limit(history)
     world.update(web("app:2"))
     world.finish()
     assert world.answers == ["served", "waits", "served"]
 
 
-def test_clients_wait_during_the_whole_gap_of_a_drain(world):
+def test_clients_wait_and_are_never_refused_while_a_drain_moves_the_only_task(world):
     (task,) = world.running()
     world.availability(task.node_id, Availability.DRAIN)
     world.run()
     assert world.answers == ["served", "waits", "served"]
 
 
-def test_clients_wait_during_the_whole_gap_of_a_volumes_move():
+def test_clients_wait_and_are_never_refused_while_a_task_moves_with_its_volume():
     world = WatchedWorld()
     service = with_volumes("web", "data", volumes_policy="move")
     template = replace(service.spec.task_template, networks=web().spec.task_template.networks)
@@ -99,7 +99,7 @@ def test_clients_keep_waiting_when_a_second_update_replaces_a_task_that_had_not_
     assert world.answers == ["served", "waits", "served"]
 
 
-def test_the_wait_ends_when_the_successor_fails(world):
+def test_waiting_clients_are_refused_once_the_replacement_task_fails(world):
     world.update(web("slow"))
     world.run()
     world.pass_time(1)
@@ -110,7 +110,7 @@ def test_the_wait_ends_when_the_successor_fails(world):
 
 
 @pytest.mark.parametrize("fault", ["crash", "unready", "halted", "lost node", "scaled to zero"])
-def test_clients_of_a_service_that_is_down_are_refused_although_it_had_a_gap_before(world, fault):
+def test_clients_of_a_service_that_is_down_are_refused_even_after_an_earlier_update(world, fault):
     world.update(web("app:2"))
     world.finish()
     world.pass_time(100)

@@ -70,7 +70,7 @@ def used(world):
 # --- copies of registries' images ---------------------------------------------------------------
 
 
-def test_a_private_copy_reaches_only_stacks_whose_login_the_registry_has_accepted(world):
+def test_a_mirrored_private_image_is_open_only_to_stacks_whose_login_the_registry_accepted(world):
     shop, other = deploy(world, pinned(1), login="a"), deploy(world, pinned(1), "other")
     world.settle()
 
@@ -126,7 +126,7 @@ def test_an_image_is_copied_again_for_a_new_architecture_that_may_run_it(world):
     assert mirror.missing_copy(world.store, confined) is None
 
 
-def test_a_cluster_can_do_without_copies(world):
+def test_no_image_is_mirrored_or_kept_if_mirroring_is_turned_off(world):
     service = deploy(world, pinned(1))
     choose(world, mirror="false")
     assert mirror.missing_copy(world.store, service) is None

@@ -539,7 +539,7 @@ def test_no_node_goes_down_while_the_leader_is_cut_off_from_all_for_ten_seconds(
     assert DOWN not in {state for _, _, state in bench.history}
 
 
-def test_nodes_that_are_all_lost_do_go_down():
+def test_nodes_are_declared_down_in_the_end_even_if_all_of_them_are_silent_at_once():
     bench = by_default("a", "b")
     bench.live(dead=["a", "b"], seconds=20)
     assert bench.when(DOWN, "a") == bench.when(DOWN, "b") == pytest.approx(117)

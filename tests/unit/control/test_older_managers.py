@@ -22,7 +22,9 @@ def write(release, labels, place=Place.SERVICE):
 
 
 @pytest.mark.parametrize("place", [Place.SERVICE, Place.CONTAINER, Place.CLUSTER])
-def test_a_new_label_is_refused_by_its_declaration_alone(monkeypatch, place):
+def test_declaring_a_labels_release_is_enough_to_refuse_it_while_a_manager_is_older(
+    monkeypatch, place
+):
     label = Label("swarmlet.greeting", str, places=(place,), since="0.6")
     monkeypatch.setitem(SETTINGS[place], label.name, label)
     with pytest.raises(FailedPrecondition, match="greeting: a manager with an older release"):

@@ -60,7 +60,7 @@ def test_a_reboot_waits_for_a_one_off_without_volumes_unless_its_node_is_down(wo
     assert planned_work.one_off_lines(world.store, "n2") == []
 
 
-def test_a_one_off_goes_to_its_volumes_also_if_no_task_is_left(world):
+def test_a_one_off_runs_on_the_node_of_its_volumes_even_if_the_service_has_no_task(world):
     home = database(world, **COPIED)
     scale_to_zero(world)
     assert nodes_for(world) == [home]

@@ -94,7 +94,7 @@ def test_an_unready_task_may_take_clients_while_it_has_a_process_and_is_not_told
     assert forwarding.task_record(world.store, changed).fills_in is fills_in
 
 
-def test_a_slow_new_version_is_never_given_up(world):
+def test_with_optional_readiness_an_update_never_times_out_on_an_unhealthy_task(world):
     world.service(web())
     world.run()
     world.update(web("slow:1"))
@@ -154,7 +154,7 @@ def drain(world, node_id):
     pass_minutes(world, 1)
 
 
-def test_a_failure_in_the_first_run_is_final_and_a_problem(started):
+def test_a_task_that_fails_in_its_first_run_is_not_restarted_and_is_listed_as_a_problem(started):
     assert not comes_back(started, err="exit 1")
     assert "is down" in problems(started)[0].headline
 
@@ -167,7 +167,7 @@ def test_a_completed_task_is_no_problem_and_is_not_run_again_by_a_drain(started)
     assert not problems(started)
 
 
-def test_a_server_that_was_told_to_exit_is_a_problem(started):
+def test_a_task_that_exits_after_a_manual_stop_is_not_restarted_and_is_listed_as_a_problem(started):
     assert not comes_back(started, TaskState.COMPLETE, stopped_by_hand=True)
     assert problems(started)
 
@@ -177,7 +177,7 @@ def test_after_a_reboot_a_task_is_restarted_until_its_database_is_up(started):
     assert all(comes_back(started) for _ in range(8))
 
 
-def test_a_task_that_was_moved_is_restarted(started):
+def test_a_task_that_a_drain_has_moved_is_restarted_after_a_failure(started):
     drain(started, only_task(started).node_id)
     assert comes_back(started)
     assert not comes_back(started, TaskState.COMPLETE)

@@ -72,13 +72,13 @@ def test_nodes_learn_of_each_overlay_network_as_internal_but_its_spec_stays():
 @pytest.mark.parametrize(
     ("driver", "used"), [(None, "json-file"), ("gelf", "json-file"), ("local", "local")]
 )
-def test_logs_stay_on_the_node(driver, used):
+def test_a_rehearsal_uses_no_log_driver_that_sends_logs_off_the_node(driver, used):
     world = running(template={"log_driver": driver and Driver(name=driver)})
     assert host_config(world)["LogConfig"]["Type"] == used
 
 
 @pytest.mark.parametrize("mount", [volume(type="nfs", o="addr=10.0.0.5"), volume("rclone")])
-def test_a_volume_on_a_server_is_replaced_by_an_empty_one(mount):
+def test_a_rehearsal_replaces_a_volume_on_a_file_server_with_an_empty_local_one(mount):
     world = running(mounts=(mount,))
     assert assignment(world).spec.container.mounts == (Mount(type="volume", target="/mounted"),)
     assert "is an empty local volume" in "".join(rehearsal.notes(world.store, world.found()))

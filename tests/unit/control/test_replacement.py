@@ -104,7 +104,9 @@ def test_the_old_task_and_its_version_stay_when_the_successor_is_rejected(needs,
 
 @pytest.mark.parametrize("replicas", [1, None], ids=["replicated", "global"])
 @pytest.mark.parametrize("needs", NEEDS.values(), ids=NEEDS)
-def test_a_successor_is_prepared_in_the_room_of_the_old_task_and_starts_after_it(needs, replicas):
+def test_a_new_task_is_prepared_with_the_old_tasks_resources_and_starts_after_it_stops(
+    needs, replicas
+):
     world = cluster(replicas=replicas, **needs)
     (old,) = serving(world)
     world.update(a_service(replicas=replicas, image=NEW, **needs))
@@ -238,7 +240,7 @@ def test_a_slow_pull_on_a_full_node_holds_up_no_other_service():
     assert (images(world), images(world, "other")) == ([OLD], [NEW])
 
 
-def test_without_a_limit_of_parallelism_all_stop_when_the_last_successor_is_prepared():
+def test_with_unlimited_parallelism_old_tasks_stop_once_all_new_tasks_are_prepared():
     options = {"replicas": 2, "cpus": 4, "update": UpdateConfig(parallelism=0)}
     world = cluster(**options)
     world.update(a_service(image=NEW, **options))
@@ -281,7 +283,7 @@ def test_a_replica_that_fails_during_the_pull_uses_up_the_parallelism():
     assert serving(world) == [first]
 
 
-def test_a_pause_gives_up_the_successors_that_are_held():
+def test_a_paused_update_discards_the_new_tasks_that_were_waiting_to_start():
     options = {"replicas": 2, "update": UpdateConfig(parallelism=2)}
     world = cluster(**options)
     before = serving(world)
@@ -381,7 +383,7 @@ def with_database(**options):
     return world
 
 
-def test_a_database_survives_a_typo_and_then_moves_with_its_working_version():
+def test_a_database_survives_an_update_to_a_mistyped_image_and_is_drained_with_the_old_one():
     world = with_database()
     (old,) = serving(world)
     world.update(database(TYPO))
@@ -393,7 +395,7 @@ def test_a_database_survives_a_typo_and_then_moves_with_its_working_version():
     assert sum(task.spec.container.image == TYPO for task in world.store.tasks()) == 1
 
 
-def test_a_held_successor_is_not_started_because_its_node_is_down():
+def test_a_waiting_replacement_task_is_not_told_to_start_when_its_node_goes_down():
     """The node may return before the successor is stopped, and would then have two writers."""
     world = with_database()
     world.update(database(NEW))
@@ -451,7 +453,7 @@ def test_a_drain_waits_for_the_only_other_node_while_that_stalls():
 
 
 @pytest.mark.parametrize("fate", [TaskState.REJECTED, TaskState.PREPARING])
-def test_a_drain_keeps_a_task_for_as_long_as_no_other_node_gets_its_container(fate):
+def test_a_drain_keeps_a_task_running_until_another_node_has_created_its_replacement(fate):
     world = cluster()
     (old,) = serving(world)
     world.nodes(a_node("n1"))

@@ -146,7 +146,7 @@ def test_in_an_update_a_task_may_stand_by_only_if_the_service_had_a_standby(
     assert not world.store.exclusive_ports
 
 
-def test_an_update_that_waits_in_vain_for_a_port_names_the_ways_out(world):
+def test_an_update_whose_task_never_opens_its_port_fails_with_advice(world):
     update = UpdateConfig(parallelism=1, order="start-first")
     world.service(a_service(replicas=1, update=update))
     world.run()

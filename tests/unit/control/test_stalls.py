@@ -70,7 +70,7 @@ def test_tasks_that_may_run_twice_are_replaced_at_once_when_their_node_stalls(se
     assert len(started_in_slot(world, first)) == 1
 
 
-def test_a_task_that_its_node_may_have_started_again_is_waited_for():
+def test_a_halted_task_is_not_replaced_while_its_stalled_node_may_have_restarted_it():
     world, first = start()
     world.report(first.id, TaskState.RUNNING, halted=True)
     stall(world, first.node_id)
@@ -82,7 +82,7 @@ def test_a_task_that_its_node_may_have_started_again_is_waited_for():
 
 
 @pytest.mark.parametrize("is_updated", [False, True])
-def test_a_task_that_may_have_started_unreported_is_waited_for(is_updated):
+def test_a_new_task_is_not_replaced_while_its_stalled_node_may_have_started_it(is_updated):
     world = World()
     world.nodes(*(a_node(node_id) for node_id in ("n0", "n1", "n2")))
     world.service(a_service(replicas=1))
@@ -112,7 +112,7 @@ def test_an_update_does_not_wait_for_a_stalled_node_whose_successor_was_never_st
     assert len(started_in_slot(world, first)) == 1
 
 
-def test_the_command_that_service_why_names_ends_the_wait():
+def test_draining_a_stalled_node_as_service_why_advises_replaces_its_task_at_once():
     world, first = start()
     stall(world, first.node_id)
     node = world.store.node(first.node_id)

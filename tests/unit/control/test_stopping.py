@@ -116,7 +116,7 @@ def test_a_stop_has_converged_only_when_the_tasks_have_ended(world):
     assert problems(world) == ["service-unhealthy/name-web"]  # they do not stop
 
 
-def test_a_task_on_a_down_node_is_named_and_does_not_resume(world):
+def test_a_stopped_services_task_on_a_down_node_is_reported_and_does_not_resume(world):
     create(world, a_service(replicas=None))
     world.node_state("a", NodeState.DOWN)
     stop(world)
@@ -126,7 +126,7 @@ def test_a_task_on_a_down_node_is_named_and_does_not_resume(world):
     assert world.running() == []
 
 
-def test_late_decisions_of_the_leader_are_refused(world):
+def test_late_commands_to_create_tasks_or_to_scale_are_refused_for_a_stopped_service(world):
     create(world, a_service())
     stop(world)
     service = world.found()
@@ -136,7 +136,7 @@ def test_late_decisions_of_the_leader_are_refused(world):
     assert world.do(late, scaled) == [STALE, STALE]
 
 
-def test_the_stop_survives_a_snapshot_and_goes_with_its_service(world):
+def test_the_stopped_state_survives_a_snapshot_and_is_deleted_with_its_service(world):
     create(world, a_service())
     stop(world)
     assert is_stopped(restore_store(snapshot_store(world.store)()), world.found())
@@ -322,7 +322,7 @@ def test_a_version_that_was_stopped_before_it_ran_does_not_succeed():
     assert world.states() == ["succeeded", "succeeded"]
 
 
-def test_copies_and_backups_go_on_and_the_data_is_found_again():
+def test_a_stopped_service_keeps_its_copies_and_backups_and_starts_with_its_data():
     world = volumes.deployed(
         volumes_copies="2", backup_to="/b", backup_secret="key", backup_schedule="@hourly"
     )

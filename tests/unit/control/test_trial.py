@@ -144,7 +144,7 @@ def test_a_drain_does_not_fail_a_new_version_but_a_crash_after_the_drain_does(wo
     assert world.running_images(WEB) == [OLD]
 
 
-def test_scaling_is_no_failure_and_does_not_end_the_trial(world):
+def test_a_crash_in_the_first_minute_rolls_an_update_back_even_after_scaling(world):
     release(world, update=ROLLS_BACK, replicas=2)
     for replicas in (1, 3):
         world.write(web(NEW, update=ROLLS_BACK, replicas=replicas))
@@ -255,7 +255,7 @@ def test_a_later_deployment_that_only_scales_is_not_blamed(world):
     assert world.states() == ["succeeded", "failed", "succeeded"]
 
 
-def test_the_version_of_a_client_that_announces_no_deployment_fails_too(world):
+def test_a_late_crash_also_fails_a_stack_version_that_a_plain_service_update_has_made(world):
     world.deploy(web())
     old = world.named(WEB)
     new = with_new_spec(old, web(NEW).spec, world.store, world.now)
@@ -280,7 +280,7 @@ def test_the_end_of_a_task_wakes_the_supervisor_of_its_stack(world):
 
 
 @pytest.mark.parametrize("crashing", [WEB, LOG])
-def test_a_group_is_rolled_back_as_one_after_a_late_crash(world, crashing):
+def test_a_service_and_its_sidecar_are_rolled_back_together_after_a_late_crash(world, crashing):
     world.deploy(web(update=ROLLS_BACK), log(update=ROLLS_BACK))
     world.deploy(log("log:2", update=ROLLS_BACK), web(NEW, update=ROLLS_BACK))
     assert world.states() == ["succeeded", "succeeded"]

@@ -38,7 +38,7 @@ def with_archive(world, service):
     world.service(replace(service, spec=spec))
 
 
-def test_a_task_waits_for_a_node_that_unpacks_and_stops_if_that_is_downgraded():
+def test_a_task_with_an_archive_secret_runs_only_on_a_node_that_can_unpack_it():
     world = World()
     world.nodes(a_node("older"))
     with_archive(world, a_service(replicas=1))
@@ -54,7 +54,7 @@ def test_a_task_waits_for_a_node_that_unpacks_and_stops_if_that_is_downgraded():
     assert build_assignment(world.store, task).desired is TaskState.SHUTDOWN
 
 
-def test_a_global_service_leaves_out_the_older_nodes():
+def test_a_global_service_with_an_archive_secret_skips_nodes_that_cannot_unpack_it():
     world = World()
     world.nodes(a_node("older"), unpacking_node("new"))
     with_archive(world, a_service(replicas=None))

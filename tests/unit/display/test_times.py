@@ -33,7 +33,7 @@ def test_a_deadline_is_shown_with_the_time_that_is_left(seconds, text):
     assert time_left(NEW_YORK, ago(-seconds)) == text
 
 
-def test_only_the_listed_times_of_a_sentence_are_rewritten():
+def test_only_the_times_that_the_manager_has_listed_are_converted_to_local_time():
     due, unlisted = format_time(ago(-300)), format_time(ago(60))
     cluster = ClusterModel(at=NOW, zone=NEW_YORK.zone, times={due: ago(-300)})
     text = local_text(cluster, f"at {due}, since {unlisted}")

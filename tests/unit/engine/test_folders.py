@@ -7,12 +7,12 @@ from swarmlet.engine.folders import data_folders
 CONTAINERD = [["driver-type", "io.containerd.snapshotter.v1"]]
 
 
-def test_the_classic_store_may_have_its_layers_on_a_disk_of_their_own():
+def test_the_overlay2_folder_is_listed_apart_from_the_engines_root_folder():
     info = {"DockerRootDir": "/data/docker", "Driver": "overlay2", "DriverStatus": None}
     assert data_folders(info) == ("/data/docker", "/data/docker/overlay2")
 
 
-def test_the_root_of_containerd_is_where_its_database_is_open(tmp_path):
+def test_the_root_folder_of_containerd_is_found_from_its_open_database_file(tmp_path):
     address = str(tmp_path / "c.sock")
     info = {"DockerRootDir": "/d", "DriverStatus": CONTAINERD, "Containerd": {"Address": address}}
     assert data_folders(info) == ("/d", "/var/lib/containerd"), "the default, if it does not run"

@@ -84,7 +84,7 @@ def test_host_ports_and_anti_affinities_keep_services_apart():
     assert not conflict(spec(), spec("web", EndpointSpec=HOST_PORT))
 
 
-def test_only_replicas_that_share_a_kept_volume_are_deployed_after_others():
+def test_a_service_is_deployed_later_only_if_its_replicas_share_a_single_replicas_volume():
     web = spec("web", Mode=TWO)
     assert follows_one_of(web, [web, spec()])
     assert not follows_one_of(web, [web, spec(mounts=[])])

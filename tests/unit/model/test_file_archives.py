@@ -36,7 +36,7 @@ def tar_of(*members, form=tarfile.PAX_FORMAT):
     return output.getvalue()
 
 
-def test_a_folder_comes_back_as_it_was_packed_in_whatever_order():
+def test_a_packed_folder_is_read_back_unchanged_and_the_order_of_entries_does_not_matter():
     entries = [
         TOP,
         ArchiveEntry(("empty",), EntryKind.FOLDER, 0o1777),

@@ -45,7 +45,7 @@ def loosened(before, after, cluster=()):
         ("compress=true", "max_body=1G allow=::1", ""),
     ],
 )
-def test_an_option_is_loosened_only_if_more_requests_pass(old, new, guard):
+def test_a_route_option_counts_as_loosened_only_if_it_admits_more_requests(old, new, guard):
     found = loosened([routed(f"a.test {old}")], [routed(f"a.test {new}")])
     assert found == (f"a.test {guard}" if guard else "")
 

@@ -28,7 +28,7 @@ def update(state: UpdateState, message: str = "other words", **fields) -> Update
     ("state", "operation"),
     [(UpdateState.PAUSED, "update"), (UpdateState.ROLLBACK_PAUSED, "rollback")],
 )
-def test_a_pause_is_a_failure_with_its_reason(state, operation):
+def test_a_paused_update_or_rollback_is_reported_as_a_failure_with_its_reason(state, operation):
     failure = verdict_on(RUNS, update(state, **TASK_FAILED)).failure
     assert failure == f"the {operation} was paused: task t1 has failed"
 
@@ -74,7 +74,7 @@ def test_only_a_rollback_by_the_cluster_is_reported(state, fields, rest):
 @pytest.mark.parametrize(
     ("cause", "shown"), [(WaitCause.BUDGET, "waiting for db"), (WaitCause.TASK, "")]
 )
-def test_a_budgets_wait_is_told_by_its_cause(cause, shown):
+def test_an_update_that_waits_for_a_budget_is_recognized_by_its_cause_field(cause, shown):
     wait = UpdateWait(cause=cause, subject="db", earlier_message="")
     status = update(UpdateState.UPDATING, cause=UpdateCause.REQUESTED, wait=wait)
     assert verdict_on(RUNS, status).budget_wait == shown

@@ -615,7 +615,7 @@ def faults(forwarder: Forwarder) -> dict[Fault, str]:
 
 
 @pytest.mark.parametrize("broken", ["kernel", "nft"])
-async def test_a_refused_first_load_is_a_fault_until_a_load_succeeds(
+async def test_rules_that_fail_to_load_at_the_start_are_a_fault_until_a_load_succeeds(
     rig, rules_hold, nursery, autojump_clock, broken
 ):
     rig.kernel.broken = broken == "kernel"

@@ -72,7 +72,7 @@ async def test_a_lost_manager_that_boots_after_the_recovery_saves_nothing(old, n
 
 
 @scenario("Manager", "Manager")
-async def test_managers_that_a_forced_cluster_has_left_out_save_nothing(n1, n2, n3):
+async def test_managers_left_out_by_force_new_cluster_make_no_backups(n1, n2, n3):
     restic = n1.world.volumes.state_restic
     assert (await n1.call("POST", f"{PATH}/enable", {"Place": PLACE, "Secret": SECRET})).ok
     await trio.sleep(SETTLED)

@@ -94,7 +94,7 @@ async def test_a_survivor_refuses_a_rehearsal_and_the_backup_of_another_cluster(
 
 
 @scenario("Worker", "")
-async def test_a_survivor_refuses_while_a_manager_answers_that_the_backup_does_not_know(
+async def test_a_restore_is_refused_while_a_manager_that_joined_after_the_backup_still_answers(
     manager, worker, later
 ):
     """That manager has no quorum, but all changes since the backup."""

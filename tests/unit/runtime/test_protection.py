@@ -107,7 +107,7 @@ def systemctl_calls(root, monkeypatch):
 
 
 @pytest.mark.parametrize(("machine_mib", "reserve_mib"), [(480, 160), (960, 300), (64_000, 300)])
-def test_the_slice_and_the_engine_get_reserves_that_fit_the_machine(
+def test_the_system_slice_and_the_engine_get_memory_reserves_that_fit_the_machine(
     root, systemctl_calls, monkeypatch, machine_mib, reserve_mib
 ):
     monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": machine_mib, "SC_PAGE_SIZE": 1 << 20}.get)

@@ -24,7 +24,7 @@ from scripts.benchmarks.compare.costs import (
         (COMMITS, [0, 0, 0], [1, 1, 1], True),
     ],
 )
-def test_a_figure_is_marked_if_it_grew_by_its_margin_and_in_every_trial(
+def test_a_cost_is_flagged_if_it_grew_by_more_than_its_margin_and_in_every_trial(
     figure, earlier, checkout, has_grown
 ):
     trials = [[Cost(Counter({figure: value})) for value in side] for side in (earlier, checkout)]

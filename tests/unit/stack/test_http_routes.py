@@ -145,7 +145,7 @@ def test_a_header_in_a_mapping_or_a_list_keeps_any_value(value):
         assert RESPONSE_HEADERS.parse(http_labels(stack)["response-headers"]) == {"a": value}
 
 
-def test_mappings_become_labels_with_commas():
+def test_mappings_of_headers_and_redirects_become_comma_separated_labels():
     route = "{hosts: a.test, port: 1, request-headers: {A: 'b, c', D: }, redirect-paths: %s}"
     labels = http_labels(stack_of("services:\n" + service("web", route % "{/.a: /b, /c: /d}")))
     assert (labels["request-headers"], labels["redirect-paths"]) == ("A: b, c,-D", "/.a=/b,/c=/d")

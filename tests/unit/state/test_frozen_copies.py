@@ -23,7 +23,7 @@ def test_an_older_format_omits_a_later_field_even_if_the_struct_writes_its_defau
 
 
 @pytest.mark.parametrize("level", [formats.V0_5, formats.V0_6])
-def test_a_later_field_that_is_set_is_never_lost(level):
+def test_a_newer_field_that_is_set_survives_a_snapshot_in_an_older_format(level):
     stale = StaleData("n1", is_superseded=True)
     restored = snapshot.restore_store(snapshot.snapshot_store(store_with(stale, level))())
     assert restored.volumes.get("data").stale == (stale,)

@@ -245,7 +245,9 @@ def test_one_group_at_a_time_works_on_a_backup_repository(level, is_exclusive):
 @pytest.mark.parametrize("level", [formats.V0_5, formats.V0_6])
 @pytest.mark.parametrize("first", USES_OF_A_REPOSITORY)
 @pytest.mark.parametrize("second", USES_OF_A_REPOSITORY)
-def test_only_readers_share_a_repository_and_only_from_format_10_on(level, first, second):
+def test_operations_use_a_repository_at_once_only_if_all_read_and_the_format_is_10(
+    level, first, second
+):
     def using(name, kind):
         return replace(DATA, names=(name,), background=replace(backup_to("/repo"), kind=kind))
 

@@ -181,7 +181,7 @@ def test_a_dashboard_action_calls_the_api_and_shows_the_result(socket, daemon):
         user.sees("no leader")
 
 
-def test_a_drain_of_marked_nodes_names_the_sites_of_each(socket, daemon):
+def test_draining_several_marked_nodes_shows_the_interrupted_sites_of_each(socket, daemon):
     for name in ("wrk-1", "wrk-2"):
         node = swarm.node(name)
         daemon.on(f"GET /nodes/{name}", node)

@@ -54,7 +54,7 @@ def test_a_task_must_listen_at_routed_ports_and_at_declared_ports_of_its_predece
         (ServingRule(routed=(80,), declared=(80, 81), inherited=(81,)), [81], DEAF),
     ],
 )
-def test_a_task_that_listens_at_its_clients_port_does_not_wait_for_a_learned_port(
+def test_a_task_listening_at_its_declared_port_does_not_wait_for_ports_of_earlier_tasks(
     rule, ports, unready
 ):
     assert look(new_judge(), *ports, rule=rule).unready == unready
@@ -175,7 +175,7 @@ def test_a_new_cause_is_reported_once_even_if_the_text_of_the_reason_is_the_same
         ({"health": "unhealthy"}, TaskCause.FAILED),
     ],
 )
-def test_an_exit_has_the_plain_cause_only_if_the_engine_reports_nothing_but_its_code(
+def test_a_failure_is_classed_as_a_plain_exit_only_if_the_engine_reports_just_an_exit_code(
     details, cause
 ):
     container = replace(CONTAINER, state="exited", exit_code=3, **details)

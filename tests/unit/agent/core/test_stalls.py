@@ -53,7 +53,7 @@ def near(*nodes):
     return network
 
 
-def test_nobody_is_pinged_without_connections():
+def test_no_node_is_pinged_while_there_are_no_connections_to_it():
     network = near(2)
     network.rounds(10)
     assert network.pinged == []
@@ -90,7 +90,7 @@ def test_delayed_and_lost_packets_do_not_count_as_a_stall(lag, pause, minutes):
         assert not any(network.rounds(pause - 1))
 
 
-def test_a_host_that_was_frozen_and_lost_its_replies_blames_nobody():
+def test_a_host_that_was_itself_frozen_does_not_report_other_nodes_as_stalled():
     network = Network(lag=2)
     network.rounds(10, 2)
     network.dead = {2}
@@ -142,5 +142,5 @@ def test_pings_of_a_stalled_node_end_when_the_leader_suspects_it_or_the_stall_is
     assert network.pinged == []
 
 
-def test_a_large_cluster_has_a_limit_of_pings():
+def test_the_number_of_pinged_nodes_is_limited_in_a_large_cluster():
     assert len(near(*range(2, 1000)).pinged) == stalls.MAX_WATCHED

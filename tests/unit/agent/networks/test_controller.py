@@ -836,7 +836,7 @@ async def test_a_daemon_that_stalls_does_not_blame_its_dns_server(mock_clock):
     assert await networks_diagnostics.lasting_problem(healthy_server) == ""
 
 
-async def test_a_process_that_never_answers_is_a_fault(autojump_clock):
+async def test_a_helper_process_that_never_answers_is_reported_as_a_fault(autojump_clock):
     assert "does not answer" in await networks_diagnostics.lasting_problem(trio.sleep_forever)
 
 

@@ -69,7 +69,7 @@ async def test_starting_a_task_takes_three_engine_calls(rig, fake):
     ]
 
 
-async def test_a_new_task_causes_no_work_for_those_that_run(rig):
+async def test_assigning_a_new_task_does_not_wake_the_supervisors_of_running_tasks(rig):
     old, new = task(), task()
     rig.assign(old)
     await rig.until(old, TaskState.RUNNING)
@@ -192,7 +192,7 @@ async def test_a_task_that_cannot_go_on_reports_the_cause_until_it_runs(
     assert not (await rig.until(assignment, TaskState.RUNNING)).err
 
 
-async def test_only_a_task_that_ends_for_lack_of_memory_is_noted_for_the_peaks(rig, fake):
+async def test_only_an_oom_killed_task_is_reported_to_the_usage_collector(rig, fake):
     killed, failed = task(), task()
     rig.assign(killed, failed)
     for assignment in (killed, failed):
@@ -329,7 +329,7 @@ async def test_one_pull_serves_all_tasks_of_an_image(rig, fake):
 
 
 @pytest.mark.parametrize("has_emulator", [False, True])
-async def test_a_held_task_is_rejected_if_the_node_cannot_run_its_image(
+async def test_a_task_is_rejected_before_its_start_if_the_node_cannot_run_its_architecture(
     rig, fake, tmp_path, monkeypatch, has_emulator
 ):
     monkeypatch.setattr(start_checks, "HANDLERS", tmp_path)
@@ -893,7 +893,7 @@ async def test_a_task_does_not_serve_while_somebody_else_has_paused_it(rig, fake
 
 
 @pytest.mark.parametrize(("signals", "is_by_hand"), [([], False), ([1], False), ([15], True)])
-async def test_an_exit_after_a_stop_signal_from_the_engine_is_marked(
+async def test_an_exit_after_a_stop_signal_from_the_engine_counts_as_stopped_by_hand(
     rig, fake, signals, is_by_hand
 ):
     assignment = task()

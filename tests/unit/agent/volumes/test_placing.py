@@ -218,7 +218,7 @@ def test_placing_that_was_interrupted_is_completed_at_the_next_start(volume, mon
     assert files_in(volume) == {"a": "2", "b": "2"}
 
 
-def test_a_file_placed_alone_is_updated_with_its_folder_and_restored_if_it_is_deleted(volume):
+def test_a_singly_mounted_file_is_updated_with_its_folder_and_restored_if_it_is_deleted(volume):
     place(volume, "1", at="conf/a")
     assert not place(volume, {"conf": {"a": "2"}}, by="other.1")
     assert files_in(volume) == {"conf": {"a": "2"}}
@@ -277,7 +277,7 @@ def test_a_link_that_appears_after_the_check_of_a_subpath_is_not_followed(
     assert not files_in(tmp_path / "outside")
 
 
-def test_an_endless_chain_of_links_is_one_error(volume):
+def test_a_very_long_chain_of_symlinks_in_a_subpath_raises_an_oserror(volume):
     for number in range(1500):
         (volume / str(number)).symlink_to(str(number + 1))
     with pytest.raises(OSError), placing.opened_subpath(volume, "0"):  # noqa: PT011

@@ -40,7 +40,7 @@ def offered(monkeypatch):
     return lambda: [call.args[-1] for call in offer.call_args_list]
 
 
-async def test_a_service_beyond_the_grants_has_neither_one_offs_nor_forwarded_ports(
+async def test_a_deployer_cannot_use_run_or_forward_on_a_service_that_exceeds_its_grants(
     api, ids, offered
 ):
     mounts = [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]
@@ -77,7 +77,7 @@ async def end_of_new_connection(forward):
     return str(end.value)
 
 
-async def test_a_forward_checks_the_task_of_each_new_connection(
+async def test_forward_checks_the_deployers_access_to_the_task_for_each_new_connection(
     api, backend, ids, offered, nursery
 ):
     streams.begin.side_effect = InvalidInput("the node was reached")

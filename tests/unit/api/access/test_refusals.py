@@ -216,7 +216,9 @@ async def test_a_deploy_only_client_cannot_roll_back_to_keeping_fewer_backups(ap
     assert (await ask_as(api, DEPLOYER, "POST", path, body)).status == 200
 
 
-async def test_a_deploy_only_client_cannot_keep_fewer_backups_by_a_plan(api, backend, ids):
+async def test_a_deploy_only_client_cannot_shorten_the_backup_retention_through_a_plan(
+    api, backend, ids
+):
     spec = backed_up(backend)
     manage(backend, (await ask(api, "POST", "/services/create", spec)).json["ID"])
     spec["Labels"]["swarmlet.backup.keep"] = "1"

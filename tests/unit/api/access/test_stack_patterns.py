@@ -131,7 +131,9 @@ async def test_a_pattern_that_matches_an_admins_stack_is_refused_unless_that_sta
     assert (await create(api, "deployer", "qa-*", "qa-db", name="new")).status == 201
 
 
-async def test_a_removed_pipeline_can_be_created_again_for_its_stacks(previews, api):
+async def test_a_removed_client_can_be_created_again_with_a_pattern_that_matches_its_stacks(
+    previews, api
+):
     await previews.deploy("pr-1")
     await ask(api, "DELETE", "/swarmlet/clients/ci")
     assert "pr-1" in (await create(api, "deployer", "pr-*")).json["Warnings"][0]
@@ -162,7 +164,9 @@ def test_a_link_to_the_web_page_can_narrow_a_pattern_but_not_widen_it(asked, is_
 
 
 @pytest.mark.parametrize("other", ["pr-1", "pr-unborn"])
-async def test_a_branch_cannot_use_the_volumes_or_images_of_another(previews, other):
+async def test_a_stack_cannot_use_the_volumes_or_images_of_another_under_the_same_pattern(
+    previews, other
+):
     await previews.deploy("pr-1", container=volume("pr-1_data") | {"Image": "pr-1_web"})
     for container in (volume(f"{other}_data"), {"Image": f"{other}_web"}):
         assert "does not belong to stack pr-2" in await previews.refused(
@@ -306,7 +310,9 @@ async def test_a_write_is_retried_until_it_succeeds_while_other_branches_change_
     assert not rivals
 
 
-async def test_scaling_autoscaling_and_one_offs_count_all_branches(previews):
+async def test_scaling_autoscaling_and_one_offs_count_against_the_quota_shared_by_a_pattern(
+    previews,
+):
     await previews.grant("pr-*", cpus="3")
     await previews.deploy("pr-1")
     await previews.deploy("pr-2")

@@ -31,7 +31,7 @@ def progress_of(world: World) -> ServiceProgress:
     return parse_progress(details)
 
 
-def test_the_verdict_names_a_task_that_is_not_started_again():
+def test_a_service_is_reported_as_failed_if_its_task_will_not_be_restarted():
     world = started(restart=RestartPolicy(condition="none"))
     assert not progress_of(world).failed
     world.report(world.wanted()[0].id, TaskState.FAILED, err="boom")

@@ -90,7 +90,9 @@ async def test_a_stack_may_not_take_the_data_of_a_running_or_stopped_compose_pro
     assert not await refusal(api, spec, imported="shop")
 
 
-async def test_dockers_client_is_refused_too_and_creates_nothing(api, node):
+async def test_creating_a_service_on_a_compose_projects_volume_is_refused_in_dockers_api_too(
+    api, node
+):
     reply = await ask(api, "POST", "/services/create", service("shop", volume("shop")))
     assert "which the Compose project shop uses" in reply.message
     assert (await ask(api, "GET", "/services")).json == []
@@ -120,7 +122,7 @@ async def test_a_service_that_has_the_volume_already_can_be_updated(api, node):
     assert not await refusal(api, spec)
 
 
-async def test_a_port_of_a_running_project_is_not_taken_under_any_name(api, node):
+async def test_no_stack_may_publish_a_port_that_a_running_compose_project_uses(api, node):
     assert "shop, which has port 5432/tcp" in await refusal(api, service("trial", port=5432))
     assert not await refusal(api, service("trial", port=5433))
     for labels in ({OVERRIDE.name: "true"}, {ADDRESS.name: "192.0.2.7"}):

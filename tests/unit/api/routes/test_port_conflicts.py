@@ -136,7 +136,9 @@ async def test_an_ipv6_address_is_refused_while_a_manager_is_older(api, backend)
     assert not list(backend.store.services())
 
 
-async def test_the_address_of_one_port_is_refused_while_a_manager_is_older(api, backend):
+async def test_a_publish_address_for_a_single_port_is_refused_while_a_manager_is_older(
+    api, backend
+):
     backend.store.format = 8
     body = spec(port(8080), **{ADDRESS.name: "8080=127.0.0.1"})
     reply = await ask(api, "POST", "/services/create", body)

@@ -12,7 +12,7 @@ async def post(api, verb, name="web"):
     return await ask(api, "POST", f"/swarmlet/services/{name}/{verb}")
 
 
-async def test_a_stop_is_shown_and_changes_neither_version_nor_history(api):
+async def test_stopping_a_service_shows_in_the_api_and_changes_neither_version_nor_history(api):
     await create(api)
     await update(api, "web", spec(TaskTemplate=template(Image="two")))
     (before,) = await get(api, "/services")
@@ -51,7 +51,7 @@ async def test_a_sidecar_is_stopped_only_with_its_main_service(api, backend):
     assert "sidecar" in (await post(api, "start", "log")).message
 
 
-async def test_a_stop_is_refused_beside_an_older_manager(api, backend):
+async def test_stopping_a_service_is_refused_while_a_manager_is_older(api, backend):
     await create(api)
     backend.store.format = V0_4
     assert "older release" in (await post(api, "stop")).message

@@ -7,7 +7,7 @@ from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import spec, template
 
 
-async def test_an_archive_is_refused_beside_an_older_manager(api, backend):
+async def test_a_secret_that_is_unpacked_is_refused_while_a_manager_is_older(api, backend):
     backend.store.format = V0_4
     secret = {"SecretID": "a", "SecretName": "a", "File": {"Name": "/a", "Mode": UNPACK}}
     body = spec(TaskTemplate=template(Secrets=[secret]))

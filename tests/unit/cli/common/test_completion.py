@@ -94,7 +94,7 @@ def test_bash_script_completes_names_and_filters(tmp_path, line, words, expected
     assert _shell("bash", script, tmp_path) == expected
 
 
-def test_names_come_through_a_saved_ssh_context_without_a_question(tmp_path, monkeypatch):
+def test_completion_works_over_a_saved_ssh_context_and_never_lets_ssh_prompt(tmp_path, monkeypatch):
     """The login takes as long as a first one does, and ssh must have no way to ask."""
     ssh = tmp_path / "far/ssh"
     ssh.parent.mkdir()

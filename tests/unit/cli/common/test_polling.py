@@ -5,7 +5,7 @@ from swarmlet.cli.common.polling import count_unended
 from tests.fakes import swarm
 
 
-def test_tasks_are_counted_whatever_else_a_swarm_says_about_them(api, cli):
+def test_tasks_are_counted_although_a_docker_swarm_sends_unknown_or_null_fields(api, cli):
     web = swarm.service("web")
     foreign = {"Spec": {"ContainerSpec": {"Mounts": [{"Type": "new-kind"}], "Env": None}}}
     api.on("GET /nodes", [swarm.node("wrk-1") | {"Spec": {"Labels": None}}])

@@ -116,7 +116,7 @@ def test_installing_an_older_build_needs_allow_older(cli, monkeypatch, own, ther
         rolling_upgrade._check(cli.app(), machines)
 
 
-def test_the_login_shows_the_build_that_setup_installed(tmp_path):
+def test_inspecting_a_machine_reveals_the_build_that_setup_has_installed(tmp_path):
     folder = tmp_path / "versions/0.5.0-abc123-py3.11"
     files = {"bin/swarmlet": "", "lib/python3.11/site-packages/swarmlet/.times": "5 6"}
     for name, text in files.items():
@@ -196,7 +196,7 @@ def _bash(script, _within=0):
     return done.returncode, done.stdout
 
 
-def test_the_error_of_a_script_arrives_whatever_it_says(cli):
+def test_the_error_of_a_remote_script_keeps_its_message_reason_and_advice(cli):
     machine = _machine(cli, "a", NodeFacts())
     machine._session = Mock(run_bash=_bash)
     with pytest.raises(CliError) as raised:

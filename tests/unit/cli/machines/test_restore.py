@@ -27,7 +27,9 @@ TAKEN = "2026-03-01T03:00:00Z"
         (["--restore", "prod.swarm", "--passphrase-file", "backup.env"], "does not open"),
     ],
 )
-def test_bad_input_is_refused_before_any_login(cli, tmp_path, monkeypatch, words, expected):
+def test_setup_restore_refuses_bad_input_before_it_logs_in_to_any_machine(
+    cli, tmp_path, monkeypatch, words, expected
+):
     monkeypatch.setattr(backups, "_COST", {"n": 2, "r": 1, "p": 1})
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", "")
@@ -40,7 +42,9 @@ def test_bad_input_is_refused_before_any_login(cli, tmp_path, monkeypatch, words
     assert result.err.count("error:") == 1
 
 
-def test_the_context_of_the_lost_or_the_real_cluster_is_not_taken_over(tmp_path, monkeypatch):
+def test_a_restored_cluster_does_not_overwrite_a_context_that_leads_to_other_machines(
+    tmp_path, monkeypatch
+):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     store = open_context_store({"XDG_CONFIG_HOME": str(tmp_path)})
     store.create("prod", ["ssh://root@a"], "", {})
@@ -50,7 +54,9 @@ def test_the_context_of_the_lost_or_the_real_cluster_is_not_taken_over(tmp_path,
 
 
 @pytest.mark.parametrize("folder", ["place", "copy"])
-def test_a_folder_that_is_a_copy_on_one_machine_gives_a_warning(cli, tmp_path, folder):
+def test_a_restore_warns_if_the_backup_folder_is_not_the_same_one_on_all_machines(
+    cli, tmp_path, folder
+):
     def machine(name, own):
         def run_bash(script):
             argv = ["bash", "-c", script.replace("/PLACE", str(tmp_path / own))]

@@ -43,7 +43,7 @@ def test_a_restore_refuses_a_machine_whose_cluster_may_still_be_working(
     assert advice in refusal.value.advice
 
 
-def test_a_daemon_that_has_just_started_gets_time_to_miss_its_managers(cli):
+def test_a_restore_waits_for_a_just_started_daemon_to_notice_that_its_managers_are_lost(cli):
     host = Host("b", "old")
     answers = [host.node, host.node, Host("b", "old", fails="membership").node]
     host.check = lambda: setattr(host, "node", answers.pop(0))

@@ -67,7 +67,9 @@ def test_a_failing_check_is_left_out_if_a_failure_has_the_same_error(api, cli, e
         ({"Message": "no suitable node (unsupported platform on 1 node)"}, False),
     ],
 )
-def test_stop_first_is_advised_only_if_it_makes_room(api, cli, fields, is_advised):
+def test_why_advises_stop_first_only_if_the_new_task_lacks_room_on_the_nodes(
+    api, cli, fields, is_advised
+):
     web = swarm.service("web", UpdateConfig={"Order": "start-first"})
     verdict = {"Verdict": {}} if "LacksRoom" in fields else {}  # swarmlet 0.4 sends neither
     reason = swarm.reason("no-place", "web.1") | fields

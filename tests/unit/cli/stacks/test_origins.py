@@ -77,7 +77,7 @@ def test_fewer_copies_or_backups_get_a_warning_and_more_get_none(old, new, words
     assert not list(describe_endings({"db": spec(new)}, {"db": spec(old)}))
 
 
-def test_route_that_moves_to_another_service_does_not_end():
+def test_a_route_that_moves_to_another_service_is_not_reported_as_removed():
     routed = spec({"http.hosts": "shop.test", "http.port": "80"})
     assert list(describe_endings({"old": routed}, {}))
     assert not list(describe_endings({"old": routed}, {"new": routed}))

@@ -22,7 +22,9 @@ from tests.unit.cli.swarm_import.test_project_plan import container, plan, spec
         ("shop_db", "app:latest", False),
     ],
 )
-def test_the_report_names_other_services_that_get_a_stored_image(monkeypatch, name, image, warns):
+def test_an_import_warns_of_other_services_that_would_get_the_image_it_pushes(
+    monkeypatch, name, image, warns
+):
     monkeypatch.setattr(registry, "resolve_digests", lambda *_: {})
     planned = plan(spec(), container())
     services = {name: {"Spec": {"TaskTemplate": {"ContainerSpec": {"Image": image}}}}}

@@ -147,7 +147,7 @@ def test_other_data_of_the_same_name_is_never_overwritten():
     assert moves(plan(*given, **facts, survey={"record": own}))
 
 
-def test_a_node_without_room_is_refused():
+def test_an_import_is_refused_if_the_node_lacks_disk_space_for_the_data():
     result = plan(
         spec(VOLUME), container("db", VOLUME), old=HAS_DATA, new={"x": MachineFacts(free=99)}
     )

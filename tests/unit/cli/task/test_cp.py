@@ -82,7 +82,7 @@ def test_an_archive_that_is_cut_between_two_files_is_an_error(cli, sends, here):
     ],
     ids=range(9),
 )
-def test_no_entry_reaches_a_file_outside_the_target(cli, sends, here, entries):
+def test_no_archive_entry_can_write_to_a_file_outside_the_target_folder(cli, sends, here, entries):
     (here / "dir/x").mkdir()
     (here / "dir/x/earlier").symlink_to(here)
     filled = [[p.format(here=here) if isinstance(p, str) else p for p in e] for e in entries]

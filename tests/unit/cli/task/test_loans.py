@@ -45,7 +45,7 @@ def test_changes_in_a_lent_folder_are_copied_back_except_those_of_a_mount_inside
     assert contents(here) == {"new": "first", "notes": "first", "mounted": "first"}
 
 
-def test_an_edit_during_the_run_is_neither_undone_nor_removed(lent):
+def test_a_local_edit_during_a_one_off_survives_when_its_files_are_copied_back(lent):
     loan, here, there = lent
     (there / "old").unlink()
     for name in ("old", "notes"):
@@ -54,7 +54,7 @@ def test_an_edit_during_the_run_is_neither_undone_nor_removed(lent):
     assert contents(here) == {"old": "edited", "notes": "edited", "mounted": "first"}
 
 
-def test_a_stream_that_breaks_off_removes_nothing(lent):
+def test_no_local_file_is_removed_if_the_copy_back_from_a_one_off_breaks_off(lent):
     loan, here, there = lent
     (there / "old").unlink()
 
@@ -100,7 +100,7 @@ def test_no_link_or_name_from_a_container_removes_files_or_leaves_the_folder(len
     assert not list(here.parent.glob("**/escaped"))
 
 
-def test_files_that_come_back_from_a_container_cannot_overwrite_the_data_marks(lent):
+def test_files_copied_back_from_a_container_cannot_overwrite_the_marker_files(lent):
     loan, here, _ = lent
     loan.take_back(headers(f"backup/{DATA_MARKS}>.."))
     assert not (here / DATA_MARKS).exists()

@@ -308,7 +308,9 @@ def test_a_service_with_a_running_task_that_never_restarts_stays_awake(serving, 
 
 
 @pytest.mark.parametrize(("shutdown", "replicas"), [(None, 0), (HostShutdown.REBOOT, 1)])
-def test_a_worker_that_stops_for_its_host_does_not_count_as_idle(shutdown, replicas):
+def test_a_task_stopped_by_its_hosts_shutdown_does_not_make_the_service_count_as_idle(
+    shutdown, replicas
+):
     labels = scale_labels(min=0, max=1, cpu=1, idle="5s", interval="1s", warmup="0s")
     world = World()
     world.nodes(a_node("n1"))

@@ -63,7 +63,7 @@ def test_failed_backups_are_retried_with_backoff_but_a_users_request_runs_at_onc
     assert waits(world) == 0
 
 
-def test_dates_of_a_wrong_clock_hold_up_no_backup(world):
+def test_timestamps_far_in_the_future_do_not_delay_a_backup(world):
     note(world, saved_at=world.now, scheduled_at=world.now + 99 * DAY)
     assert waits(world) == 0
     note(world, failures=1, failed_at=world.now + 99 * DAY)
@@ -83,7 +83,7 @@ def test_a_request_that_comes_during_a_backup_gets_a_backup_of_its_own(world):
     assert waits(world) == 0
 
 
-def test_a_backup_in_a_former_place_does_not_count(world):
+def test_a_backup_to_a_former_repository_is_not_recorded_as_the_latest(world):
     note(world, saved_at=world.now)
     world.ok(SetClusterBackups(settings=replace(BACKUPS, cluster_repository_id="new")))
     late = NoteClusterBackup(repository_id="c", progress=BackupProgress(saved_at=world.now))
@@ -130,7 +130,7 @@ def test_changes_of_secrets_and_services_call_for_a_backup_but_autoscaling_does_
     assert (len(set(digests)), contents.digest(world.store)) == (3, digests[-1])
 
 
-def test_the_end_of_a_deployment_and_a_stop_are_changes(world):
+def test_ending_a_deployment_or_stopping_a_service_changes_the_digest_that_triggers_backups(world):
     world.service(a_service())
     world.ok(BeginDeployment(stack="shop", deployment=Deployment(id="d", services=("name-web",))))
     digests = [contents.digest(world.store)]
@@ -153,6 +153,6 @@ def test_the_end_of_a_deployment_and_a_stop_are_changes(world):
         (b"RESTIC_PASSWORD=words and more", ""),
     ],
 )
-def test_a_secret_with_the_password_is_found(world, data, found):
+def test_a_secret_that_contains_the_backup_password_is_detected(world, data, found):
     world.secrets(a_secret(data=data))
     assert contents.secret_with_password(world.store, "words") == found

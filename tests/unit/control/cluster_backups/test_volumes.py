@@ -115,7 +115,7 @@ def test_the_volume_of_a_removed_service_gets_no_more_backups_but_can_be_restore
         assert settings.backup_spec(world.store, group, {}).repository == "/place/volumes"
 
 
-def test_the_volume_of_a_removed_service_is_named_if_a_new_place_lacks_it(world):
+def test_an_unused_volume_is_reported_if_the_new_backup_location_lacks_its_backup(world):
     deploy(world)
     wait(world, HOUR)
     world.service(with_volumes("web"))
@@ -134,7 +134,9 @@ def test_a_volume_is_busy_until_a_users_request_has_ended(world):
     assert not next(coverage.volume_coverage(world.store, world.now)).is_busy
 
 
-def test_a_volume_whose_newer_backups_are_elsewhere_is_not_restored_from_the_clusters(world):
+def test_a_restore_does_not_default_to_the_clusters_repository_if_newer_backups_are_elsewhere(
+    world,
+):
     records = tuple(BackupRecord(repository=place) for place in ("/place/volumes", "/own"))
     with pytest.raises(InvalidInput, match="no place"):
         settings.backup_spec(world.store, VolumeGroup(names=("data",), backups=records), {})
@@ -205,7 +207,7 @@ def test_opting_out_waits_until_all_managers_know_it(world):
         settings.require_backup_place(world.store, with_volumes("web", backup_to="none").spec, None)
 
 
-def test_data_that_no_backup_has_is_named_until_its_service_opts_out(world):
+def test_data_without_backups_is_reported_until_its_service_opts_out_of_them(world):
     deploy(world)
     (line,) = coverage.left_out(world.store)
     assert line.startswith("not backed up: image app:1 of name-web; unless a registry has it")

@@ -44,7 +44,7 @@ def test_a_leaderless_manager_that_reaches_a_majority_advises_running_doctor(wor
     ("targets", "is_planned"),
     [([], False), (["m2"], False), (["m2", "m3"], True), (["m1"], True), ([""], True)],
 )
-def test_work_on_one_manager_does_not_hide_the_failure_of_another(world, targets, is_planned):
+def test_a_silence_for_one_manager_does_not_hide_the_failure_of_another(world, targets, is_planned):
     for target in targets:
         scope = SilenceScope.NODE if target else SilenceScope.CLUSTER
         until = world.now + 60 * SECOND

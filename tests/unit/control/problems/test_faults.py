@@ -56,7 +56,9 @@ def test_refused_network_rules_are_listed_as_the_cause_of_a_task_that_waits_for_
     assert (outage.reason, outage.caused_by) == ("the network is not ready", (own.id,))
 
 
-def test_a_task_that_does_not_come_back_after_a_boot_follows_from_refused_rules(world):
+def test_refused_network_rules_are_listed_as_the_cause_of_a_task_that_stays_down_after_a_boot(
+    world,
+):
     world.service(a_service(replicas=1, placement=ON_A))
     world.run()
     world.report(world.running()[0].id, TaskState.RUNNING, halted=True)

@@ -22,7 +22,7 @@ def note_pause(world, seconds):
     world.ok(commands.ReplaceVolumeGroups(expect={group.id: group.version}, groups=(group,)))
 
 
-def test_the_last_pause_is_shown_beside_its_limit():
+def test_the_pause_of_the_last_backup_is_shown_with_its_time_limit():
     world = paused_for(2.34)
     lines = notes.group_lines(world.store, world.store.volumes.get("data"))
     assert "the last backup paused the tasks for 2.3 s of at most 60 s" in list(lines)
@@ -38,11 +38,13 @@ def test_the_last_pause_is_shown_beside_its_limit():
         (20, {"backup_to": "none"}, False),
     ],
 )
-def test_a_third_of_the_limit_is_a_risk_while_backups_pause(seconds, settings, is_risk):
+def test_a_backup_pause_that_reaches_a_third_of_its_limit_is_listed_as_a_risk(
+    seconds, settings, is_risk
+):
     assert ("long-pause" in risks(paused_for(seconds, **settings))) is is_risk
 
 
-def test_the_advised_dump_ends_the_risk_and_keeps_the_policy():
+def test_the_advised_dump_command_ends_the_long_pause_risk_and_keeps_the_volume_policy():
     world = paused_for(30)
     options = "--volume-policy move --backup-command DUMP --no-backup-pause"
     assert risks(world)["long-pause"].advice.endswith(f"service update {options} name-db")

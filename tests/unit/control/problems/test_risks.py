@@ -122,7 +122,7 @@ def note_progress(world, **fields):
     world.store.put(world.store.backup_progress, ROW, BackupProgress(**fields))
 
 
-def test_backups_count_once_they_are_made_and_until_they_are_disabled():
+def test_the_no_backup_risk_ends_with_the_first_backups_and_returns_when_they_are_disabled():
     world, _ = with_database()
     enable_backups(world)
     assert risks(world)["no-backup"].advice == "swarmlet backup now"
@@ -151,7 +151,7 @@ def test_secrets_and_stacks_are_reported_without_backup_although_volumes_have_ba
     assert "volume" not in title
 
 
-def test_a_place_without_a_schedule_is_a_risk_also_with_the_clusters_backups():
+def test_a_services_own_repository_without_a_schedule_is_a_risk_despite_cluster_backups():
     world, _ = with_database(**BY_HAND)
     enable_backups(world)
     note_progress(world, saved_at=world.now)
@@ -159,7 +159,7 @@ def test_a_place_without_a_schedule_is_a_risk_also_with_the_clusters_backups():
     assert advice == "swarmlet service update --backup-schedule @daily name-db"
 
 
-def test_a_volume_is_left_out_only_if_all_its_services_opt_out():
+def test_the_no_backup_risk_omits_a_volume_only_if_all_its_services_opt_out():
     world, _ = with_database(backup_to="none")
     assert "volume" not in risks(world)["no-backup"].title
     deploy(world, service("web"))
@@ -188,7 +188,7 @@ def test_a_backup_that_fails_is_a_problem_and_not_repeated_as_a_risk():
 # --- one disk -------------------------------------------------------------------------------------
 
 
-def test_the_advised_copies_end_the_risk_and_keep_the_policy():
+def test_the_advised_copies_end_the_single_disk_risk_and_keep_the_volume_policy():
     world, _ = with_database()
     advice = risks(world)["one-disk"].advice
     assert advice == "swarmlet service update --volume-policy move --volume-copies 2 name-db"
@@ -252,7 +252,7 @@ def test_no_disk_risk_is_reported_for_a_service_whose_labels_have_accepted_it(la
     assert not {"one-disk", "unmanaged-data"} & risks(world).keys()
 
 
-def test_a_volume_whose_node_is_down_is_a_problem_and_no_risk_of_its_disk():
+def test_a_volume_whose_node_is_down_is_not_listed_as_a_single_disk_risk():
     world, home = with_database()
     world.node_state(home, NodeState.DOWN)
     assert "one-disk" not in risks(world)
@@ -296,14 +296,14 @@ NFS = VolumeOptions(driver_config=Driver(name="local", options={"type": "nfs"}))
         (Mount(type="tmpfs", target="/d"), False),
     ],
 )
-def test_a_folder_of_the_host_is_named_if_it_may_hold_data(mount, is_named):
+def test_a_bind_mount_that_may_hold_data_is_listed_as_an_unmanaged_data_risk(mount, is_named):
     world = cluster()
     deploy(world, mounting(service("db"), mount))
     titles = [risk.title for risk in risks(world).values() if risk.kind == "unmanaged-data"]
     assert titles == [f"swarmlet neither copies nor backs up {mount.source} of name-db"] * is_named
 
 
-def test_a_policy_is_advised_only_for_replicas_that_have_a_volume_each():
+def test_a_volume_policy_is_advised_only_if_each_replica_has_its_own_volume():
     world = cluster()
     deploy(world, service("many", replicas=2))
     assert "--volume-policy" not in risks(world)["unmanaged-data"].advice
@@ -329,7 +329,7 @@ def test_a_volume_becomes_unmanaged_when_its_service_gets_a_second_replica():
     assert "data of name-db" in risks(world)["unmanaged-data"].title
 
 
-def test_a_service_that_follows_a_managed_volume_is_not_named_but_a_global_one_is():
+def test_sharing_a_managed_volume_is_an_unmanaged_data_risk_only_for_a_global_service():
     world, _ = with_database()
     deploy(world, service("workers", replicas=2))
     assert "unmanaged-data" not in risks(world)
@@ -372,7 +372,7 @@ def test_only_a_heartbeat_counts_as_protection_against_an_unnoticed_dead_cluster
     assert list(risks(with_receivers(*forms)))[1:] == kinds
 
 
-def test_a_heartbeat_that_keeps_failing_does_not_count():
+def test_a_heartbeat_that_keeps_failing_brings_the_no_heartbeat_risk_back():
     world = with_receivers("heartbeat")
     version = world.store.receivers["heartbeat"].version
     world.ok(commands.RecordDelivery(name="heartbeat", expect=version, error="HTTP 404"))
@@ -381,7 +381,7 @@ def test_a_heartbeat_that_keeps_failing_does_not_count():
     assert risks(world)["no-heartbeat"].advice == "swarmlet notify test heartbeat"
 
 
-def test_a_monitor_behind_one_of_the_clusters_own_routes_does_not_count():
+def test_a_heartbeat_monitor_that_runs_in_the_cluster_itself_is_listed_as_a_risk():
     world = with_receivers("heartbeat", url="https://Kuma.Example.com/api/push/")
     world.networks(a_network("ingress"))
     route = {"swarmlet.http.hosts": "kuma.example.com", "swarmlet.http.port": "3001"}

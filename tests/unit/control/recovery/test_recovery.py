@@ -53,7 +53,7 @@ def test_the_latest_backup_comes_back_and_its_service_runs_on_it():
     assert result_of(find_problems(world.store, world.now)) == []
 
 
-def test_nothing_runs_until_all_machines_have_joined():
+def test_a_recovery_starts_no_service_until_all_machines_have_joined():
     world = backed_up(a_service("web", replicas=2))
     world.lose_all(a_node("x"))
     assert not progress.startable(world.store)
@@ -127,7 +127,9 @@ def test_a_service_whose_data_has_no_backup_stays_stopped(policy, service, reaso
 
 @pytest.mark.parametrize("stopped", ["by the recovery", "before the loss", "after the loss"])
 @pytest.mark.parametrize("service", [GLOBAL, FOLDER, with_volumes("db", "data")])
-def test_a_start_without_the_data_is_refused_until_the_service_has_run(service, stopped):
+def test_starting_a_recovered_service_without_its_data_is_refused_until_it_has_run_once(
+    service, stopped
+):
     world = LostCluster()
     stop = commands.SetStopped(id="db", is_stopped=True)
     world.deploy(service)
@@ -178,7 +180,7 @@ def test_data_on_a_machine_that_has_returned_is_advised_before_an_empty_start():
     assert problems(world)["db"].advice.count("volume move") == 1
 
 
-def test_the_advice_to_start_empty_works():
+def test_the_advised_commands_start_a_service_with_an_empty_volume_after_a_recovery():
     world = LostCluster()
     world.deploy(with_volumes("db", "data"))
     world.recover()
@@ -257,7 +259,7 @@ def test_a_recovery_does_not_restore_the_backup_of_an_earlier_volume_with_the_sa
     assert "of an earlier volume with this name" in world.chores()[0]
 
 
-def test_the_backup_of_a_volume_that_started_empty_after_the_loss_is_not_taken():
+def test_a_recovery_skips_the_backup_of_a_volume_that_was_recreated_empty():
     world = backed_up()
     world.backups.append({"data": ()})
     world.saved.append(("/place/volumes", world.now))
@@ -288,7 +290,7 @@ def test_an_unreadable_repository_is_not_replaced_by_an_older_backup_elsewhere()
     assert (world.runs(), world.data()) == ({"db"}, {"x": (0, 1)})
 
 
-def test_a_volume_whose_new_place_has_no_backup_yet_comes_from_the_clusters():
+def test_a_volume_is_restored_from_the_clusters_repository_if_its_new_one_has_no_backup():
     world = backed_up()
     world.secrets(a_secret("key", data=b"RESTIC_PASSWORD=x"))
     world.deploy(with_volumes("db", "data", backup_to="/own", backup_secret="key"))
@@ -317,7 +319,7 @@ def test_a_failing_restore_tries_other_nodes_and_then_waits_for_the_user_to_try_
     assert (world.runs(), world.data()) == ({"db"}, {"y": (0,)})
 
 
-def test_an_install_that_fails_ends_the_wait_and_the_service_starts_when_it_succeeds():
+def test_a_failed_last_step_of_a_restore_is_reported_and_the_service_starts_after_a_retry():
     world = backed_up()
     world.failing.add(OperationPhase.INSTALL)
     world.recover()
@@ -328,7 +330,7 @@ def test_an_install_that_fails_ends_the_wait_and_the_service_starts_when_it_succ
     assert (world.runs(), world.chores()) == ({"db"}, [])
 
 
-def test_a_second_run_replaces_no_data_not_even_that_of_a_node_that_was_lost_since():
+def test_repeating_a_recovery_replaces_no_data_even_if_a_node_was_lost_since():
     world = backed_up()
     world.recover()
     world.write()
@@ -393,14 +395,14 @@ def test_an_unmet_constraint_is_named_and_its_advice_lets_the_recovery_go_on(rul
     assert (world.runs(), world.data(), world.chores()) == ({"db"}, {"y": (0,)}, [])
 
 
-def test_a_service_for_workers_is_named_if_all_new_machines_are_managers():
+def test_a_recovery_reports_a_service_that_needs_a_worker_if_all_new_nodes_are_managers():
     world = backed_up(changed(with_volumes("db", "data"), constraints=("node.role == worker",)))
     world.recover(a_node("x", role=Role.MANAGER))
     assert "swarmlet node add USER@HOST" in world.chores()[0]
     assert "--constraint-rm 'node.role == worker' name-db" in world.chores()[0]
 
 
-def test_a_node_that_has_yet_to_connect_is_waited_for():
+def test_a_recovery_waits_for_a_node_that_has_yet_to_connect():
     world = backed_up()
     world.recover(a_node("x", state=NodeState.DISCONNECTED))
     assert (world.is_busy(), world.chores()) == (True, [])
@@ -408,7 +410,7 @@ def test_a_node_that_has_yet_to_connect_is_waited_for():
     assert (world.is_busy(), len(world.chores())) == (False, 1)
 
 
-def test_a_global_service_that_no_node_suits_is_named_although_it_lacks_no_task():
+def test_a_recovery_reports_a_global_service_whose_constraints_no_node_meets():
     world = LostCluster()
     world.deploy(changed(a_service("edge", replicas=None), constraints=("node.labels.edge==1",)))
     world.recover()
@@ -478,7 +480,7 @@ def with_image():
     return world
 
 
-def test_a_service_waits_for_its_image_and_no_state_is_saved_without_that():
+def test_a_recovery_stays_unfinished_and_starts_no_service_while_its_image_is_missing():
     world = with_image()
     assert [image.id for image in needs.missing_images(world.store)] == [IMAGE]
     assert not progress.startable(world.store)
@@ -487,7 +489,7 @@ def test_a_service_waits_for_its_image_and_no_state_is_saved_without_that():
     assert [service.id for service in progress.startable(world.store)] == ["web"]
 
 
-def test_an_image_that_no_backup_has_is_named():
+def test_a_recovery_reports_an_image_that_is_in_no_backup():
     world = with_image()
     world.note(has_tried_images=True)
     assert "the image app of service name-web is not back: it is in no backup" in world.chores()[0]

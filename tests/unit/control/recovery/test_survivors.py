@@ -173,7 +173,7 @@ def test_a_survivors_database_copy_is_used_although_it_is_unrecorded_and_beside_
     assert world.data()["n2+"] == (0, 1)
 
 
-def test_a_person_chooses_if_a_machine_with_the_data_was_in_no_cluster():
+def test_the_user_must_choose_the_data_if_a_machine_outside_the_lost_cluster_has_the_volume():
     """It has left by hand, or has the volume from a rehearsal."""
     world = written_since_backup()
     world.outlive("n1", is_known=False)
@@ -212,7 +212,7 @@ def test_no_backup_is_restored_while_the_survivor_with_the_volume_has_not_joined
     assert "host-n1, which has not joined" in world.chores()[0]
 
 
-def test_a_person_chooses_if_a_survivor_has_only_a_part_of_a_group():
+def test_nothing_starts_if_a_surviving_machine_has_only_some_volumes_of_a_service():
     world = written_since_backup(with_volumes("db", "data", "log"))
     del world.disks["n1"].volumes["log"]
     world.outlive("n1")

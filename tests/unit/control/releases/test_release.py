@@ -440,7 +440,7 @@ def test_health_reports_a_failure_of_the_old_version_during_a_release():
     assert [reason.message for reason in health.reasons] == ["out of memory"]
 
 
-def test_a_query_names_no_task_that_does_not_serve():
+def test_the_metrics_query_of_a_canary_release_leaves_out_unready_tasks():
     world = Releasing("10%:manual,100%", labels=QUERY_LABELS).deploy()
     unready, *serving = (task for task in world.wanted() if task.spec.container.image == OLD)
     world.report(unready.id, TaskState.RUNNING, unready="it warms up")

@@ -29,7 +29,7 @@ def rolling_back(db_fate, *, first_labels=NEEDS_DB, db_labels=()):
 
 
 @pytest.mark.parametrize("first_labels", [NEEDS_DB, {}], ids=["labelled", "before the label"])
-def test_a_service_goes_back_only_when_its_dependency_has(first_labels):
+def test_a_service_is_rolled_back_only_after_its_rolled_back_dependency_is_up(first_labels):
     world = rolling_back(TaskState.STARTING, first_labels=first_labels)
     assert world.images() == {"shop_app": "app:2", "shop_db": "db:1"}
     del world.fates["db:1"]
@@ -53,7 +53,7 @@ def test_a_dependency_that_never_comes_up_holds_a_rollback_for_a_limited_time():
     assert world.images() == FIRST
 
 
-def test_labels_that_form_a_cycle_hold_no_rollback():
+def test_circular_dependencies_do_not_block_a_rollback():
     world = rolling_back(TaskState.STARTING, db_labels={DEPENDS_ON.name: "app:service_healthy"})
     assert world.images() == FIRST
 
@@ -109,7 +109,7 @@ def test_a_service_that_keeps_the_undone_image_is_a_problem_until_the_rollback_i
     assert find_remainder(world.store, "shop") is None
 
 
-def test_a_rollback_does_not_remove_what_a_spared_service_depends_on():
+def test_a_rollback_keeps_a_new_service_on_which_a_manually_updated_service_depends():
     world = waiting_for_db()
     world.write(member("shop_mail", "app:3", labels={DEPENDS_ON.name: "cache:service_started"}))
     world.conclude()

@@ -140,7 +140,9 @@ def test_a_failed_dependency_ends_an_atomic_deployment_while_its_client_waits(wo
         ("", "its client left before it sent all services", ""),
     ],
 )
-def test_the_message_names_the_failed_service_only_if_no_name_is_stored(stored, message, blamed):
+def test_the_failed_service_is_parsed_from_the_message_only_if_its_name_is_not_stored(
+    stored, message, blamed
+):
     deployment = Deployment(
         id="d",
         state=DeploymentState.FAILED,

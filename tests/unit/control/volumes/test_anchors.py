@@ -11,14 +11,14 @@ from tests.unit.control.volumes.cluster import deployed, lose, wait
 ANCHOR = "srv.anchor"
 
 
-def test_the_name_of_a_folders_anchor_never_changes():
+def test_the_name_of_the_anchor_volume_for_a_host_folder_never_changes():
     key = "srv-my-data-5fe521.anchor"
     assert anchor_of("/srv/my_data/") == Anchor(key, f"/dev/.{key}")
     assert anchor_of("/srv/my/data").key != key
 
 
 @pytest.mark.parametrize(("other", "stays"), [(ANCHOR, True), ("logs", False)])
-def test_a_drain_moves_no_volume_away_from_an_anchor(other, stays):
+def test_a_drain_does_not_move_the_volumes_of_a_service_that_is_tied_to_a_host_folder(other, stays):
     world = deployed("data", other, volumes_policy="move")
     world.availability("n1", Availability.DRAIN)
     wait(world, 60)
@@ -27,13 +27,13 @@ def test_a_drain_moves_no_volume_away_from_an_anchor(other, stays):
 
 
 @pytest.mark.parametrize(("other", "stays"), [(ANCHOR, True), ("logs", False)])
-def test_no_copy_takes_over_by_itself_without_the_folder(other, stays):
+def test_a_service_that_is_tied_to_a_host_folder_gets_no_automatic_failover(other, stays):
     world = deployed("data", other, volumes_copies="2")
     lose(world)
     assert (world.group("data").primary == "n1") == stays
 
 
-def test_a_move_is_refused_with_the_way_out():
+def test_moving_a_volume_that_is_tied_to_a_host_folder_is_refused_with_advice():
     world = deployed("data", ANCHOR)
     with pytest.raises(FailedPrecondition, match="stands for a folder of node"):
         user_requests.require_no_anchor(world.store, world.group("data"), world.store.node("n2"))

@@ -96,7 +96,7 @@ def test_damage_is_a_problem_until_a_check_passes_and_its_volume_is_backed_up_ag
     assert (reasons(world), world.orders[-1].share) == ([], 0)
 
 
-def test_a_check_that_a_user_asks_for_during_another_one_reads_the_next_share(world):
+def test_a_check_requested_during_another_check_still_reads_the_next_part_of_the_data(world):
     began = world.store.index
     check = checks.usual_check(world.store, world.group())
     check = checks.requested_by_user(world.store, check, forgets=False)
@@ -111,7 +111,7 @@ def test_damage_that_a_backup_meets_is_a_problem_before_the_check_has_run(world)
     assert reasons(world) == ["the store has lost 1 of its files"]
 
 
-def test_a_backup_that_is_damaged_from_the_start_is_named_before_the_next_check(world):
+def test_a_backup_that_is_damaged_when_it_is_made_is_recorded_as_lost_without_a_check(world):
     world.damage = lost("old")
     check_now(world)
     world.damage = lost("new")
@@ -186,7 +186,7 @@ def test_nobody_is_advised_to_give_up_backups_before_a_new_one_could_mend_them(w
     assert "swarmlet volume backup" not in advice()
 
 
-def test_damage_that_no_node_can_check_gets_the_command_of_restic_for_the_index(world):
+def test_restic_rebuild_index_is_advised_if_no_node_can_check_a_damaged_repository(world):
     for group in world.store.volumes.ordered():
         world.node_state(group.primary, NodeState.DOWN)
     world.ok(checks.after_failed_read(world.store, "data", "/place/volumes", lost()))
@@ -290,7 +290,7 @@ def test_a_deployer_does_not_see_the_damaged_backups_of_other_stacks(world):
     assert list(health.repository_problems(view)) == []
 
 
-def test_a_failed_verification_is_noted_in_the_repository_and_a_pass_takes_that_back(world):
+def test_a_failed_verification_is_recorded_in_the_repository_until_a_later_one_passes(world):
     ask(world, Kind.BACKUP)
     latest = world.group().backups[0].backup_id
     world.failing = {Phase.TRIAL}
@@ -365,7 +365,7 @@ def test_a_full_backup_saves_the_state_at_once_and_a_down_nodes_volume_when_it_r
     assert len(saved(world)) == 2
 
 
-def test_the_state_is_saved_after_the_volumes(world):
+def test_a_full_backup_saves_the_clusters_state_after_the_volumes(world):
     world.hanging = {Kind.BACKUP}
     back_up_all(world)
     assert not timing.is_requested(world.store)

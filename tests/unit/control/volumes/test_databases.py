@@ -173,7 +173,7 @@ def test_the_copy_moves_to_another_node_if_its_node_is_down_or_drained(how):
     assert copy(world).node_id == "n3"
 
 
-def test_no_order_is_sent_while_a_copy_takes_over():
+def test_the_old_primary_gets_no_instructions_while_a_copy_takes_over():
     """The order would lack that copy, and so release the commits of the old primary."""
     world = protected()
     world.hanging.add(OperationPhase.INSTALL)
@@ -183,7 +183,7 @@ def test_no_order_is_sent_while_a_copy_takes_over():
     assert not databases.takes_orders(world.store, world.group())
 
 
-def test_a_drain_moves_a_database_whose_other_copy_then_needs_a_new_term():
+def test_after_a_drain_has_moved_a_database_its_other_copy_must_synchronize_again():
     world = deployed(volumes_copies="3")
     report(world)
     terms = [each.term for each in world.group().copies]
@@ -247,7 +247,7 @@ def test_a_copy_may_no_longer_take_over_once_the_managers_could_not_decide_a_fai
     assert (receiver.term > old, receiver.may_take_over) == (True, False)
 
 
-def test_commits_of_a_stopped_service_wait_for_nobody():
+def test_a_database_that_is_scaled_to_zero_no_longer_waits_for_its_former_receiver():
     world = protected()
     old = copy(world).term
     world.service(
@@ -335,7 +335,7 @@ def test_a_log_that_does_not_reach_the_store_is_a_problem_also_after_a_restart_o
     assert "does not reach" not in problems(world)
 
 
-def test_the_label_is_refused_while_a_manager_would_overlook_it():
+def test_the_database_label_is_refused_while_an_older_manager_would_ignore_it():
     world = World()
     world.store.format = formats.V0_5
     spec = with_volumes("web", "data", volumes_database="postgres").spec

@@ -114,7 +114,9 @@ def warnings(world, ident):
 
 
 @pytest.mark.parametrize(("policy", "is_warned"), [("none", True), ("move", False)])
-def test_without_the_default_start_first_is_said_to_make_two_writers(policy, is_warned):
+def test_start_first_warns_of_two_writers_unless_the_default_volume_policy_applies(
+    policy, is_warned
+):
     world = cluster(policy)
     db = service("db")
     deploy(world, replace(db, spec=replace(db.spec, update_config=START_FIRST)))
@@ -142,7 +144,7 @@ def test_the_default_policy_applies_to_a_single_writing_replica_without_volume_s
     assert volumes.policy_of(cluster().store, service("db", **how)) == policy
 
 
-def test_a_volume_whose_name_depends_on_the_node_has_no_default():
+def test_the_default_policy_does_not_manage_a_volume_whose_name_depends_on_the_node():
     world = cluster()
     deploy(world, service("db", "data-{{.Node.ID}}"))
     assert world.running("db")
@@ -150,7 +152,7 @@ def test_a_volume_whose_name_depends_on_the_node_has_no_default():
     assert "has a name that can change" in warnings(world, "db")
 
 
-def test_managers_that_write_an_older_format_have_no_default():
+def test_the_default_volume_policy_is_off_while_managers_write_an_older_format():
     world = cluster()
     world.store.effective_format = formats.V0_4
     assert volumes.policy_of(world.store, service("db")) == ""
@@ -259,7 +261,7 @@ def test_the_move_policy_implied_by_as_compose_moves_no_volume_for_a_reboot(labe
     assert len(nodes_of(world, "db")) == moves
 
 
-def test_a_sent_file_that_is_not_applied_is_no_problem_of_the_volume():
+def test_an_uploaded_file_that_is_not_applied_is_listed_as_a_problem_of_the_service():
     world, _ = with_database()
     (task,) = world.wanted("db")
     findings = StartFindings(unapplied="your version of /a is not applied")
@@ -355,7 +357,7 @@ def test_a_service_that_is_deployed_again_finds_its_data_or_waits(event):
         assert data_of(world, "again") == (0,)
 
 
-def test_the_volume_of_a_removed_service_raises_no_alarm_and_holds_no_node():
+def test_the_volume_of_a_removed_service_is_no_problem_and_does_not_block_its_nodes_removal():
     world, home = with_database()
     remove(world, "db")
     lose(world, home)
@@ -421,7 +423,7 @@ def test_a_deployer_does_not_move_the_volume_of_another_stack(monkeypatch):
     assert (nodes_of(world, "db"), nodes_of(world, "web")) == ([home], [other_than(home)])
 
 
-def test_a_second_service_runs_apart_if_the_volume_cannot_be_moved_to_it():
+def test_a_second_service_gets_a_separate_volume_if_the_shared_one_cannot_move_to_its_node():
     world, home = with_database()
     world.failing.add(OperationKind.MOVE)
     deploy(world, service("web", on=other_than(home)))

@@ -75,7 +75,7 @@ def test_an_empty_start_beside_old_backups_stays_a_problem_and_names_both_remedi
 
 
 @pytest.mark.parametrize("choice", ["restore", "anew", "anew, which fails"])
-def test_the_problem_ends_with_a_users_choice(choice):
+def test_the_empty_start_problem_ends_when_the_user_restores_or_accepts_the_new_volume(choice):
     world = started_empty()
     has_failed = choice.endswith("fails")
     world.failing = {Kind.BACKUP} if has_failed else set()
@@ -96,7 +96,7 @@ def test_a_removed_volume_does_not_become_a_problem_in_a_recovered_cluster():
     assert noted.earlier_backup.was_removed
 
 
-def test_the_problem_stays_if_the_new_volumes_own_backup_is_restored():
+def test_the_empty_start_problem_stays_if_the_new_volumes_own_backup_is_restored():
     world = started_empty()
     op = operation(Kind.RESTORE, "n2", phase=OperationPhase.INSTALL, data_at=OWN.data_at)
     world.ok(operations.conclude(world.store, world.group(), op, VolumeReply(), world.now))
@@ -104,14 +104,14 @@ def test_the_problem_stays_if_the_new_volumes_own_backup_is_restored():
 
 
 @pytest.mark.parametrize("labels", [BACKUPS | {"backup_to": "/other"}, {"backup_to": "none"}])
-def test_the_problem_ends_when_the_service_gets_another_repository_or_opts_out(labels):
+def test_the_empty_start_problem_ends_when_the_service_changes_repository_or_opts_out(labels):
     world = started_empty()
     world.service(with_volumes("web", "data", **labels))
     world.rest()
     assert problems(world) == ""
 
 
-def test_the_problem_stays_when_the_service_gets_a_second_volume():
+def test_the_empty_start_problem_stays_when_the_service_gets_a_second_volume():
     world = started_empty()
     world.update(with_volumes("web", "data", "logs", **BACKUPS))
     world.rest()

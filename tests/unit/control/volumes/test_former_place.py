@@ -33,14 +33,14 @@ def test_advice_for_a_volume_without_a_service_covers_the_old_and_the_new_backup
     assert settings.backup_spec(world.store, world.group(), advised).secret_id == CLUSTER_KEY
 
 
-def test_a_volume_without_a_service_is_named_when_the_backups_begin_anew(world):
+def test_an_unused_volume_is_reported_as_not_backed_up_after_the_repository_is_replaced(world):
     world.ok(DeleteService(id="web"))
     world.rest()
     world.ok(SetClusterBackups(settings=replace(EMPTY, place=YEARLY.place)))
     assert "not backed up: data; no service uses it" in " ".join(coverage.left_out(world.store))
 
 
-def test_a_volume_without_a_service_is_named_if_the_place_has_only_its_older_backups(world):
+def test_an_unused_volume_is_reported_if_the_backup_location_has_only_its_older_backups(world):
     world.ok(SetClusterBackups(settings=EMPTY))
     wait(world, 60)
     back_up_all(world)
@@ -50,7 +50,7 @@ def test_a_volume_without_a_service_is_named_if_the_place_has_only_its_older_bac
     assert "only in another place: data" in " ".join(coverage.left_out(world.store))
 
 
-def test_a_later_backup_to_a_file_does_not_make_the_one_in_the_place_look_newer(world):
+def test_a_later_backup_to_a_file_does_not_change_the_date_of_the_repositorys_backup(world):
     (record,) = world.group().backups
     wait(world, 60)
     change_group(world, backed_up_at=world.now)
@@ -58,7 +58,7 @@ def test_a_later_backup_to_a_file_does_not_make_the_one_in_the_place_look_newer(
     assert times[("data",)] == record.data_at < world.now
 
 
-def test_the_backups_of_a_volume_go_on_in_a_copy_of_their_place(world):
+def test_the_backups_of_a_volume_continue_in_a_copy_of_their_repository(world):
     (before,) = world.group().backups
     world.ok(SetClusterBackups(settings=COPY))
     back_up_all(world)

@@ -125,7 +125,7 @@ def test_an_update_keeps_a_task_with_its_data(settings):
     assert not problems(world)
 
 
-def test_a_start_first_update_that_needs_another_node_goes_on_and_is_listed():
+def test_a_start_first_update_that_needs_another_node_reports_the_data_it_leaves_behind():
     settings = {"ports": HOST_PORT, "update": UpdateConfig(order="start-first")}
     world = crowded(database(**settings))
     change(world, database(image="app:2", **settings))
@@ -297,7 +297,7 @@ def test_data_left_behind_is_no_problem_for_a_service_with_policy_none():
     assert not problems(world)
 
 
-def test_the_problem_ends_with_the_volume_or_its_node():
+def test_left_behind_data_stops_being_a_problem_when_its_volume_or_its_node_is_removed():
     world, _ = stranded()
     world.ok(left_data.note_removed(world.store, "data", "n1"))
     assert not problems(world)
@@ -362,7 +362,9 @@ def test_a_new_policy_restarts_nothing_and_reports_the_data_left_on_another_node
 
 
 @pytest.mark.parametrize("founded_with", ["none", "move"])
-def test_the_clusters_setting_restarts_nothing_and_hides_no_data_that_was_left(founded_with):
+def test_turning_the_default_policy_on_restarts_nothing_and_still_reports_left_behind_data(
+    founded_with,
+):
     world, first = with_database(founded_with)
     choose(world, "none")
     drain(world, first)

@@ -118,7 +118,7 @@ def as_read_in_new_york(world):
     return local_text(cluster, "\n".join(sentences))
 
 
-def test_the_dashboard_gets_each_time_of_a_takeover_as_an_instant():
+def test_the_dashboard_shows_the_times_of_a_failover_in_the_users_time_zone():
     world = deployed(volumes_copies="2")
     wait(world, 100)
     outage(world)

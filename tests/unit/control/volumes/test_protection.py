@@ -177,7 +177,7 @@ def test_restoring_a_set_aside_volume_also_restores_the_volumes_set_aside_with_i
         user_requests.sources_for(group, "data", "old", LISTED)
 
 
-def test_volumes_that_were_restored_under_new_names_are_still_their_own_sources():
+def test_volumes_restored_under_new_names_are_not_mistaken_for_their_originals():
     listed = {
         name: replace(LISTED[name], labels={RESTORED_LABEL: f"other-{name}"})
         for name in ("data", "wal")
@@ -508,7 +508,7 @@ def test_a_failed_failover_is_no_problem_once_the_primary_is_back():
     assert "failover to node" not in problems(world)
 
 
-def test_no_advice_is_to_start_a_lost_node_whose_machine_has_joined_again():
+def test_restarting_a_lost_node_is_not_advised_if_its_machine_has_joined_again():
     world = deployed(volumes_policy="stay")
     lose(world)
     assert "start host-n1 again" in problems(world)

@@ -49,14 +49,16 @@ def test_no_copy_has_all_writes_after_a_restore():
     assert not protection.has_all_writes(after(install(Kind.RESTORE, "n1"), idle), copy)
 
 
-def test_a_restore_of_only_some_volumes_of_a_group_records_no_stamp():
+def test_a_restore_of_only_some_volumes_of_a_group_resets_the_groups_version_stamp():
     restore = install(Kind.RESTORE, "n1")
     assert after(restore, stamp=30).stamp == 30
     assert after(restore, replace(GROUP, names=("data", "wal")), stamp=30).stamp == 0
 
 
 @pytest.mark.parametrize(("reported", "recorded"), [(30, 30), (10, 20), (0, 0)])
-def test_the_recorded_stamp_never_falls_unless_an_older_node_reports_none(reported, recorded):
+def test_a_volumes_version_stamp_never_decreases_unless_an_older_node_reports_none(
+    reported, recorded
+):
     assert after(operation(Kind.BACKUP, "n1"), stamp=reported).stamp == recorded
 
 
@@ -77,7 +79,9 @@ def test_verifying_a_tar_file_does_not_let_the_verified_backup_expire():
 
 
 @pytest.mark.parametrize(("sources", "is_adopted"), [({}, True), ({"data": "other"}, False)])
-def test_a_restore_under_a_new_name_adopts_no_backups(sources, is_adopted):
+def test_a_volume_restored_under_a_new_name_does_not_take_over_the_originals_backups(
+    sources, is_adopted
+):
     fetch = replace(
         operation(Kind.RESTORE, "n1"), backup=BackupSpec(repository="/b", sources=sources)
     )
@@ -92,7 +96,7 @@ def test_the_data_of_the_primary_is_never_left_marked_for_a_cleanup():
 
 
 @pytest.mark.parametrize("dates", [(0, 5), (5, 0)])
-def test_a_merge_does_not_let_the_backups_of_an_earlier_volume_expire(dates):
+def test_merging_volume_groups_does_not_let_the_backups_of_an_earlier_volume_expire(dates):
     world = deployed("data", "wal")
     whole = world.group()
     parts = tuple(

@@ -39,7 +39,7 @@ def test_a_restore_that_fails_before_it_replaces_data_is_no_problem_but_is_shown
     assert "failed" not in notes(world)
 
 
-def test_a_refusal_is_no_longer_shown_after_a_request_that_succeeds():
+def test_a_failed_restore_is_no_longer_shown_after_a_restore_that_succeeds():
     world = backed_up()
     world.failing = {Kind.RESTORE}
     ask_restore(world)
@@ -55,7 +55,7 @@ def test_a_restore_that_fails_while_it_replaces_data_is_a_problem():
     assert "restore on node host-n1 failed" in "".join(listed_reasons(world))
 
 
-def test_a_failed_restore_stays_in_the_problem_of_a_lost_node():
+def test_a_failed_restore_is_listed_among_the_problems_while_the_volumes_node_is_lost():
     world = backed_up()
     lose(world)
     world.failing = {Kind.RESTORE}
@@ -96,7 +96,7 @@ def test_a_refusal_does_not_hide_that_the_latest_backup_has_failed_its_verificat
     assert listed_reasons(world) == alarm != []
 
 
-def test_a_verification_that_has_nothing_to_check_does_not_refute_the_backup():
+def test_a_verification_without_a_health_check_does_not_mark_the_backup_as_bad():
     world = backed_up()
     world.hanging = {Phase.TRIAL}
     ask(world, Kind.VERIFY)

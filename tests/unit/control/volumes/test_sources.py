@@ -50,7 +50,7 @@ def with_copy_and_backup(newer):
 @pytest.mark.parametrize(
     ("newer", "order"), [("copy", [TO_COPY, TO_BACKUP]), ("backup", [TO_BACKUP, TO_COPY])]
 )
-def test_the_newer_of_a_copy_and_a_backup_is_named_first(newer, order):
+def test_the_advice_for_a_lost_volume_offers_the_newer_of_a_copy_and_a_backup_first(newer, order):
     world = with_copy_and_backup(newer)
     assert commands(world) == order
     assert f" of {format_time(world.now)}: {order[0]}; or from " in problems(world)
@@ -58,7 +58,7 @@ def test_the_newer_of_a_copy_and_a_backup_is_named_first(newer, order):
     assert (TO_COPY in warning) is (newer == "copy")
 
 
-def test_a_newer_copy_that_lacks_a_volume_comes_after_a_whole_backup():
+def test_a_complete_backup_is_advised_before_a_newer_copy_that_lacks_a_volume():
     world = backed_up("data", "wal")
     world.node_state("n1", NodeState.DOWN)
     change_group(world, copies=(VolumeCopy("n2", ("data",), 1, world.now + SECOND),))
@@ -67,14 +67,14 @@ def test_a_newer_copy_that_lacks_a_volume_comes_after_a_whole_backup():
 
 
 @pytest.mark.parametrize("newer", ["copy", "backup"])
-def test_a_copy_on_a_down_node_is_named_only_if_it_is_the_newest(newer):
+def test_a_copy_on_a_down_node_is_advised_only_if_it_has_the_newest_data(newer):
     world = with_copy_and_backup(newer)
     world.node_state("n2", NodeState.DOWN)
     assert ("start host-n2, which has the copy of" in problems(world)) is (newer == "copy")
     assert commands(world) == ["swarmlet volume restore data --node host-n3"]
 
 
-def test_the_last_good_backup_is_named_if_the_latest_has_failed_its_verification():
+def test_the_last_good_backup_is_advised_if_the_latest_has_failed_its_verification():
     world = backed_up()
     world.node_state("n1", NodeState.DOWN)
     change_group(world, failed_id="b" * 64)
@@ -86,7 +86,7 @@ def test_the_last_good_backup_is_named_if_the_latest_has_failed_its_verification
     assert commands(world) == [f"{TO_BACKUP} --backup aaaaaaaa"]
 
 
-def test_the_newest_whole_backup_is_named_if_the_latest_is_damaged():
+def test_the_newest_intact_backup_is_advised_if_the_latest_is_damaged():
     world = backed_up()
     world.node_state("n1", NodeState.DOWN)
     listed = [ListedBackup(id=letter * 64, data_at=world.now, names=("data",)) for letter in "ab"]
@@ -96,14 +96,14 @@ def test_the_newest_whole_backup_is_named_if_the_latest_is_damaged():
     assert commands(world) == [f"{TO_BACKUP} --backup aaaaaaaa"]
 
 
-def test_the_node_for_a_restore_suits_the_service():
+def test_the_advised_restore_names_a_node_that_meets_the_services_constraints():
     world = backed_up()
     exclude_node(world, "n2")
     lose(world)
     assert commands(world) == ["swarmlet volume restore data --node host-n3"]
 
 
-def test_a_newer_backup_in_another_repository_is_named_with_its_place():
+def test_a_newer_backup_in_another_repository_is_advised_with_its_location():
     world = backed_up()
     world.pass_time(60)
     spec = BackupSpec(repository="/other place")
@@ -113,7 +113,7 @@ def test_a_newer_backup_in_another_repository_is_named_with_its_place():
     assert commands(world) == [f"{TO_BACKUP} --from '/other place' --secret SECRET", TO_BACKUP]
 
 
-def test_a_tar_file_does_not_make_the_repositorys_backup_look_newer():
+def test_a_backup_to_a_tar_file_does_not_change_the_date_of_the_repositorys_backup():
     world = backed_up()
     saved_at = world.now
     world.pass_time(60)
@@ -165,7 +165,7 @@ def test_advice_names_a_copy_that_a_node_lists_although_the_cluster_has_no_recor
     assert (commands(world)[0] == TO_N3) is not is_of_an_operation
 
 
-def test_volumes_without_a_stamp_are_named_by_their_last_write_while_they_exist():
+def test_unmarked_volumes_on_other_nodes_are_advised_in_the_order_of_their_last_write():
     world = deployed()
     lose(world)
     change_group(world, stamp=0)
@@ -180,7 +180,7 @@ def test_volumes_without_a_stamp_are_named_by_their_last_write_while_they_exist(
     assert world.group().found == ()
 
 
-def test_another_volume_with_the_name_of_a_stamped_one_is_not_named():
+def test_an_unrelated_volume_with_the_name_of_a_lost_managed_volume_is_not_advised():
     world = backed_up()
     lose(world)
     survey(world, n3=[NodeVolume(name="data", size=1, modified_at=world.now)])

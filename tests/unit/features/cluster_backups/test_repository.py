@@ -35,7 +35,9 @@ async def save(repository, state, images=None, after=0):
         )
 
 
-async def test_a_state_comes_back_with_its_manifest_and_its_image(repository, tmp_path):
+async def test_a_saved_cluster_state_is_read_back_with_its_manifest_and_its_image(
+    repository, tmp_path
+):
     image = await repository.save_image("app@x", tmp_path / "blobs", ["sha256:a", "sha256:b"])
     ident = await save(repository, b"state", {"key": image})
     (saved,) = await repository.states()
@@ -52,7 +54,9 @@ async def test_an_image_that_lacks_a_blob_is_not_saved(repository, tmp_path):
         await repository.save_image("app@x", tmp_path / "blobs", ["sha256:a", "sha256:gone"])
 
 
-async def test_an_image_goes_with_the_last_state_that_needs_it(repository, tmp_path):
+async def test_an_images_backup_is_removed_with_the_last_state_backup_that_needs_it(
+    repository, tmp_path
+):
     old = await repository.save_image("app@1", tmp_path / "blobs", ["sha256:a"])
     both = await repository.save_image("app@2", tmp_path / "blobs", ["sha256:b"])
     first = await save(repository, b"1", {"old": old, "both": both})

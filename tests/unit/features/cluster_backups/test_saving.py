@@ -217,7 +217,7 @@ async def test_a_refused_enable_changes_nothing_and_retries_generate_the_same_pa
     assert len(list(await trio.Path(settings.volumes_repository, "keys").iterdir())) == 2
 
 
-async def test_a_folder_must_be_the_same_one_on_all_nodes(cluster):
+async def test_a_backup_folder_must_be_the_same_shared_folder_on_all_nodes(cluster):
     other = str(cluster.root / "other")
     cluster.folders = {"m1": other}
     with pytest.raises(FailedPrecondition, match="cannot use"):
@@ -234,7 +234,7 @@ async def test_a_folder_must_be_the_same_one_on_all_nodes(cluster):
     }
 
 
-async def test_a_password_that_a_secret_has_is_refused(cluster):
+async def test_a_backup_password_is_refused_if_a_secret_of_the_cluster_contains_it(cluster):
     await cluster.rig.proposer.propose(PutSecret(secret=a_secret(data=SECRET), expect=0))
     with pytest.raises(InvalidInput, match="secret key has this password"):
         await cluster.enable()
@@ -262,7 +262,7 @@ async def test_a_doubtful_place_or_password_opens_an_existing_repository_but_cre
     assert cluster.view.cluster_backups.place == cluster.place
 
 
-async def test_a_place_may_be_called_cluster_but_may_not_be_a_repository(cluster):
+async def test_a_backup_location_may_be_named_cluster_but_may_not_itself_be_a_repository(cluster):
     cluster.place += "/cluster"
     await cluster.enable()
     meant = cluster.place
@@ -324,7 +324,7 @@ async def test_a_new_secret_is_saved_without_a_request_and_an_image_only_once(cl
     assert done.stdout == b"layer"
 
 
-async def test_a_lost_image_is_a_problem_but_the_state_is_saved(cluster):
+async def test_the_state_is_backed_up_with_an_error_if_no_node_has_one_of_its_images(cluster):
     await cluster.deploy_image()
     await cluster.enable()
     cluster.lead()
@@ -335,7 +335,7 @@ async def test_a_lost_image_is_a_problem_but_the_state_is_saved(cluster):
     )
 
 
-async def test_a_place_that_has_vanished_is_not_created_anew(cluster):
+async def test_a_backup_fails_and_does_not_recreate_a_repository_that_has_vanished(cluster):
     await cluster.enable()
     shutil.rmtree(cluster.place)
     cluster.lead()
@@ -359,7 +359,7 @@ async def test_a_restored_cluster_goes_on_in_its_place_but_a_new_one_is_refused(
         await cluster.enable(b"")
 
 
-async def test_a_lost_manager_that_returns_saves_nothing_until_it_has_another_place(cluster):
+async def test_a_replaced_cluster_makes_no_backups_until_it_gets_another_location(cluster):
     await cluster.enable()
     cluster.lead()
     await cluster.back_up()
@@ -384,7 +384,7 @@ async def test_a_lost_manager_that_returns_saves_nothing_until_it_has_another_pl
     await cluster.saver.permit_backup("/of/a/service")
 
 
-async def test_managers_that_a_forced_cluster_has_left_out_save_nothing(cluster):
+async def test_managers_left_out_by_force_new_cluster_make_no_backups(cluster):
     await cluster.enable()
     cluster.lead()
     first = await cluster.back_up()
@@ -403,7 +403,9 @@ async def test_a_place_that_cannot_be_read_stops_only_the_backups_that_go_there(
         await cluster.saver.permit_backup(f"{cluster.place}/volumes")
 
 
-async def test_only_a_clusters_own_states_expire(cluster, monkeypatch):
+async def test_a_restored_cluster_does_not_expire_the_state_backups_of_its_predecessor(
+    cluster, monkeypatch
+):
     monkeypatch.setattr(timing, "LEAST_KEPT", 1)
     monkeypatch.setattr(timing, "is_scheduled", lambda _s, progress, _now: progress.requested > 0)
     monkeypatch.setattr(timing, "next_scheduled", lambda *_: 2**62)

@@ -105,7 +105,7 @@ def bind(source, *, writes=True):
     return {"Type": "bind", "Source": str(source), "RW": writes}
 
 
-async def test_each_kind_of_data_is_counted_once_under_its_owner(machine):
+async def test_each_kind_of_disk_usage_is_counted_once_and_attributed_to_its_source(machine):
     root, docker = machine.root, machine.docker
     machine.container("c1", "web", [bind(root / "uploads"), bind(root / "home", writes=False)])
     machine.container("c2", "web", [bind("/"), bind(docker)])
@@ -176,7 +176,7 @@ async def test_a_disk_that_only_the_engine_uses_is_not_counted_a_second_time_as_
     assert machine.owners(machine.docker) == {("images", ""): 2}
 
 
-async def test_a_name_that_is_not_utf8_can_be_sent(machine):
+async def test_a_file_name_that_is_not_utf8_is_reported_with_a_replacement_character(machine):
     fill(machine.root / os.fsdecode(b"caf\xe9"), 1)
     assert await machine.measure(others=True) == {("other", "caf\ufffd"): 1}
 
@@ -228,7 +228,7 @@ def test_mounts_are_parsed_with_their_escapes():
 SPACE = DiskSpace(path="/", size=100, free=40)
 
 
-async def test_every_role_sees_the_free_space_and_the_silent_nodes(api, backend):
+async def test_a_viewer_sees_the_free_disk_space_and_the_nodes_that_did_not_answer(api, backend):
     backend.node_calls.replies[DISK_SPACE] = lambda _: [SPACE]
     backend.silent.add(backend.add_node("w1").id)
     reply = await ask_as(api, VIEWER, "GET", "/swarmlet/disks")
@@ -237,7 +237,7 @@ async def test_every_role_sees_the_free_space_and_the_silent_nodes(api, backend)
     assert [node.name for node in report.missing] == ["w1"]
 
 
-async def test_a_copy_is_named_by_the_service_of_its_volume(api, backend):
+async def test_the_disk_usage_of_a_volumes_copy_is_attributed_to_the_volumes_service(api, backend):
     backend.works = True
     container = {"Image": "app", "Mounts": [{"Type": "volume", "Source": "data", "Target": "/d"}]}
     spec = {"Name": "db", "TaskTemplate": {"ContainerSpec": container}}

@@ -90,7 +90,7 @@ def test_the_page_cache_does_not_count_towards_a_memory_peak(before, after):
     assert most_memory_between(old, new) == 100
 
 
-async def test_kills_for_lack_of_memory_are_marked_in_their_step_only(bench):
+async def test_an_oom_kill_is_recorded_only_in_the_sample_in_which_it_happened(bench):
     bench.tasks = [running("t1", "web", 1)]
     set_counters(bench, bench.tasks[0], peak=0)
     await bench.sample()
@@ -150,7 +150,7 @@ def start(network, tmp_path, monkeypatch):
     return lambda: Recording(network, tmp_path)
 
 
-async def test_peaks_survive_a_restart_within_a_window_and_a_gap_stays_empty(start):
+async def test_peaks_survive_a_daemon_restart_and_intervals_without_samples_stay_empty(start):
     async with start().running() as first:
         first.add(step(START, web=5))
         first.add(step(START + PEAK_WINDOW, web=9))
@@ -170,7 +170,7 @@ async def test_a_sharp_rise_is_on_the_disk_before_its_window_ends(start):
         assert await start().memory("db") == {0: 900 * MIB}
 
 
-async def test_an_idle_node_writes_one_line_in_each_window(start, tmp_path):
+async def test_an_idle_node_writes_one_line_of_peaks_every_five_minutes(start, tmp_path):
     async with start().running() as node:
         for number in range(HOUR // PAST_STEP):
             node.add(step(START + number * PAST_STEP, db=100 * MIB + number % 7 * MIB))
@@ -178,7 +178,7 @@ async def test_an_idle_node_writes_one_line_in_each_window(start, tmp_path):
     assert file.read_bytes().count(b"\n") == 1 + 12  # the first step is a sharp rise
 
 
-async def test_the_files_hold_two_days_and_then_stop_growing(start, tmp_path):
+async def test_the_files_of_peaks_hold_two_days_and_then_stop_growing(start, tmp_path):
     async with start().running() as node:
         for hour in range(120):
             node.add(step(START + hour * HOUR, host=hour))
@@ -195,7 +195,7 @@ def test_a_file_of_peaks_does_not_grow_beyond_its_size_limit(tmp_path):
     assert peak_files.MAX_FILE_BYTES // 2 < file.stat().st_size <= peak_files.MAX_FILE_BYTES
 
 
-def test_a_file_of_format_1_is_read(tmp_path):
+def test_a_file_of_peaks_in_format_1_can_be_read(tmp_path):
     (tmp_path / "04").write_bytes(
         b"swarmlet peaks 1, hour 0000500000\n"
         b'939f908b [1800000000000000000,1,2,[["shop_db","shop",3,4,5,6,true]]]'
@@ -300,7 +300,9 @@ async def test_a_service_that_was_killed_before_any_sample_has_no_figures(api, c
     assert (job.memory, job.out_of_memory) == ([None], [0])
 
 
-async def test_two_days_come_in_pages_and_are_the_default(api, backend, cluster, monkeypatch):
+async def test_peaks_cover_two_days_by_default_and_are_fetched_from_nodes_in_pages(
+    api, backend, cluster, monkeypatch
+):
     monkeypatch.setattr(peak_recorder, "PAGE_BYTES", 1)
     n1, _, at = cluster
     for hours in (60, 40, 20, 0):
@@ -320,14 +322,18 @@ async def test_two_days_come_in_pages_and_are_the_default(api, backend, cluster,
         (DEPLOYER, "services=bank,bank_db,lone,shop_db", ["shop_db"]),
     ],
 )
-async def test_a_client_gets_the_named_services_of_its_stacks(api, cluster, caller, query, names):
+async def test_a_client_gets_the_peaks_only_of_the_requested_services_in_its_own_stacks(
+    api, cluster, caller, query, names
+):
     n1, w1, at = cluster
     n1.add(step(at, bank_db=1, shop_db=1, lone=1))
     w1.add(step(at, shop_web=1))
     assert [series.name for series in (await history_of(api, query, caller)).services] == names
 
 
-async def test_nodes_that_do_not_answer_are_named(api, backend, cluster, monkeypatch):
+async def test_the_history_of_peaks_names_the_nodes_that_do_not_answer(
+    api, backend, cluster, monkeypatch
+):
     monkeypatch.setattr("swarmlet.features.dashboard.usage_routes.PEAKS_TIMEOUT", 0.2)
     network = backend.node_calls.directory
     down, hung = backend.add_node("down"), backend.add_node("hung")
@@ -337,7 +343,7 @@ async def test_nodes_that_do_not_answer_are_named(api, backend, cluster, monkeyp
     assert (reasons["down"], reasons["hung"]) == (f"node {down.id} is down", "does not answer")
 
 
-async def test_a_worker_answers_for_itself(api, backend, cluster):
+async def test_a_worker_returns_only_its_own_peaks(api, backend, cluster):
     _, w1, at = cluster
     w1.add(step(at, host=7))
     backend.become(replace(backend.local_state(), role=Role.WORKER, node_id=w1.node_id))

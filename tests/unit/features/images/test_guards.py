@@ -321,7 +321,7 @@ async def test_a_download_that_breaks_off_continues_with_or_without_ranges(rig, 
         ('Bearer realm=,service="",word', {"service": ""}),
     ],
 )
-def test_the_parameters_of_a_challenge_may_be_quoted_or_plain(challenge, parameters):
+def test_the_parameters_of_www_authenticate_may_be_quoted_or_unquoted(challenge, parameters):
     assert _challenge_parameters(challenge) == parameters
 
 

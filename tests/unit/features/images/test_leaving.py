@@ -64,7 +64,9 @@ async def leave(tmp_path, nursery, mock_clock):
     [[NO_QUORUM], [COPYING, NO_CONNECTION], [COPYING, SILENCE]],
     ids=["no quorum", "the leader is lost halfway", "the leader falls silent"],
 )
-async def test_a_node_whose_hand_over_fails_leaves_only_by_force(leave, answers, mock_clock):
+async def test_a_node_whose_images_cannot_be_copied_to_others_leaves_only_by_force(
+    leave, answers, mock_clock
+):
     with pytest.raises(FailedPrecondition) as refusal:
         await leave(*answers)
     assert "--force deletes the images" in refusal.value.advice

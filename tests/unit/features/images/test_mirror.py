@@ -135,14 +135,16 @@ async def test_an_image_is_downloaded_once_and_only_for_the_platforms_of_the_nod
         ("basic", PASSWORD),
     ],
 )
-async def test_each_kind_of_login_makes_a_copy_for_its_stack_alone(
+async def test_an_image_mirrored_with_any_kind_of_login_is_open_only_to_its_own_stack(
     cluster, server, repository, auth
 ):
     assert (await copy(cluster, name_of(server, repository), auth)).open_to == ("shop",)
 
 
 @pytest.mark.parametrize("auth", ["", "%%%", login(username="me", password="expired")])
-async def test_a_copy_is_not_opened_to_a_stack_that_the_registry_refuses(cluster, server, auth):
+async def test_a_mirrored_image_is_not_opened_to_a_stack_whose_login_the_registry_refuses(
+    cluster, server, auth
+):
     name = name_of(server, "private")
     await copy(cluster, name, PASSWORD)
     with pytest.raises(Unavailable, match=r"HTTP 40[13]"):

@@ -83,7 +83,9 @@ async def test_a_failing_receiver_delays_no_other_and_gets_its_messages_later_in
     assert not leader.replica.view.receivers["away"].failing_since
 
 
-async def test_a_new_error_page_is_stored_only_if_its_status_is_new(leader, autojump_clock):
+async def test_a_receivers_http_error_is_stored_again_only_if_its_status_code_changes(
+    leader, autojump_clock
+):
     await leader.add("hook")
     stored = []
     for status, answer in [(502, "page 1"), (502, "page 2"), (404, "page 3"), (0, "a"), (0, "b")]:

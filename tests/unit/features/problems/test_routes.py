@@ -31,7 +31,9 @@ async def test_an_outage_is_listed_first_and_its_cause_directly_after_it(api, fi
     assert "swarmlet-stale" not in reply.headers
 
 
-async def test_a_managers_problem_has_the_cause_in_the_status_of_its_node(api, backend, finder):
+async def test_the_problem_of_an_unreachable_manager_includes_the_cause_from_its_nodes_status(
+    api, backend, finder
+):
     node = backend.add_node("m2")
     status = replace(node.status, cause=NodeCause.STATE_DIFFERS, message="other words")
     backend.store.put_node(replace(node, status=status))

@@ -122,7 +122,9 @@ async def begin(api, backend, body):
     return snapshot.read_backup(backend.restored.state)
 
 
-async def test_a_survey_names_each_part_with_its_time_and_writes_nothing(api, backend, place):
+async def test_the_preview_of_a_recovery_lists_the_backups_contents_and_writes_nothing(
+    api, backend, place
+):
     ident = await place.save()
     await place.save_volume()  # later than the state, which so knows nothing of it
     place.world.deploy(with_volumes("cache", "keys", replicas=2))
@@ -176,14 +178,16 @@ async def test_naming_a_repository_as_the_source_gets_the_advice_to_name_its_par
     assert f"name the place: {place.folder}" in str(reply.json)
 
 
-async def test_half_a_copy_of_the_place_is_refused(api, place):
+async def test_a_recovery_refuses_a_backup_location_that_lacks_the_repository_of_volumes(
+    api, place
+):
     await place.save()
     shutil.rmtree(place.folder / "volumes")
     reply = await ask(api, "POST", "/swarmlet/recovery/survey", place.body())
     assert f"{place.folder}/volumes cannot be read" in reply.json["message"]
 
 
-async def test_the_restored_cluster_is_stopped_and_uses_the_place_that_was_read(
+async def test_a_recovery_begins_with_services_stopped_and_adopts_the_backup_location_it_read(
     api, backend, place
 ):
     await place.save()
@@ -285,7 +289,7 @@ async def test_a_damaged_latest_state_is_refused_with_the_id_of_the_newest_intac
     assert (await survey(api, place.body(Backup=whole[:8]))).id == whole
 
 
-async def test_a_lost_index_of_the_states_gets_the_command_that_rebuilds_it(api, place):
+async def test_a_recovery_advises_restic_rebuild_index_if_the_repositorys_index_is_lost(api, place):
     await place.save()
     for path in place.folder.glob("cluster/index/*"):
         path.unlink()

@@ -95,7 +95,9 @@ async def read(cluster, path, **query):
 
 
 @needs("restic")
-async def test_damage_that_a_reader_of_files_meets_becomes_a_problem(cluster, tmp_path):
+async def test_damage_found_while_downloading_files_of_a_backup_is_listed_as_a_problem(
+    cluster, tmp_path
+):
     (cluster.engines["n1"].folder() / "rows").write_bytes(os.urandom(20_000))
     ident = await back_up(cluster, tmp_path)
     record = BackupRecord(repository=str(tmp_path / "repository"))
@@ -112,7 +114,9 @@ async def test_damage_that_a_reader_of_files_meets_becomes_a_problem(cluster, tm
 
 
 @needs("restic")
-async def test_the_list_shows_a_returned_backup_as_whole_and_names_other_places(cluster, tmp_path):
+async def test_the_backup_list_shows_a_reappeared_backup_as_intact_and_names_other_repositories(
+    cluster, tmp_path
+):
     put(cluster.engines["n1"].folder() / "rows", "one")
     ident = await back_up(cluster, tmp_path)
     check = RepositoryCheck(repository=str(tmp_path / "repository"), given_up=(ident[:8],))
@@ -131,7 +135,7 @@ async def test_the_error_for_a_damaged_key_points_to_the_repositorys_keys_folder
 
 
 @needs("restic")
-async def test_a_path_of_a_backup_comes_as_an_archive_with_nothing_else(cluster, tmp_path):
+async def test_downloading_a_path_of_a_backup_gives_an_archive_of_only_that_path(cluster, tmp_path):
     data = cluster.engines["n1"].folder()
     odd = r"-a [1]*\t.txt"
     for name in ("top", f"up/{odd}", "up/-a 1t.txt"):

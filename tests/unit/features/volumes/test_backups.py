@@ -199,7 +199,7 @@ async def test_a_restore_needs_a_backup_id_until_the_user_accepts_the_new_volume
 
 
 @needs("restic")
-async def test_the_backup_of_a_new_volume_is_marked_also_while_the_repository_is_locked(node):
+async def test_a_backup_is_tagged_as_that_of_a_new_volume_even_while_the_repository_is_locked(node):
     async def locked(argv, run):
         if argv[0] in {"tag", "forget"}:
             raise files.ProgramFailed("repository is already locked", 1)

@@ -142,7 +142,9 @@ async def test_the_next_backup_does_not_read_the_files_that_have_not_changed(nod
     assert len(list((node.repository / "snapshots").iterdir())) == 3  # with one first pass
 
 
-async def test_a_backup_fails_if_restic_has_read_a_placeholder(node, task):
+async def test_a_backup_fails_if_restic_has_read_the_empty_stand_in_for_an_unchanged_file(
+    node, task
+):
     def touch_placeholder():
         (placeholder,) = node.engine.root.glob(f"{rpc.SNAPSHOTS}/.work/*/data/_data/cold")
         os.utime(placeholder, ns=(2, 2))

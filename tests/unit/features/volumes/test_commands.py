@@ -165,7 +165,9 @@ async def test_a_command_whose_last_part_fails_saves_nothing(node, command):
         "trap 'echo bye' EXIT; no_dump",
     ],
 )
-async def test_all_parts_run_after_one_that_fails_and_the_backup_is_saved_as_failed(node, dump):
+async def test_a_backup_command_runs_on_after_a_failed_part_and_the_backup_is_marked_as_failed(
+    node, dump
+):
     reply = await node.back_up(f"echo lock >log; {dump}\necho unlock >>log; exit 0")
     assert (node.log(), reply.has_failed_part) == (["lock", "unlock"], True)
     assert list(node.root.glob("*.tar"))
@@ -286,5 +288,5 @@ async def test_a_verification_may_stop_reading_a_pipe_when_it_has_its_answer(nod
 
 
 @usual_images
-async def test_a_verification_passes_with_its_last_part_and_mentions_an_earlier_failure(node):
+async def test_a_verification_passes_if_its_last_command_does_and_mentions_an_earlier_failure(node):
     assert "a part before its last one has failed" in await node.verify("no_setup; true")

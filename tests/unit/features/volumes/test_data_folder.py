@@ -20,7 +20,7 @@ def folder(tmp_path):
     return DataFolder(tmp_path / "volume", "data/18")
 
 
-def test_settings_are_replaced_with_the_users_bytes_as_they_were(folder):
+def test_removing_swarmlets_postgres_settings_keeps_the_users_lines_byte_for_byte(folder):
     file = folder.top / "18" / postgres_settings.FILE
     file.write_bytes(b"# caf\xe9\n" + WAITING.encode())
     folder.make_ordinary()
@@ -28,7 +28,7 @@ def test_settings_are_replaced_with_the_users_bytes_as_they_were(folder):
 
 
 @pytest.mark.parametrize("kind", ["file", "folder", "pipe"])
-def test_no_link_leads_the_daemon_to_a_file_of_the_node(folder, tmp_path, kind):
+def test_editing_postgres_settings_follows_no_symlink_out_of_the_volume(folder, tmp_path, kind):
     file = folder.top / "18" / postgres_settings.FILE
     outside = tmp_path / "outside" / postgres_settings.FILE
     if kind == "file":

@@ -155,7 +155,7 @@ async def test_each_good_backup_restores_after_a_fault_or_a_check_names_it(
     assert await rig.restores((await rig.back_up()).record.backup_id)
 
 
-async def test_the_faults_cover_each_kind_of_request_that_a_backup_makes(rig):
+async def test_the_injected_faults_cover_each_kind_of_request_that_a_backup_makes(rig):
     (rig.engine.folder() / "lasting").rename(rig.engine.folder() / "renamed")
     rig.drop_cache()
     rig.store.requests.clear()
@@ -252,7 +252,7 @@ async def test_the_next_backup_saves_again_what_the_store_has_lost(rig, loss, pa
     assert loss == "folders" or damage is None
 
 
-async def test_a_backup_whose_data_is_gone_is_named_until_a_user_gives_it_up(rig):
+async def test_a_backup_whose_data_is_gone_is_reported_until_a_user_has_it_forgotten(rig):
     first = rig.last.backup_id
     damaged, pack = await add_backup(rig, "passing")
     (rig.engine.folder() / "passing").unlink()
@@ -279,7 +279,7 @@ async def test_a_repair_while_the_store_refuses_reads_costs_no_other_backup(rig,
     assert await rig.check() is None
 
 
-async def test_a_file_that_comes_back_ends_the_damage(rig):
+async def test_a_repository_is_no_longer_damaged_once_its_missing_file_is_put_back(rig):
     pack = data_pack(rig.files("data"))
     away = pack.rename(rig.folder.with_name("away"))
     assert named(await rig.check()) == {rig.last.backup_id[:8]}
@@ -313,7 +313,7 @@ async def test_a_lost_key_is_not_blamed_on_the_password(rig):
     assert rig.files() == before
 
 
-async def test_a_backup_that_has_vanished_from_the_list_is_named(rig):
+async def test_a_check_reports_a_backup_whose_snapshot_file_has_vanished(rig):
     first = rig.last.backup_id
     await rig.back_up()
     (rig.folder / "snapshots" / first).unlink()
@@ -375,7 +375,9 @@ async def test_a_restore_is_refused_if_the_latest_backup_cannot_be_listed(rig):
     assert (await rig.check()).altered == (f"snapshots/{latest}",)
 
 
-async def test_a_list_that_lacks_refused_snapshots_is_an_error(tmp_path, monkeypatch):
+async def test_listing_backups_fails_if_restic_was_denied_access_to_a_snapshot(
+    tmp_path, monkeypatch
+):
     async def newer_restic(*_, warn, **__):
         warn(f'Ignoring "{"a" * 64}": failed to load snapshot aaaaaaaa: Access Denied.\n')
         return b"[]"

@@ -157,7 +157,7 @@ async def test_a_check_that_finds_no_damage_does_not_start_a_new_piece_of_the_lo
     assert [(piece.first, piece.last) for piece in pieces] == [(segment_name(2), segment_name(4))]
 
 
-async def test_a_lost_piece_whose_log_the_database_no_longer_has_calls_for_a_backup(
+async def test_a_new_backup_is_needed_if_saved_wal_is_lost_and_the_database_no_longer_has_it(
     rig, monkeypatch
 ):
     monkeypatch.setattr(shipper, "_FULL_PIECE", 2 * SIZE)

@@ -209,7 +209,7 @@ async def test_a_volume_that_a_container_writes_is_no_source_for_a_restore(node)
 # --- snapshots ------------------------------------------------------------------------------------
 
 
-async def test_installed_data_gets_a_stamp_above_that_of_the_old_primary(node):
+async def test_a_moved_volume_gets_a_higher_version_stamp_than_it_had_on_the_old_node(node):
     node.add_snapshots(2)
     reply = await node.handle(rpc.InstallVolumes, snapshot=2, labels={}, stamp=500)
     assert reply.stamp > 500
@@ -442,7 +442,7 @@ async def test_no_backup_is_made_if_its_command_fails(node):
     assert not node.archive.exists()
 
 
-async def test_a_background_process_of_the_command_can_print_after_the_engine_has_left(node):
+async def test_a_backup_commands_background_process_can_print_after_the_exec_output_is_closed(node):
     async def execute(_container, argv):
         reading, writing = os.pipe()
         os.close(reading)

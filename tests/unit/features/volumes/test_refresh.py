@@ -35,7 +35,7 @@ def test_a_volume_that_is_not_mounted_with_the_named_one_is_left_alone():
     assert sources_into("test_data") == {"test_data": "shop_data"}
 
 
-def test_tables_are_not_restored_beside_a_log_from_another_time():
+def test_a_restore_into_other_volumes_is_refused_if_the_wal_volume_has_no_counterpart():
     with pytest.raises(InvalidInput, match="also has volume shop_wal"):
         sources_into("test_data", "test_journal")
 
@@ -58,7 +58,9 @@ async def place(cluster, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("discard", "kept"), [(False, [{"test-rows": "old"}]), (True, [])])
-async def test_the_other_volume_gets_the_backup_on_its_own_node(cluster, place, discard, kept):
+async def test_a_restore_into_another_volume_runs_on_that_volumes_node_and_spares_the_source(
+    cluster, place, discard, kept
+):
     world, engine = cluster.world, cluster.engines["n3"]
     before = world.group()
     await cluster.post(

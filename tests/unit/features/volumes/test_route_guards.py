@@ -106,7 +106,7 @@ async def test_a_volumes_status_names_the_plain_containers_that_would_block_it(
         (("n1",), "failing", False),
     ],
 )
-async def test_a_drain_says_by_a_field_whether_no_node_can_take_a_volume(
+async def test_the_list_of_moving_volumes_has_a_field_for_those_that_no_node_can_take(
     cluster, drained, move_is, lacks_target
 ):
     world, path = cluster.world, "/swarmlet/nodes/n1/moving-volumes"
@@ -344,7 +344,7 @@ async def test_a_volume_without_the_stacks_label_goes_only_if_it_is_named_and_wa
     assert {target.rpartition("/")[2] for target in targets} == removed
 
 
-async def test_the_inspection_of_a_lost_volume_asks_the_nodes_for_its_sources(cluster):
+async def test_inspecting_a_lost_volume_asks_the_nodes_for_data_that_could_replace_it(cluster):
     await cluster.create("data", "n3")
     await write_stamp(cluster.engines["n3"].folder(), cluster.world.group().stamp)
     assert (await ask(cluster.api, "GET", "/swarmlet/volumes/data")).json["Sources"] == []
@@ -501,7 +501,9 @@ async def test_the_list_names_a_silent_node_and_keeps_its_unused_volume(cluster,
 @pytest.mark.parametrize(
     ("place", "right"), [("s3:https://s3.test", "s3:https://s3.test/BUCKET"), ("/b ", "write /b")]
 )
-async def test_a_mistaken_place_without_backups_starts_no_operation(cluster, verb, place, right):
+async def test_a_request_with_a_mistyped_backup_location_is_refused_with_the_right_form(
+    cluster, verb, place, right
+):
     cluster.world.secrets(a_secret(data=b"RESTIC_PASSWORD=x"))
     reply = await cluster.post(f"data/{verb}", Repository=place, Secret="key")
     assert (reply.status, right in reply.json["message"]) == (400, True)

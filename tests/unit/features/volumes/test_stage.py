@@ -56,7 +56,7 @@ async def test_a_staging_copy_has_the_links_owners_attributes_and_times_of_its_v
     assert (copy.target / "sparse").stat().st_blocks == 0
 
 
-async def test_only_the_files_that_change_take_room(copy):
+async def test_only_changed_files_take_disk_space_in_a_staging_copy(copy):
     (copy.source / "cold").write_bytes(b"x" * (1 << 20))
     await add_placeholders(copy)
     put(copy.source / "file", "two")
@@ -67,7 +67,7 @@ async def test_only_the_files_that_change_take_room(copy):
     assert await files.in_own_thread(copy.count_placeholders) == 1
 
 
-async def test_a_mirror_of_a_snapshot_has_its_files_as_they_were_and_copies_newer_ones(copy):
+async def test_a_staging_copy_has_empty_stand_ins_for_saved_files_and_real_copies_of_new_ones(copy):
     put(copy.source / "new", "two")
     put(copy.source / "log/ignored", "three")
     saved = {b"./file": stage.SavedFile(5000, 7), b"./removed": stage.SavedFile(1, 1)}
@@ -102,7 +102,9 @@ async def test_a_hard_linked_placeholder_gets_its_content_after_its_folder_is_re
     assert await files.in_own_thread(copy.count_placeholders) == 0
 
 
-async def test_a_link_in_place_of_a_folder_leads_no_removal_out_of_the_stage(copy, tmp_path):
+async def test_a_folder_replaced_by_a_symlink_causes_no_deletion_outside_the_staging_copy(
+    copy, tmp_path
+):
     put(tmp_path / "outside/inner", "kept")
     put(copy.source / "folder/inner", "x")
     await update(copy)
@@ -112,7 +114,7 @@ async def test_a_link_in_place_of_a_folder_leads_no_removal_out_of_the_stage(cop
     assert (tmp_path / "outside/inner").read_text() == "kept"
 
 
-async def test_a_file_that_cannot_be_copied_fails_only_the_last_update(copy):
+async def test_a_file_that_cannot_be_copied_fails_only_the_final_pass_of_a_staging_copy(copy):
     with mock.patch.object(stage, "_copy_content", side_effect=FileNotFoundError(2, "gone")):
         await update(copy)
         with pytest.raises(FileNotFoundError):

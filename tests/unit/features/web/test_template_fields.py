@@ -88,7 +88,7 @@ def test_a_template_reads_only_fields_that_its_reply_has(view):
     assert unknown_fields(view, READS[view].request.kind) == []
 
 
-def test_a_renamed_field_is_found_also_inside_loops_and_macros():
+def test_the_template_check_detects_a_renamed_field_inside_loops_and_macros():
     difference = msgspec.defstruct("Difference", ["path", "old", "after"])
     step = msgspec.defstruct("Step", ["name", "action", ("differences", list[difference])])
 

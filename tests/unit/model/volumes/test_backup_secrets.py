@@ -110,7 +110,7 @@ def test_an_exported_password_of_several_words_needs_quotes():
         ("[s3cret]", "second profile"),
     ],
 )
-def test_a_line_that_cannot_be_used_is_named_by_its_number(line, reason):
+def test_an_invalid_line_of_a_backup_secret_is_reported_by_number_without_its_value(line, reason):
     with pytest.raises(ValueError, match=f"line 2 .*{reason}") as refusal:
         password_in(f"[default]\n{line}".encode())
     assert "s3cret" not in str(refusal.value)

@@ -58,13 +58,13 @@ def spec_with(replicas=1, copies="2", **container):
         ({"args": ("-c", "synchronous_standby_names=")}, "cannot change"),
     ],
 )
-def test_the_deployment_says_what_cannot_be_protected(container, reason):
+def test_a_database_setting_that_prevents_protection_gets_a_warning(container, reason):
     ((label, warning),) = labels.GROUP.warnings(spec_with(**container))
     assert label == labels.DATABASE.name
     assert reason in warning
 
 
-def test_usual_settings_get_no_warning():
+def test_ordinary_postgres_settings_get_no_warning():
     tuned = spec_with(env=("PGDATA=/0/pgdata",), args=("-c", "wal_level=logical", "it's"))
     assert not list(labels.GROUP.warnings(tuned))
     assert not list(
@@ -99,7 +99,7 @@ def test_adding_and_removing_swarmlets_settings_leaves_the_users_own_lines_uncha
     assert postgres_settings.ordinary(fewer) == own
 
 
-def test_a_users_own_standbys_stay_and_are_an_obstacle():
+def test_a_users_own_synchronous_standbys_are_kept_and_rule_out_synchronous_copies():
     text = "synchronous_standby_names = 'FIRST 1 (replica)'\n"
     assert postgres_settings.ordinary(text) == text
     assert postgres_settings.obstacle_to_waiting({"synchronous_standby_names": "replica"})

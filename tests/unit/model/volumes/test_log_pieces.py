@@ -24,7 +24,7 @@ def times(pieces):
     return [each.at for each in pieces]
 
 
-def test_a_chain_has_only_the_latest_of_the_pieces_that_replace_each_other():
+def test_a_restore_uses_only_the_latest_of_the_wal_snapshots_that_cover_the_same_segments():
     pieces = [piece(1, 2, 5), piece(2, 3, 20), piece(2, 5, 30), piece(5, 5, 40), piece(5, 5, 50)]
     assert times(log_pieces.chain_from(base(3, 10), pieces)) == [30, 50]
 
@@ -40,7 +40,7 @@ def test_the_log_has_a_gap_if_a_piece_does_not_overlap_the_last_segment_of_the_o
     assert log_pieces.up_to(log_pieces.chain_from(first, pieces), 30) is None
 
 
-def test_the_log_of_another_history_is_never_used():
+def test_wal_saved_from_another_history_of_the_database_is_never_replayed():
     assert log_pieces.chain_from(base(3, 10), [piece(3, 4, 20, series="restored")]) == []
 
 
@@ -49,7 +49,7 @@ def test_backups_with_an_unbroken_log_between_them_form_one_restorable_period():
     assert log_pieces.spans([base(3, 10), base(6, 35, "second")], pieces) == [LogSpan(10, 50)]
 
 
-def test_a_moment_after_a_failover_is_not_served_by_the_node_that_was_cut_off():
+def test_a_restore_to_a_time_after_a_failover_needs_the_wal_of_the_new_primary():
     old = [piece(3, 4, 20), piece(4, 9, 90)]
     new = [piece(4, 5, 60, 2, branched_at=50), piece(segment_name(5, 2), 6, 80, 2, branched_at=50)]
     chain = log_pieces.chain_from(base(3, 10), [*new, *old])
@@ -65,7 +65,7 @@ def test_a_new_primary_saves_all_of_its_timeline_however_far_the_old_one_has_got
     assert log_pieces.segments_from([segment_name(5)], present) == present[1:]
 
 
-def test_saving_goes_on_from_the_best_segment_that_the_database_still_has():
+def test_saving_the_wal_resumes_at_the_best_segment_that_the_database_still_has():
     starts = log_pieces.resume_points(base(3, 10), [piece(3, 4, 20), piece(6, 7, 40)])
     names = list(map(segment_name, range(10)))
     assert log_pieces.segments_from(starts, names[2:]) == names[4:]
@@ -95,13 +95,13 @@ def test_the_log_for_a_backup_that_is_still_being_made_stays():
     assert not log_pieces.expired([base(3, 10)], pieces, DAY)
 
 
-def test_a_replaced_piece_stays_while_a_restore_may_be_reading_it():
+def test_a_superseded_wal_snapshot_is_kept_while_a_restore_may_be_reading_it():
     pieces = [piece(3, 3, 20), piece(3, 4, 30)]
     assert log_pieces.expired([base(3, 10)], pieces, 60 * SECOND) == set()
     assert log_pieces.expired([base(3, 10)], pieces, DAY) == {"20"}
 
 
-def test_a_history_of_the_log_ends_at_the_first_backup_of_another_history():
+def test_the_wal_of_a_replaced_database_counts_only_up_to_its_successors_first_backup():
     """The lost machine has booted at 60, and saved the log of its old data."""
     lost, recovered = base(3, 10), base(3, 30, "second", series="t")
     pieces = [piece(3, 4, 60), piece(3, 4, 40, series="t")]

@@ -15,12 +15,12 @@ def test_a_segment_that_postgres_has_only_recycled_counts_as_unwritten():
         assert wal.end_of(NAME, data) == (0, 0)
 
 
-def test_old_pages_behind_the_new_ones_do_not_count():
+def test_stale_pages_of_a_recycled_wal_segment_do_not_count_as_written():
     data = segment(3)[: 2 * PAGE] + segment(1)[2 * PAGE :]
     assert wal.end_of(NAME, data) == (PAGE + 24 + len(b"record"), START + PAGE)
 
 
-def test_a_page_behind_a_hole_counts_so_that_a_replay_cannot_hide_the_hole():
+def test_a_wal_segment_ends_at_its_last_written_page_even_after_an_empty_page():
     data = page(START) + bytes(PAGE) + page(START + 2 * PAGE)
     assert wal.end_of(NAME, data).position == START + 2 * PAGE
 
@@ -31,7 +31,7 @@ def test_the_end_of_a_segment_leaves_out_an_unfinished_last_record():
     assert wal.end_of(NAME, data) == (3 * PAGE, START + PAGE + 24 + 16)
 
 
-def test_a_history_names_where_each_timeline_was_left():
+def test_the_branch_point_of_each_timeline_is_read_from_a_history_file():
     history = "1\t0/3000158\tno recovery target specified\n\n10\t1A/F0\tbefore LSN 1A/F0\n"
     assert wal.branch_point(history, "00000001") == 0x3000158
     assert wal.format_position(wal.branch_point(history, "0000000A")) == "1A/F0"

@@ -143,7 +143,7 @@ def test_a_task_with_optional_readiness_resolves_its_services_names_to_its_own_a
     assert resolved_by("10.0.1.99", name, *records) == {VIP}
 
 
-def test_a_link_holds_only_for_the_tasks_of_its_service():
+def test_a_link_alias_resolves_only_for_the_tasks_of_the_linking_service():
     asking = in_network(service("s_n1", "net=10.0.1.101"), id="sn1", links=(("db", "s_n2"),))
     records = (asking, named(), member(OLD))
     assert resolved_by("10.0.1.99", "DB", *records) == {VIP}

@@ -33,7 +33,7 @@ def unprotected_names(script: str) -> set[str]:
 
 
 @given_few(clusters(), clusters(), hosts())
-def test_each_name_in_a_script_has_the_prefix(tables, other, host):
+def test_each_chain_and_set_in_an_nft_script_has_swarmlets_prefix(tables, other, host):
     services = {k: replace(s, policy=POLICY, on_demand=True) for k, s in tables.services.items()}
     first = build_plan(replace(tables, services=services), host).rules
     second = build_plan(replace(tables, services=services, tasks={}), host).rules

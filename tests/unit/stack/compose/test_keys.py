@@ -71,7 +71,7 @@ def test_a_supported_compose_key_changes_the_result_without_a_warning(
 
 
 @pytest.mark.parametrize(("steps", "value", "advice"), _cases(HARMLESS))
-def test_a_key_is_dropped_without_a_warning(tmp_path, steps, value, advice):
+def test_a_harmless_compose_key_is_dropped_without_a_warning(tmp_path, steps, value, advice):
     assert not advice
     result = rewritten(tmp_path, _file(tmp_path, steps, value))
     assert result.warnings == []
@@ -79,7 +79,7 @@ def test_a_key_is_dropped_without_a_warning(tmp_path, steps, value, advice):
 
 
 @pytest.mark.parametrize(("steps", "value", "advice"), _cases(REFUSED))
-def test_a_key_is_refused_with_a_way_out(tmp_path, steps, value, advice):
+def test_an_unsupported_compose_key_is_refused_with_advice(tmp_path, steps, value, advice):
     assert advice in refusals(tmp_path, _file(tmp_path, steps, value))[0]
 
 
@@ -99,7 +99,7 @@ def _keys_of_value(value):
             yield from _keys_of_value(child)
 
 
-def test_each_key_that_the_schema_knows_has_a_line_in_the_tables():
+def test_each_compose_key_in_the_schema_is_covered_by_a_test_case():
     cases = [case.values for table in (WORKS, HARMLESS, REFUSED) for case in _cases(table)]
     decided = {key for steps, value, _ in cases for key in (*steps, *_keys_of_value([value]))}
     known = set(_keys_of_schema(load_schema(as_compose=True)))
@@ -164,7 +164,7 @@ def test_an_applications_own_template_reaches_it_as_written(tmp_path, text):
     assert slot == "B={{.Task.Slot}}"
 
 
-def test_a_domain_completes_the_host_name(tmp_path):
+def test_domainname_is_appended_to_the_hostname(tmp_path):
     task = _task(tmp_path, "hostname: mail, domainname: example.com")
     assert task["ContainerSpec"]["Hostname"] == "mail.example.com"
 

@@ -142,7 +142,7 @@ def test_files_that_appear_in_a_data_folder_are_sent_only_on_request(tmp_path, i
     assert sent(rewritten(tmp_path, text, **after(fifth)), "db") == {"/data": "kept"}
 
 
-def test_a_forgotten_file_is_sent_once_it_exists(tmp_path):
+def test_a_mounted_file_that_was_missing_at_first_is_uploaded_once_it_exists(tmp_path):
     text = compose(web=["./a.yml:/a.yml", "./b.yml:/b.yml:ro"])
     first = rewritten(tmp_path, text)
     assert "missing, so services get an empty folder: ./b.yml" in first.decisions
@@ -179,7 +179,7 @@ def test_a_folder_that_was_emptied_is_sent_empty(tmp_path):
     assert sent(rewritten(tmp_path, text, **after(first)), "web") == sent(first, "web")
 
 
-def test_an_empty_folder_empties_a_volume_only_on_request(tmp_path):
+def test_an_emptied_local_folder_empties_its_volume_only_with_the_send_option(tmp_path):
     write(tmp_path, "data/key")
     text = compose(web=["./data:/data"])
     first = rewritten(tmp_path, text)
@@ -193,7 +193,9 @@ def test_an_empty_folder_empties_a_volume_only_on_request(tmp_path):
 
 @pytest.mark.parametrize("mode", ["ro", "rw"])
 @pytest.mark.parametrize("is_down", [False, True])
-def test_the_files_that_a_checkout_would_take_away_are_named_once(tmp_path, mode, is_down):
+def test_one_warning_names_the_uploaded_files_that_the_current_checkout_lacks(
+    tmp_path, mode, is_down
+):
     write(tmp_path, "laptop/conf/a", "laptop/conf/tls/$key", "laptop/conf/.DS_Store", "ci/conf/a")
     text = compose(web=[f"./conf:/conf:{mode}"], worker=[f"./conf:/conf:{mode}"])
     first = rewritten(tmp_path / "laptop", text)

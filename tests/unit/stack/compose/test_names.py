@@ -36,7 +36,7 @@ def test_a_service_has_the_names_of_its_container(tmp_path, keys, names):
     assert not result.warnings
 
 
-def test_the_names_hold_in_each_network_and_a_sidecar_has_none(tmp_path):
+def test_container_names_are_aliases_in_each_network_except_for_a_sidecar(tmp_path):
     text = """
 services:
   db: {image: a, container_name: pg, networks: [a, b]}

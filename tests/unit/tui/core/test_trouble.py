@@ -217,12 +217,12 @@ def test_a_list_that_is_opened_on_a_frozen_screen_is_loaded(user):
         ("I ctrl-d shop/web:4.2.0 enter", "image rm shop/web:4.2.0"),
     ],
 )
-def test_an_action_runs_its_command(user, keys, command):
+def test_each_action_key_of_the_dashboard_runs_its_swarmlet_command(user, keys, command):
     go(user, keys)
     assert user.effects == [RunCommands((tuple(command.split()),))]
 
 
-def test_edit_shell_and_forward_name_the_service(user):
+def test_the_keys_for_edit_shell_and_forward_act_on_the_selected_service(user):
     go(user, "3 E e F 5432 enter")
     assert user.effects == [
         RunInTerminal(("service", "edit", "--detach", "shop_db")),

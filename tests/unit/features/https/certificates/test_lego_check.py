@@ -42,7 +42,9 @@ async def test_no_image_is_run_if_the_installed_lego_supports_the_provider():
         ("hetzner", {"HETZNER_API_KEY": "old-key"}, "retired"),
     ],
 )
-async def test_a_setting_that_lego_cannot_serve_is_found_without_an_order(code, variables, words):
+async def test_an_unusable_dns_provider_setting_is_detected_without_ordering_a_certificate(
+    code, variables, words
+):
     verdict = await check([InstalledLego()], DnsProvider(code, variables), wall_clock())
     assert words in verdict.problem
 
@@ -70,7 +72,9 @@ async def test_hetzners_old_key_is_withheld_if_the_secret_has_a_token():
 @pytest.mark.parametrize(
     ("image", "words"), [(OFFICIAL_LEGO, "cannot be pulled"), ("own/lego:5", "with its digest")]
 )
-async def test_a_tag_in_the_clusters_store_does_not_get_the_credentials(image, words):
+async def test_an_image_pushed_to_the_cluster_is_not_run_as_lego_with_the_dns_credentials(
+    image, words
+):
     node = feature_context(engine=mock.AsyncMock(), agent=mock.AsyncMock())
     node.engine.image.side_effect = NotFound("no such image")
     node.manager().replica.view.images.resolve.return_value = mock.Mock(cached=False)

@@ -44,7 +44,9 @@ def is_shared(dns):
 
 
 @pytest.mark.parametrize("pause", [0, 3])
-async def test_a_name_deployed_with_its_wildcard_is_never_ordered(dns, autojump_clock, pause):
+async def test_no_certificate_is_ordered_for_a_host_name_that_is_deployed_with_its_wildcard(
+    dns, autojump_clock, pause
+):
     await route_both(dns, pause)
     assert dns.status(WIKI)[:2] == ("ready", f"uses the certificate of {WILDCARD}")
     dns.elect()
@@ -83,7 +85,9 @@ async def test_an_uploaded_wildcard_serves_no_other_route(dns, autojump_clock):
 
 
 @pytest.mark.parametrize("loss", ["route", "setting", "renewal"])
-async def test_a_name_is_ordered_before_a_lost_wildcard_expires(dns, autojump_clock, loss):
+async def test_a_host_name_gets_its_own_certificate_before_an_unrenewed_wildcard_expires(
+    dns, autojump_clock, loss
+):
     await route_both(dns)
     if loss == "route":
         await dns.remove()
@@ -97,7 +101,9 @@ async def test_a_name_is_ordered_before_a_lost_wildcard_expires(dns, autojump_cl
     assert (dns.status(WIKI).state, dns.served(WIKI).is_copy) == ("ready", False)
 
 
-async def test_a_name_stops_waiting_when_its_wildcard_is_refused_twice(dns, autojump_clock):
+async def test_a_host_name_gets_its_own_certificate_after_its_wildcard_is_refused_twice(
+    dns, autojump_clock
+):
     dns.refused.add(WILDCARD)
     await route_both(dns)
     assert f"waits for the certificate of {WILDCARD}" in dns.status(WIKI).message
@@ -115,7 +121,9 @@ async def test_after_a_corrected_setting_only_the_wildcard_is_ordered(dns, autoj
     assert (dns.status(WIKI).state, dns.issued) == ("ready", [WILDCARD])
 
 
-async def test_beside_an_older_manager_each_name_is_ordered(dns, autojump_clock, monkeypatch):
+async def test_each_host_name_gets_its_own_certificate_while_a_manager_is_older(
+    dns, autojump_clock, monkeypatch
+):
     monkeypatch.setitem(FORMATS, "0.5", formats.NEWEST + 1)
     await route_both(dns)
     assert set(dns.issued) == {WILDCARD, WIKI}

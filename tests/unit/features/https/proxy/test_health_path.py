@@ -140,7 +140,7 @@ async def test_an_http2_client_that_reconnects_to_a_drained_node_gets_a_goaway_i
 
 
 @pytest.mark.parametrize(("no_proxy", "seconds"), [(False, 60), (True, 0)])
-def test_a_shutdown_gives_notice_only_if_another_node_serves_routes(no_proxy, seconds):
+def test_a_shutdown_waits_for_load_balancers_only_if_another_node_serves_routes(no_proxy, seconds):
     peers = {
         "a": PeerRecord(id="a", number=1, addr="10.0.0.1"),
         "b": PeerRecord(id="b", number=2, addr="10.0.0.2", no_proxy=no_proxy),

@@ -141,7 +141,7 @@ async def test_size_of_0_is_no_limit_as_in_other_proxies(rig):
 
 
 @pytest.mark.parametrize("page", ["系统维护中\n1<2", "Write to <ops@example.com>"])
-async def test_header_values_and_plain_pages_arrive_in_any_script(rig, page):
+async def test_header_values_and_plain_text_pages_keep_their_non_ascii_characters(rig, page):
     text = 'noindex, max-snippet: 20,X-B: "维护中"  für\t100% $1 🙂'
     label = header_label([("X-A", text)])
     routes = (

@@ -77,7 +77,9 @@ def routes(world, *arguments, **checks):
         (None, {}, f"may interrupt {SHOP}: the lookup in DNS failed"),
     ],
 )
-def test_the_plan_names_a_site_that_needs_the_node(world, addresses, checks, line):
+def test_a_site_that_needs_a_node_is_listed_among_the_effects_of_its_absence(
+    world, addresses, checks, line
+):
     (found,) = without_b(world, addresses, **checks).lines()
     assert found.startswith(line)
 
@@ -85,7 +87,7 @@ def test_the_plan_names_a_site_that_needs_the_node(world, addresses, checks, lin
 @pytest.mark.parametrize(
     ("addresses", "check"), [((A,), ON_B), ((FLOATING,), ON_B), ((CDN,), checked(ON_B)), ((), ON_B)]
 )
-def test_the_plan_leaves_out_a_site_that_does_not_need_the_node(world, addresses, check):
+def test_a_site_that_does_not_need_a_node_is_not_listed_as_interrupted(world, addresses, check):
     assert without_b(world, addresses, a=checked(ON_A), b=check).lines() == []
 
 
@@ -101,7 +103,9 @@ def test_the_plan_leaves_out_a_site_that_does_not_need_the_node(world, addresses
         pytest.param(MISSING, checked(ON_B, age=20), 0, id="the only proxy"),
     ],
 )
-def test_load_balancers_get_the_whole_notice_after_a_change_of_health(world, a, b, seconds):
+def test_load_balancers_get_the_full_waiting_time_after_the_health_path_changes(
+    world, a, b, seconds
+):
     assert without_b(world, a=a, b=b).notice_left == seconds
 
 
@@ -126,7 +130,9 @@ def test_the_severity_of_a_sites_outage_depends_on_how_many_of_its_addresses_are
 
 
 @pytest.mark.parametrize(("age", "verb"), [(20, "may interrupt"), (600, "interrupts")])
-def test_a_name_that_has_not_left_a_drained_node_in_time_is_interrupted(world, age, verb):
+def test_a_site_counts_as_interrupted_if_its_dns_points_to_a_drained_node_for_too_long(
+    world, age, verb
+):
     found = survey(world, (A, B), b=checked(ON_B, fails=True, age=age))
     b = world.store.node("b")
     drained = replace(b, spec=replace(b.spec, availability=Availability.DRAIN))
