@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack.compose.paths import Found, PathFacts
@@ -35,6 +36,16 @@ class ComposeFacts:
     silent_nodes: Collection[str] = ()
     #: A service is missing if nothing is known of its image.
     image_volumes: ImageVolumes = field(default_factory=dict[str, Collection[str]])
+
+    @cached_property
+    def deployed_secrets(self) -> Mapping[str, Collection[str]]:
+        """The names of the secrets that the services have now, by the name without its version."""
+        versions: dict[str, set[str]] = {}
+        for spec in self.deployed.values():
+            for secret in spec.task_template.container.secrets:
+                name = secret.secret_name
+                versions.setdefault(name.rpartition(".")[0], set()).add(name)
+        return versions
 
 
 @dataclass(frozen=True)

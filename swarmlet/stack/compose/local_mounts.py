@@ -62,12 +62,7 @@ def plan_paths(root: YamlNode, facts: ComposeFacts) -> PathPlan:
 
 def deployed_version(facts: ComposeFacts, key: str) -> NodeValue:
     """An ``external`` declaration of the version of a secret that is deployed now, if any."""
-    names = {
-        secret.secret_name
-        for spec in facts.deployed.values()
-        for secret in spec.task_template.container.secrets
-        if secret.secret_name.rpartition(".")[0] == f"{facts.stack}_{key}"
-    }
+    names = facts.deployed_secrets.get(f"{facts.stack}_{key}")
     return {"external": True, "name": min(names)} if names else None
 
 

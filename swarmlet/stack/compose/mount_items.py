@@ -84,9 +84,11 @@ def with_items(service: YamlNode, key: str, items: Sequence[YamlNode]) -> YamlNo
 
 def with_entries(root: YamlNode, section: str, entries: dict[str, YamlNode]) -> YamlNode:
     """A tree with more entries in a section, such as ``volumes``."""
-    for key, entry in entries.items():
-        root = with_key(root, [section, key], entry, entry.mark)
-    return root
+    if not entries:
+        return root
+    old = node_at(root, section)
+    keys = {key: entry.mark for key, entry in entries.items()} | old.keys
+    return with_key(root, [section], YamlNode(old.mark, old.fields | entries, keys=keys))
 
 
 def bound_device(volume: YamlNode) -> YamlNode | None:

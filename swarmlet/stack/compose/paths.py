@@ -9,6 +9,7 @@ import posixpath
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Final, NamedTuple
 
 import msgspec
@@ -122,8 +123,22 @@ class PathFacts:
     no_send: Collection[str] = ()
 
     def path_named(self, name: str) -> str:
-        spelled = (path for path, local in self.mounted.items() if local.name == name)
-        return next(spelled, absolute_path(name, self.folder))
+        return self._paths_by_name.get(name) or absolute_path(name, self.folder)
+
+    @cached_property
+    def _paths_by_name(self) -> dict[str, str]:
+        paths: dict[str, str] = {}
+        for path, local in self.mounted.items():
+            paths.setdefault(local.name, path)
+        return paths
+
+
+def _upwards(path: str) -> Iterator[str]:
+    """Yield a path, and then each folder above it up to the root."""
+    yield path
+    while (parent := posixpath.dirname(path)) != path:
+        yield parent
+        path = parent
 
 
 def volume_name(stack: str, name: str) -> str:
@@ -162,11 +177,12 @@ def mounted_paths(project: Project, absolute: Mapping[str, str] = {}) -> dict[st
             paths[path] = known._replace(
                 is_written=known.is_written or not is_read_only, uses=(*known.uses, use)
             )
-    active = paths_in(project.root)
+    active = paths_in(project.root) & paths.keys()
+    around_active = {outer for path in active for outer in _upwards(path)}
     return {
         path: local
         for path, local in paths.items()
-        if any(is_within(path, other) or is_within(other, path) for other in active & paths.keys())
+        if path in around_active or not active.isdisjoint(_upwards(path))
     }
 
 
@@ -233,6 +249,11 @@ class Decided(NamedTuple):
     name: str
     record: PathRecord
 
+    @property
+    def is_holder(self) -> bool:
+        """Whether the path is kept in a volume or in a folder of a node."""
+        return self.record.keeping is not Keeping.READ
+
 
 class PathPlan:
     """The decisions about a stack's paths: those that it remembers, and the new ones.
@@ -259,17 +280,35 @@ class PathPlan:
                 self._decided[path] = Decided(path, name, decision)
             else:
                 self._decided.pop(path, None)
+        # Without these indexes, each question about a path would go through all other paths.
+        self._holders_below = self._index_holders()
+        self._uses_by_holder = self._index_uses()
+        self._all_uses = {use for local in facts.mounted.values() for use in local.uses}
 
-    @property
+    def _index_holders(self) -> dict[str, list[Decided]]:
+        below: dict[str, list[Decided]] = {}
+        for path, decided in sorted(self._decided.items()):
+            if decided.is_holder:
+                _, *folders = _upwards(path)
+                for folder in folders:
+                    below.setdefault(folder, []).append(decided)
+        return below
+
+    def _index_uses(self) -> dict[str, set[str]]:
+        uses: dict[str, set[str]] = {}
+        for path, local in self._facts.mounted.items():
+            if holder := self.holder(path):
+                uses.setdefault(holder.path, set()).update(local.uses)
+        return uses
+
+    @cached_property
     def records(self) -> dict[str, PathRecord]:
         """The decision for each path, by its name, to be stored for the next deployment."""
         return {each.name: self._record_of(each) for _, each in sorted(self._decided.items())}
 
     def uses_of(self, holder: Decided) -> tuple[str, ...]:
         """The mounts of a volume and of its parts, each as ``SERVICE:TARGET``."""
-        mounted = self._facts.mounted
-        parts = (local for path, local in mounted.items() if self.holder(path) == holder)
-        return tuple(sorted({use for local in parts for use in local.uses}))
+        return tuple(sorted(self._uses_by_holder.get(holder.path, ())))
 
     def _record_of(self, decided: Decided) -> PathRecord:
         record = self._with_files(decided)
@@ -277,18 +316,17 @@ class PathPlan:
         if local and local.is_absolute and record.keeping is not Keeping.NODE:
             record = replace(record, source=decided.path)
         # A path that the file has ceased to name keeps each use until another path takes it.
-        taken = {use for each in self._facts.mounted.values() for use in each.uses}
-        former = tuple(use for use in record.uses if use not in taken)
+        former = tuple(use for use in record.uses if use not in self._all_uses)
         return replace(record, uses=self.uses_of(decided) or former)
 
     def holder(self, path: str) -> Decided | None:
         """The nearest path at or above this one that is kept in a volume or a node's folder."""
-        outer = (each for each in self._holders() if is_within(path, each.path))
-        return max(outer, key=lambda each: len(each.path), default=None)
+        outer = map(self._decided.get, _upwards(path))
+        return next((each for each in outer if each and each.is_holder), None)
 
     def inside(self, path: str) -> list[Decided]:
         """The volumes and folders of nodes that are below a path."""
-        return [e for e in self._holders() if e.path != path and is_within(e.path, path)]
+        return self._holders_below.get(path, [])
 
     def has_volume(self, name: str) -> bool:
         return volume_name(self._stack, name) in self._volumes
@@ -331,10 +369,6 @@ class PathPlan:
             if not any(is_within(posixpath.join(decided.path, file), inner) for inner in apart)
         )
         return replace(decided.record, files=tuple(files))
-
-    def _holders(self) -> list[Decided]:
-        decided = (each for _, each in sorted(self._decided.items()))
-        return [each for each in decided if each.record.keeping is not Keeping.READ]
 
     def _decide(self, path: str, local: LocalPath) -> PathRecord | None:
         """Decide how the cluster keeps a path.

@@ -72,7 +72,8 @@ def rewrite_project(project: Project, facts: ComposeFacts) -> tuple[Project, lis
     Errors are added to the project's findings, so that they are reported with those of the result.
     """
     findings = project.findings
-    findings.warnings = [each for each in findings.warnings if each not in project.path_warnings]
+    outdated = {id(each) for each in project.path_warnings}
+    findings.warnings = [each for each in findings.warnings if id(each) not in outdated]
     rewriting = Rewriting(facts, findings)
     root = project.root
     for step in STEPS:

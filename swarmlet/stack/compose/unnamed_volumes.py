@@ -31,9 +31,10 @@ def name_volumes(root: YamlNode, rewriting: Rewriting) -> YamlNode:
     volumes: dict[str, YamlNode] = {}
     anonymous: list[str] = []
     of_images: list[str] = []
-    lent = {name for service in _services(root).values() for name, _, _ in _lenders(service)}
+    services = dict(_services(root))
+    lent = {name for service in services.values() for name, _, _ in _lenders(service)}
     for name in _lenders_first(root, rewriting):
-        service = _with_borrowed_mounts(root, rewriting, name)
+        service = _with_borrowed_mounts(services, rewriting, name)
         in_file = {mount.target for mount in mounts_of(service)}
         service = _with_image_volumes(name, service, rewriting.facts)
         items = []
@@ -49,11 +50,12 @@ def name_volumes(root: YamlNode, rewriting: Rewriting) -> YamlNode:
             if mount.target not in _named_targets(name, rewriting.facts):
                 new = anonymous if mount.target in in_file else of_images
                 new.append(f"{mount.target} of {name}")
-        root = with_key(root, ["services", name], with_items(service, "volumes", items))
+        services[name] = with_items(service, "volumes", items)
     if anonymous:
         rewriting.decisions.append(f"anonymous volumes are kept: {', '.join(anonymous)}")
     if of_images:
         rewriting.decisions.append(f"volumes that images declare are kept: {', '.join(of_images)}")
+    root = with_entries(root, "services", services)
     return with_entries(root, "volumes", volumes)
 
 
@@ -122,8 +124,9 @@ def _lenders_first(root: YamlNode, rewriting: Rewriting) -> list[str]:
         return list(services)
 
 
-def _with_borrowed_mounts(root: YamlNode, rewriting: Rewriting, name: str) -> YamlNode:
-    services = _services(root)
+def _with_borrowed_mounts(
+    services: dict[str, YamlNode], rewriting: Rewriting, name: str
+) -> YamlNode:
     service = services[name]
     items: dict[str, YamlNode] = {}
     for lender, mode, node in _lenders(service):

@@ -3,9 +3,9 @@
 Under Compose, all that mount a volume see the same files. Here they do so only on one node.
 """
 
-from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
+from swarmlet.model.dependencies import reachable
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.default_policy import most_replicas
 from swarmlet.model.volumes.labels import POLICY, is_stable
@@ -20,6 +20,13 @@ from swarmlet.stack.reader import FieldReader
 _LABELS: Final = ("deploy", "labels")
 
 
+class _NodeGroup(NamedTuple):
+    """What services that share volumes have in common. ``anchors`` has mounts by their volume."""
+
+    policy: str
+    anchors: dict[str, YamlNode]
+
+
 def is_global(service: YamlNode) -> bool:
     return node_at(service, "deploy", "mode").text.startswith("global")
 
@@ -32,6 +39,14 @@ def write_policies(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         for name, service in services.items()
         if given[name] != "none" and not is_global(service)
     }
+    groups: dict[str, _NodeGroup] = {}
+    for members in _sharing_groups(volumes):
+        mounts = (mount for member in members for mount in mounts_of(services[member]))
+        anchors = {mount.source: mount.node for mount in mounts if is_anchor(mount.source)}
+        # Shared volumes have one policy, so ``move`` here could overrule a member's ``stay``.
+        stays = any(given[m] == "stay" or any(map(is_anchor, volumes[m])) for m in members)
+        stays = stays or any(_borrows(m, volumes[m], rewriting) for m in members)
+        groups |= dict.fromkeys(members, _NodeGroup("stay" if stays else "move", anchors))
 
     def with_policy(name: str, service: YamlNode) -> YamlNode:
         own = volumes.get(name)
@@ -39,12 +54,8 @@ def write_policies(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         if not own or given[name] or not all(map(is_stable, own)):
             return service
         _say_if_replicas_gather(name, service, own, rewriting)
-        companions = _companions(name, volumes)
-        service = _with_anchors_of(service, (services[other] for other in companions))
-        # Shared volumes have one policy, so ``move`` here could overrule a companion's ``stay``.
-        stays = any(given[c] == "stay" or any(map(is_anchor, volumes[c])) for c in companions)
-        stays = stays or any(_borrows(c, volumes[c], rewriting) for c in companions)
-        return with_label(service, _LABELS, POLICY.name, "stay" if stays else "move")
+        service = _with_anchors(service, groups[name].anchors)
+        return with_label(service, _LABELS, POLICY.name, groups[name].policy)
 
     return map_entries(root, "services", with_policy)
 
@@ -75,21 +86,30 @@ def _local_volumes(service: YamlNode, root: YamlNode) -> set[str]:
     return names
 
 
-def _companions(name: str, volumes: dict[str, set[str]]) -> list[str]:
-    """The named service and all that must run on its node, through any chain of shared volumes."""
-    reached = set(volumes[name])
-    while joined := [own for own in volumes.values() if own & reached and own - reached]:
-        reached.update(*joined)
-    return [other for other, own in volumes.items() if own & reached]
+def _sharing_groups(volumes: dict[str, set[str]]) -> list[list[str]]:
+    """Group the services that must run on one node, through any chain of shared volumes."""
+    first_users: dict[str, str] = {}
+    neighbours: dict[str, set[str]] = {name: set() for name in volumes}
+    for name, own in volumes.items():
+        for volume in own:
+            first = first_users.setdefault(volume, name)
+            neighbours[name].add(first)
+            neighbours[first].add(name)
+    first_members: dict[str, str] = {}
+    groups: dict[str, list[str]] = {}
+    for name in volumes:
+        if name not in first_members:
+            first_members |= dict.fromkeys(reachable([name], lambda each: neighbours[each]), name)
+        groups.setdefault(first_members[name], []).append(name)
+    return list(groups.values())
 
 
-def _with_anchors_of(service: YamlNode, companions: Iterable[YamlNode]) -> YamlNode:
+def _with_anchors(service: YamlNode, anchors: dict[str, YamlNode]) -> YamlNode:
     """Add to a service the anchor volumes of the services that must share its node.
 
     Without them it might start first on another node, and could never join the rest.
     """
     mounts = mounts_of(service)
-    anchors = {m.source: m.node for c in companions for m in mounts_of(c) if is_anchor(m.source)}
     missing = sorted(anchors.keys() - {mount.source for mount in mounts})
     items = [*(mount.node for mount in mounts), *(anchors[key] for key in missing)]
     return with_items(service, "volumes", items)
