@@ -66,7 +66,7 @@ def local_client(stream: trio.abc.Stream) -> int:
 
 
 def sees_same_folder(pid: int, path: str) -> bool:
-    """Whether a path means the same to a process as to the daemon, also if it is yet to be made."""
+    """Whether a process and the daemon see the same folder at a path, even a future one."""
     with suppress(OSError, ValueError, RuntimeError):
         resolved = Path(path).resolve()
         for own in (resolved, *resolved.parents):

@@ -100,7 +100,7 @@ def exit_status_of(error: SwarmletError) -> int:
 
 
 def missing_service_names(error: SwarmletError) -> tuple[str, ...]:
-    """The names that were not found, if they may stand for services or for their tasks."""
+    """The names that an error reports as not found, if they may be of services or tasks."""
     code = error.remote_code if isinstance(error, RemoteError) else error.code
     if code != NoSuchObject.code or error.about is None:
         return ()

@@ -50,7 +50,7 @@ def _describe(ways: Sequence[Way]) -> str:
 
 
 def _find_ways(path: Sequence[str], typed: Sequence[str]) -> list[Way]:
-    """The commands that a line may mean, the likeliest first."""
+    """The commands that the user may have meant by a command line, the likeliest first."""
     words = _our_words(typed)
     if not words:
         return []

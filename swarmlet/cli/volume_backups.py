@@ -96,7 +96,7 @@ def find_backup(app: App, volume: str, text: str, place: RepositoryQuery) -> str
 
 
 def moment_to_restore(app: App, volume: str, text: str, place: RepositoryQuery) -> float:
-    """The time that ``--at`` means, in Unix seconds. Raises SwarmletError."""
+    """Parse the value of ``--at`` into Unix seconds. Raises SwarmletError."""
     now = utc_now()
     first, _, rest = " ".join(text.split()).partition(" ")
     day = _as_date(first.lower(), now.astimezone().date())
@@ -181,7 +181,7 @@ def end_of(text: str, now: dt.datetime) -> int:
 
 
 def _as_date(word: str, today: dt.date) -> str:
-    """The date that a day's name means; any other word stays as it is."""
+    """Turn "today", "yesterday" or a weekday into a date; any other word stays as it is."""
     days_ago = {"today": 0, "yesterday": 1}
     for number, name in enumerate(_WEEKDAYS):
         days_ago[name] = days_ago[name[:3]] = (today.weekday() - number) % 7 or 7

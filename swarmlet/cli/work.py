@@ -1,4 +1,4 @@
-"""``work``: lists, follows and cancels long work of every kind."""
+"""``work``: lists, follows and cancels long-running operations, such as deployments."""
 
 import datetime as dt
 from collections.abc import Sequence
@@ -106,7 +106,7 @@ def _with_author(work: Work) -> str:
 
 
 def _age_of_end(work: Work) -> str:
-    """How long ago work has ended, in parentheses; "" if it has not.
+    """How long ago an operation has ended, in parentheses; "" if it has not.
 
     Last week's outcome must not pass for that of a command which has never handed over its plan.
     """

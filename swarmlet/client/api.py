@@ -257,7 +257,10 @@ class Client:
         return map(json.loads, split_lines(self.stream(path, query)))
 
     def head(self, path: str, query: Mapping[str, str], header: str) -> str:
-        """HEAD; returns the value of one header. Raises as :meth:`get`, but without a reason."""
+        """Send a HEAD request, and return one header of the response.
+
+        Raises as :meth:`get` does, but without the daemon's message, since there is no body.
+        """
         connection = self._connect_any(dial)
         try:
             with self.connection_errors():

@@ -1,4 +1,4 @@
-"""Whether planned work may stop a task now: updates, drains, moves and preemption all ask here.
+"""Disruption budgets: whether an update, a drain, a move or preemption may stop a task now.
 
 A budget's members are the slots of one service, or of all services of a stack that name it. A stop
 may not take the number of those that serve below the minimum, or lower it further. A task that
@@ -60,7 +60,7 @@ def _budget_labels(service: Service, *, undoing: bool) -> Labels:
 
 
 def budget_of(view: StoreView, service: Service | None) -> Budget | None:
-    """A service's budget, if it has one."""
+    """A service's disruption budget (how many tasks must stay available), if it has one."""
     if service is None:
         return None
     own = _budget_labels(service, undoing=service.has_open_update)

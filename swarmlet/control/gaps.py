@@ -1,4 +1,4 @@
-"""Finds the gap between a task that the cluster has stopped and its successor.
+"""Detects that a service has no task only because the cluster is replacing it.
 
 In a stop-first update, a drain or the move of a volume, a service may have no task for some
 seconds. Nodes let its new clients wait meanwhile. A service that has crashed, lost its node, never

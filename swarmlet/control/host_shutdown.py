@@ -83,7 +83,7 @@ def is_waiting(view: StoreView, service: Service, task: Task) -> bool:
 
 
 def waiting_reason(view: StoreView, service: Service, task: Task) -> str:
-    """Why a task gets no successor while its node reboots, with the way out; else empty."""
+    """Explain, with advice, that a task is not replaced while its node reboots; else ""."""
     node = view.node(task.node_id)
     if node is None or not is_waiting(view, service, task):
         return ""

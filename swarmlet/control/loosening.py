@@ -13,7 +13,7 @@ from swarmlet.state.store import StoreView
 def loosened_in(
     view: StoreView, before: Sequence[ServiceSpec], after: Sequence[ServiceSpec]
 ) -> list[Loosening]:
-    """The guards that are loosened when the specs ``before`` are replaced by those ``after``.
+    """The access restrictions that are loosened when the specs ``after`` replace ``before``.
 
     ``view`` must be the caller's own, or the answer would show the paths of other stacks.
     """

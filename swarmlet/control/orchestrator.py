@@ -209,7 +209,7 @@ class _ReplicatedReconciler(ServiceReconciler):
         return -missing <= self.limit
 
     def _kept_data_last(self, order: Iterable[SlotPosition]) -> Iterator[SlotPosition]:
-        """Put the slots beside the service's kept data last, so scaling down spares them."""
+        """Put the slots on the node with the service's data last, so scaling down spares them."""
         spared = []
         for position in order:
             task = self.index.at(position).task

@@ -65,7 +65,7 @@ def _must_leave(view: StoreView, service: Service, task: Task) -> bool:
 def waiting_lines(
     view: StoreView, tasks: Iterable[Task], now: Instant, *, drains: bool = False
 ) -> Iterator[str]:
-    """A line for each task that planned work cannot stop: what it waits for, and the way out.
+    """Explain, with advice, why each of these tasks may not be stopped as planned yet.
 
     ``drains``: the node of the tasks is drained, or about to be.
     """

@@ -434,7 +434,7 @@ class _SchedulingPass:
                 self._refuse(task, err, TaskCause.NO_NODE, lacks_room=lacks_room, spared=spared)
 
     def _take_room_of_predecessor(self, task: Task, needs: TaskRequirements) -> bool:
-        """Place a held task where the task that it replaces runs. Returns whether it got room."""
+        """Place a waiting replacement on its predecessor's node; return whether it got room."""
         with replacement.room_of_predecessor(self._view, self._nodes.loads, task) as load:
             if load is None:
                 return False

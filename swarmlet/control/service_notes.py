@@ -90,7 +90,7 @@ def timed_notes(view: StoreView, service: Service, now: Instant) -> list[tuple[s
 
 
 def named_times(view: StoreView, service: Service) -> dict[str, Instant]:
-    """The times that a service's notes and problems may mention, by their text there."""
+    """Map each time that messages about a service may mention from its text to its instant."""
     times = (
         *volume_notes.service_times(view, service),
         *certificate_status.service_times(view, service),

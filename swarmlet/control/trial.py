@@ -35,7 +35,7 @@ FIRST_MINUTE: Final = 60 * SECOND
 
 
 def applies_to(spec: ServiceSpec) -> bool:
-    """Whether a service's new versions get a trial: not for a job, nor with ``monitor`` set."""
+    """Whether new versions are watched for a minute: not of jobs, nor with ``monitor`` set."""
     has_monitor = spec.update_config is not None and spec.update_config.monitor > 0
     return not (has_monitor or spec.is_job)
 
@@ -91,7 +91,7 @@ def gives_slot_back(service: Service, tasks: Iterable[Task]) -> bool:
 
 
 def begin(view: StoreView, service: Service, completed: UpdateStatus) -> UpdateStatus:
-    """The status for a completed update, marked as on trial if its first minute is watched."""
+    """Mark a completed update's status as still able to fail, if its first minute is watched."""
     if not view.supports(capabilities.UPDATE_TRIALS) or not is_watched(service):
         return completed
     assert service.update_status is not None

@@ -192,7 +192,7 @@ def failure_timeouts(cluster: ClusterSpec, nodes: int = 0) -> tuple[Nanos, Nanos
 
 
 def longest_stall(cluster: ClusterSpec) -> Nanos:
-    """How long a silent node may only be stalled, so that the cluster waits for its return.
+    """How long the cluster waits for a silent node, in case it is only briefly frozen.
 
     It is 0 if a user has set after which time a node counts as down.
     """

@@ -1,4 +1,4 @@
-"""A loosened guard, and the comparison of address lists that all kinds of guards share."""
+"""Describes a loosened access restriction (a guard), and compares lists of addresses."""
 
 from collections.abc import Iterable
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network

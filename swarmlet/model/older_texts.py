@@ -44,7 +44,7 @@ def lacks_room(err: str) -> bool:
 
 
 def spared_service_name(err: str) -> str:
-    """How a pending task's error of 0.4 names the service whose budget blocks preemption; or ""."""
+    """The service whose budget blocks preemption, parsed from a task error of 0.4; or ""."""
     return err.partition(_PREEMPTION_WAITS)[2]
 
 
@@ -179,12 +179,12 @@ def is_backup_to(result_message: str, repository: str) -> bool:
 
 
 def warning_with_guard_kept(warning: str) -> str:
-    """Turn a warning that a route loses a guard, as 0.4 words it, into one that it keeps it."""
+    """Reword 0.4's warning that a route loses an access restriction to say that it stays."""
     return warning.replace("is no longer guarded", "stays guarded")
 
 
 def is_gap_until_return(gap: str) -> bool:
-    """Whether a line of a reboot's outlook, as 0.4 words it, lasts until the node is back."""
+    """Whether an interruption by a reboot, as 0.4 words it, lasts until the node is back."""
     return gap.endswith(", until the node is back")
 
 

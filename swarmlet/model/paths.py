@@ -47,7 +47,7 @@ class PeerPath(enum.Enum):
 
 
 class ObstacleKind(enum.StrEnum):
-    """Why two nodes have no path."""
+    """Why two nodes cannot exchange overlay traffic."""
 
     BOTH_BEHIND_NAT = "both-behind-nat"
     #: They need a tunnel, and one of them has no WireGuard or runs an older release.
@@ -80,7 +80,7 @@ def obstacle_kind(first: PeerRecord, second: PeerRecord) -> ObstacleKind | None:
 
 
 def obstacle(first: PeerRecord, second: PeerRecord) -> str:
-    """:func:`obstacle_kind` in words, or ""."""
+    """Explain why two nodes cannot have the tunnel that they need; "" if they can."""
     kind = obstacle_kind(first, second)
     if kind is None:
         return ""

@@ -34,7 +34,7 @@ class VolumeGap(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class Recovery(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """How far a cluster has come back from its backup. The record stays when all is done."""
+    """The stored progress of a cluster's recovery. The record stays when all is done."""
 
     version: int = 0
     #: The place of the backups with the ID of the state there, or the name of a backup's file.

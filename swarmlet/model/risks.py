@@ -1,4 +1,4 @@
-"""A risk: protection that nobody has asked for yet. Unlike a problem, it raises no alarm."""
+"""Risks are missing protections, such as backups. Unlike problems, they raise no alarm."""
 
 import enum
 from typing import Final
@@ -28,7 +28,7 @@ class RiskKind(enum.StrEnum):
 
 
 class Risk(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What one failure would cost, and the command that prevents it."""
+    """A missing protection: what a single failure would cost, and the command to prevent it."""
 
     #: A :class:`RiskKind`, or a kind of a later release.
     kind: str

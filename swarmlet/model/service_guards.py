@@ -1,4 +1,4 @@
-"""Decides whether a change of services loosens a guard, for every command that changes them.
+"""Finds the access restrictions (guards) that a change of services would loosen.
 
 This is the list of the features that guard a service. Each compares its own labels.
 """
@@ -25,7 +25,7 @@ from swarmlet.model.specs import PortConfig, ServiceSpec
 def loosened_guards(
     before: Iterable[ServiceSpec], after: Iterable[ServiceSpec], cluster: Iterable[ServiceSpec] = ()
 ) -> list[Loosening]:
-    """The guards that refuse less once the services ``before`` are replaced by those ``after``.
+    """The access restrictions that are loosened when the specs ``after`` replace ``before``.
 
     A service that only one side has is created or removed. ``cluster`` has the services around
     them; those that a side names are ignored there, so it may be read before or after the change.
@@ -48,7 +48,7 @@ def loosened_guards(
 
 
 def bypassed_guards(old: ServiceSpec | None, new: ServiceSpec) -> Iterator[str]:
-    """Warnings for new guards whose pages everybody reaches at a published port."""
+    """Warn of a route's new access restrictions that a published port lets clients bypass."""
     for port in new.ports:
         added = _guards_at(new, port) - (_guards_at(old, port) if old else set())
         if added and is_open_to_all(new, port):

@@ -103,7 +103,7 @@ class Note(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class ServiceVerdict(msgspec.Struct, frozen=True, rename="pascal"):
-    """A manager's verdict on a service, as sentences. A field that does not apply is empty."""
+    """Sentences on why a service has failed, was rolled back or waits; "" if it has not."""
 
     #: Why the service will not converge unless somebody changes it.
     failure: str = ""

@@ -10,7 +10,7 @@ _PAUSED_OPERATIONS: Final = {UpdateState.PAUSED: "update", UpdateState.ROLLBACK_
 
 
 class Findings(NamedTuple):
-    """The parts of a service's health that a verdict rests on."""
+    """The facts of a service's health that decide whether it has failed or was rolled back."""
 
     state: str
     is_job: bool

@@ -1,4 +1,4 @@
-"""How an answer that is gathered from all nodes names those that are missing from it."""
+"""The nodes that did not answer, as replies that are gathered from all nodes list them."""
 
 import msgspec
 

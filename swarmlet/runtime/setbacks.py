@@ -17,7 +17,7 @@ MAX_GAP: Final = 90.0
 
 
 class Setbacks:
-    """The recent failures of one piece of work that is retried."""
+    """Tracks the recent failures of one activity that is retried."""
 
     def __init__(self) -> None:
         self._reason = ""
@@ -42,7 +42,7 @@ class Setbacks:
 
     @property
     def is_over(self) -> bool:
-        """Whether the last failure is mended, and too old to count with a later one."""
+        """Whether the last failure is over, and too long ago to count together with a new one."""
         return not self._failed_in_a_row and trio.current_time() - self._failed_at > 2 * MAX_GAP
 
     def _goes_on(self) -> bool:

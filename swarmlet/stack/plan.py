@@ -143,7 +143,7 @@ def validate_stack(
 
 
 def volume_warnings(root: YamlNode, stack: Stack, namespace: str) -> Sequence[Diagnostic]:
-    """What the cluster may not do for the volumes of a valid stack, as far as its file tells."""
+    """Warn of the volumes in a valid stack file that the cluster may fail to protect."""
     findings = Diagnostics()
     services = FieldReader(root, "", findings).child("services")
     specs = {

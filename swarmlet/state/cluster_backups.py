@@ -79,7 +79,7 @@ def _former_location(store: Store, old: ClusterBackups | None, repository_id: st
 
 
 def _follow_copied_backups(store: Store, source: str, target: str) -> None:
-    """Let the volumes' records name the place to which an admin has copied their repository.
+    """Point the volumes' backup records at the location to which the repository was copied.
 
     Else the backups there would count as those of other volumes, and never expire.
     """

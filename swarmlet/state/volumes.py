@@ -148,7 +148,7 @@ def tasks_of(view: StoreView, *names: str) -> list[Task]:
 
 
 def is_beside_kept_data(view: StoreView, task: Task) -> bool:
-    """Whether a task is on the node where the default has kept one of its volumes.
+    """Whether a task is on the node where the default volume policy keeps one of its volumes.
 
     So is a task that has no node yet, if its slot has run there: it is about to return.
     """

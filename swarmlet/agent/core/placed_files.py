@@ -41,7 +41,7 @@ def key_of(name: str) -> bytes:
 
 
 def content_of(kind: EntryKind, data: bytes = b"") -> bytes:
-    """The digest of an entry's kind and data.
+    """The digest of an archive entry's type and content.
 
     Mode and owner are left out, because many programs chown their folder at each start.
     """
@@ -63,7 +63,7 @@ def encode(record: Record) -> bytes:
 
 
 def decode(data: bytes) -> Record:
-    """Parse a record of placed files.
+    """Parse the record of the files that were unpacked into a volume.
 
     This never fails, because a container can overwrite the record with any bytes.
     """

@@ -325,7 +325,7 @@ class NetworkManager:
         return await self._forwarder.desired_plan(), self._forwarder.failure
 
     async def faults(self) -> Faults:
-        """What is broken in this node's network. It takes seconds if a process does not work."""
+        """List the faults of this node's network. That takes seconds if a helper process hangs."""
         faults = {
             **self._forwarder.faults(),
             Fault.ENGINE_RULES_GONE: self._bridges.firewall_problem(),

@@ -52,7 +52,10 @@ class GapLimit:
         self._changed.notify()
 
     async def run(self) -> NoReturn:
-        """Call ``on_expiry``, which must call :meth:`apply`, whenever a gap has become too long."""
+        """Call ``on_expiry`` whenever clients have waited too long for a service's next task.
+
+        It must call :meth:`apply`.
+        """
         while True:
             await self._changed.wait_until(self._next_deadline)
             if trio.current_time() >= self._next_deadline:

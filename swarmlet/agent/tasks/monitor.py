@@ -1,4 +1,4 @@
-"""Monitors the engine and its containers: events, a full list after each gap, and its health.
+"""Monitors the engine's health and events, and relists containers after missed events.
 
 This is the agent's only source of container states. A gap in the event stream invalidates them,
 because the engine may have restarted. A container that ended with its engine does not fail its task

@@ -1,4 +1,4 @@
-"""Finds out that a task could not start on this node, while another task still does its work."""
+"""Checks that a new task could start on this node, before the task that it replaces stops."""
 
 import os
 from contextlib import suppress

@@ -116,7 +116,7 @@ def _is_rival(container: Json, task: Assignment, mount: Mount, containers: list[
 
 
 def _has_served_tasks(task: Assignment, name: str, containers: list[Json]) -> bool:
-    """Whether any task has used a volume, judged by its stamp or by a task's container here."""
+    """Whether any task has used a volume, judged by its version stamp or by local containers."""
     if task.volumes.get(name):
         return True
     of_tasks = (container for container in containers if convert.task_id_of(container))

@@ -23,7 +23,7 @@ async def read_stamp(folder: Path) -> int:
 
 
 async def may_have_stamp(folder: Path) -> bool:
-    """False only if the volume certainly has no stamp, whether readable or not."""
+    """Whether a volume may have the stamp file that marks it as managed; True if in doubt."""
     try:
         await trio.Path(folder.with_name(FILE)).stat()
     except OSError as exc:

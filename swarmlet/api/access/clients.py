@@ -74,7 +74,7 @@ def _retried(
 
 
 async def identify_client(call: ApiCall, _: Nothing) -> CallerReport:
-    """The caller's name, rights and certificate, on every node."""
+    """Return the caller's name, rights and certificate. Any node answers this."""
     caller = call.caller
     report = CallerReport(name=caller.name, role=caller.role, stacks=caller.stacks)
     if certificate := _own_certificate(call):

@@ -134,7 +134,7 @@ class BackupWatch:
                 self._report_latest_elsewhere(volume)
 
     def _report_latest_elsewhere(self, volume: SavedVolumes) -> None:
-        """Report a volume whose latest backup is damaged or unchecked in another place.
+        """Report a volume whose latest backup is in another repository, damaged or unchecked.
 
         A repository that has passed its check says nothing about a backup that was never in it.
         """

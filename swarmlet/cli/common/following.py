@@ -1,4 +1,4 @@
-"""Follows long work of any kind to its end."""
+"""Follows a long-running operation of any kind until it ends."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -32,7 +32,7 @@ def fetch_work(app: App, name: str = "") -> Sequence[Work]:
 def follow_work(
     app: App, work: Work, limit: float | None = None, *, earlier: Sequence[Work] = ()
 ) -> Work:
-    """Print the progress of open work until it ends, and return its last record, failed or not.
+    """Print an operation's progress until it ends, and return its final record, even if failed.
 
     ``earlier`` has the records that were listed before; an ended one of them is not the outcome.
     Raises DidNotConverge after ``limit`` seconds.

@@ -1,4 +1,4 @@
-"""Warns of guards that a deployment or a removal loosens across several requests."""
+"""Warns of access restrictions that a deployment or a removal as a whole would loosen."""
 
 from collections.abc import Collection
 

@@ -1,4 +1,4 @@
-"""Fetches the cluster's risks, prints them, and accepts them."""
+"""Fetches and prints the cluster's risks, and records which ones the user accepts."""
 
 import shlex
 from collections.abc import Collection, Sequence

@@ -1,4 +1,4 @@
-"""Finds the services that a user means by names of services and of stacks."""
+"""Resolves the names of services and stacks on a command line to services."""
 
 from collections.abc import Sequence
 from contextlib import suppress

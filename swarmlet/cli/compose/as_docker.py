@@ -1,4 +1,4 @@
-"""``as-docker``: a shell or a script in which Docker's commands mean the cluster."""
+"""``as-docker``: runs a shell or a script in which Docker's commands act on the cluster."""
 
 import os
 import shutil

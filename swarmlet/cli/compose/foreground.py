@@ -103,7 +103,7 @@ def attend(app: App, project: ComposeProject, deploy: Callable[[], None], how: A
 
 
 def _work_of_others(app: App, project: ComposeProject) -> PlanSummary | None:
-    """The work that changes the stack now, unless it is this command's own deployment."""
+    """The operation that is changing the stack now, unless it is this command's deployment."""
     turns = read_turns(app, project.name)
     if project.turns is None or turns is None or not turns.ahead:
         return None

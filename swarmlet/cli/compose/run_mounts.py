@@ -131,7 +131,7 @@ def _local_source(mount: Mount) -> Path:
 
 
 def _require_outside(mount: Mount, others: Sequence[str]) -> None:
-    """Refuse to lend a single file at a path inside another mount.
+    """Refuse to copy a single local file to a path inside another mount of the one-off.
 
     The file is copied, so it would replace the service's own file in that volume for good.
     """
@@ -153,7 +153,7 @@ def _keepings(app: App, project: ComposeProject) -> dict[Path, Keeping]:
 
 
 def _data_below(app: App, source: Path, keepings: dict[Path, Keeping]) -> list[Path]:
-    """The data folders inside a lent path, which are left out with a warning.
+    """The data folders inside a path given with ``-v``, which are left out with a warning.
 
     Their data is in the cluster, so a backup of them would be empty.
     """

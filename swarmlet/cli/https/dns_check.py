@@ -18,7 +18,7 @@ _TIMEOUT: Final = 300.0
 
 
 def check_dns_settings(app: App, changes: Mapping[str, str]) -> None:
-    """Raise FailedPrecondition if a manager could not order with these labels of the cluster."""
+    """Raise FailedPrecondition if a manager's lego cannot use these DNS challenge settings."""
     if not changes.get(DNS.name) and LEGO_IMAGE.name not in changes:
         return
     old = get_swarm(app.client).spec.labels

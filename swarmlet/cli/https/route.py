@@ -90,7 +90,7 @@ def ls(app: App, wanted: FilterValues) -> None:
 
 
 def _describe_downgrade(routes: Sequence[RouteReport]) -> str:
-    """Which names lack HTTP/2 on which nodes; "" if none does."""
+    """A message that says which host names lack HTTP/2 on which nodes; "" if none does."""
     hosts = sorted({route.host for route in routes if route.http1_nodes})
     nodes = sorted({node for route in routes for node in route.http1_nodes})
     if not hosts:
@@ -234,7 +234,10 @@ def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
 
 
 def _fetch_when_loaded(app: App, *, service: str, stack: str) -> RoutesReport:
-    """Wait for the proxies, or the smoke test that follows the command would fail."""
+    """Fetch the routes' status once all proxies have loaded them, or after a timeout.
+
+    Without the wait, a smoke test right after the command would fail.
+    """
     deadline = app.monotonic() + _LOAD_TIMEOUT
     while True:
         report = fetch_report(app, service=service, stack=stack)

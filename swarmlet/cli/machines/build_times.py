@@ -1,4 +1,4 @@
-"""The times that order the builds of one version, so that ``upgrade`` can refuse an older one.
+"""The timestamps by which ``upgrade`` tells which of two builds of one version is older.
 
 ``setup.py`` runs this file before any library is installed, so it uses only the standard library.
 """

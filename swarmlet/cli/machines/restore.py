@@ -39,7 +39,10 @@ _TITLE_WIDTH: Final = 32
 def read_request(
     source: str, *, backup_id: str, env_file: str, passphrase_file: str | None
 ) -> RecoveryRequest:
-    """The request for a place, or for a file of ``system backup``. Raises BadValue."""
+    """Build the recovery request for a backup location, or for a file of ``system backup``.
+
+    Raises BadValue.
+    """
     path = Path(source)
     if not source.startswith("s3:") and path.is_file():
         if backup_id or env_file:

@@ -119,7 +119,7 @@ class _Troubles:
 
 
 def _expected_services(app: App, blocked: Collection[str]) -> list[ApiService]:
-    """The services that are to serve now."""
+    """The services that should be running now, and for which the recovery waits."""
     return [
         service
         for service in list_services(app)
@@ -178,7 +178,7 @@ def _paused_chore(service: ApiService) -> Chore:
 
 
 def _find_failing(app: App, services: Mapping[str, str]) -> dict[str, str]:
-    """Wait for services, given as IDs by name. Returns why each one that was given up fails."""
+    """Wait for services, given as IDs by name, and return the reason of each that fails."""
     troubles = _Troubles(app)
     while ids := [ident for name, ident in services.items() if name not in troubles.given_up]:
         before = len(troubles.given_up)
@@ -219,7 +219,7 @@ def _why_unserved(route: RouteReport) -> str:
 
 
 def _other_problems(app: App, named: Collection[str]) -> Iterator[Chore]:
-    """Yield a chore for each listed problem that is not about one of the ``named`` services.
+    """Yield advice for each listed problem that is not about one of the ``named`` services.
 
     Warnings are left to ``status``, since new copies of volumes take a while.
     """

@@ -92,7 +92,10 @@ def require_of(survivors: Sequence[Machine], cluster_id: str) -> None:
 
 
 def leave_lost_cluster(app: App, manager: Machine, survivors: Sequence[Machine]) -> None:
-    """Free survivors to join the restored cluster. They stop their tasks, and keep their data."""
+    """Make surviving machines leave the lost cluster, so they can join the restored one.
+
+    They stop their tasks, and keep their data.
+    """
     cluster_id = restore.read_status(manager).lost_cluster_id
     require_of(survivors, cluster_id)
 

@@ -213,7 +213,7 @@ def _wait_for_image_copies(app: App, name: str, node_id: str, limit: float | Non
 
 
 class _Drain(NamedTuple):
-    """What a drained node still has, at one poll."""
+    """The tasks and volumes that are still on a drained node at one poll."""
 
     node: ApiNode
     live_tasks: int
@@ -228,7 +228,7 @@ class _Drain(NamedTuple):
 
     @property
     def lacks_targets(self) -> bool:
-        """Whether all that the drain waits for is volumes that no node can take."""
+        """Whether the drain waits only for volumes that no other node can take."""
         if self.budget_waits or not self.volumes:
             return False
         return all(volume.lacks_target for volume in self.volumes)

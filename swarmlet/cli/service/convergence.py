@@ -58,7 +58,7 @@ class TaskProblem(NamedTuple):
 
 
 class ServiceProgress(NamedTuple):
-    """A service as a waiting command sees it: the manager's verdict, and what ends the wait."""
+    """A service's health and task counts, from which a command decides whether to wait on."""
 
     name: str
     desired: int
@@ -164,7 +164,7 @@ class ServiceProgress(NamedTuple):
 
     @property
     def has_had_processes(self) -> bool:
-        """Whether each task has started, even if it has exited since, and no old one serves."""
+        """Whether each task has started at least once, and no outdated task still serves."""
         if self.health.state in _UPDATE_STATES and self.running > self.health.updated_tasks:
             return False
         crashed = {problem.task for problem in self.problems if problem.task_id}

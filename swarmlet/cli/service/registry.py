@@ -199,7 +199,7 @@ def _read_volumes(answer: Answer) -> VolumesAnswer:
 def require_no_release(
     app: App, answer: UnresolvedImage, pinned: ApiService | None, *, option: str
 ) -> None:
-    """Refuse to go on with an old image, if its tag may stand for a new release by now.
+    """Refuse to use an old digest after a failed look-up, if the tag may have moved since.
 
     ``pinned`` is the service, if it has a digest for this tag. Raises FailedPrecondition.
     """

@@ -103,7 +103,7 @@ class PlainProgress:
 
 
 class ProgressView(Protocol):
-    """Bars on a terminal, or lines on a pipe."""
+    """Shows the progress of services: as bars on a terminal, or as lines on a pipe."""
 
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None: ...
 
@@ -454,7 +454,7 @@ class _ConvergenceWatcher:
     def _marked_if_slow(
         self, error: ServiceDidNotConverge, statuses: Sequence[ServiceProgress]
     ) -> ServiceDidNotConverge:
-        """The error as StillStarting, if one of the services needs nothing but more time.
+        """Turn the error into StillStarting if one of the services only needs more time.
 
         One is enough, because the others may fail only for lack of it, as without their database.
         """

@@ -72,7 +72,7 @@ class DesiredService(NamedTuple):
 
     @property
     def runs_again(self) -> bool:
-        """Whether the deployment repeats the service's work, as that of a job."""
+        """Whether the deployment runs the service again, as it does with a job."""
         return runs_again(self.spec) if self.reruns is None else self.reruns
 
     @property

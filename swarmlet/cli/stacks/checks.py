@@ -60,7 +60,7 @@ def _to_run(
 def _require_backup_places(
     app: App, desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec]
 ) -> None:
-    """Refuse services whose backup settings have no usable place, before anything changes.
+    """Refuse services whose backup settings lack a usable location, before any change.
 
     The cluster refuses them too, but only after other services have been changed.
     """

@@ -367,7 +367,7 @@ class DataCheck:
             self._marks.write(mark)
 
     def _leave_note(self, data: DataPath) -> None:
-        """Put a note into a data folder, which says that its data is in the cluster.
+        """Put a notice file into a data folder, which says that its data is in the cluster.
 
         A missing folder is not created for it, since its absence makes ``tar`` fail even for root.
         """

@@ -1,6 +1,6 @@
-"""What this machine remembers beside a project: which volume has the data of each mounted path.
+"""Local marker files (marks) that record which volume has the data of each mounted path.
 
-The marks move with the folder, as the data would under Compose. Git ignores them.
+They move with the project's folder, as the data would under Compose. Git ignores them.
 """
 
 import hashlib
@@ -201,7 +201,7 @@ def has_note(folder: str) -> bool:
 
 
 def leave_note(folder: Path, *, is_readable: bool) -> None:
-    """Write the note that a folder's data is in the cluster.
+    """Write the notice file which says that a folder's data is in the cluster.
 
     An unreadable note makes ``tar`` and ``cp -r`` of the folder fail, except for root.
     """

@@ -1,4 +1,4 @@
-"""What a caller asks of a deployment, besides the stack itself."""
+"""The options of a deployment, apart from the stack's files."""
 
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple

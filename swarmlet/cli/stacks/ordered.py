@@ -1,4 +1,4 @@
-"""Has the leader stop, start or restart services of a stack, in their order."""
+"""Has the leader stop, start or restart a stack's services in the order of ``depends_on``."""
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from graphlib import CycleError
@@ -37,7 +37,7 @@ class Waiting(NamedTuple):
 
 
 def stored_needs(services: Sequence[ApiService]) -> Needs:
-    """What these services wait for, by name; nothing if labels set by hand form a cycle."""
+    """The dependencies of each of these services; none if labels set by hand form a cycle."""
     needs = {service.spec.name: dependencies_in(service.spec.labels) for service in services}
     try:
         deployment_stages([*needs], needs)
@@ -90,7 +90,7 @@ def restarting_steps(
 
 
 def ends_all(app: App, turn: Turn, names: Container[str]) -> bool:
-    """Whether ``names`` are all running services of a stack that somebody else is changing.
+    """Whether a stop covers all running services of a stack that somebody else is changing.
 
     Such a stop does not wait for its turn. A stop of some services does, or it would leave half a
     deployment.

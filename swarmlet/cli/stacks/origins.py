@@ -66,7 +66,7 @@ class _Omission(NamedTuple):
 
 
 class OriginCheck:
-    """Compares a checkout with the ``earlier`` origin of each service of its stack."""
+    """Compares a command's files and variables with those of each service's last deployment."""
 
     def __init__(
         self, app: App, checkout: Checkout, earlier: Mapping[str, Origin], options: DeployOptions

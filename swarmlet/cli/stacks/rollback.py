@@ -167,7 +167,7 @@ def describe_jobs(plan: RollbackPlan) -> str:
 
 
 def _effect_of(step: ServiceStep) -> str:
-    """What happens to a service; "" if nothing does."""
+    """Describe what a step of a rollback does to its service; "" if it does nothing."""
     if step.action == Action.SKIP_JOB and step.differences:
         return "rolled back without a run"
     return _ACTIONS.get(step.action, "")

@@ -63,7 +63,7 @@ def plan_request(change: StackChange, options: DeployOptions) -> PlanRequest:
 
 
 def writing_order(services: Mapping[str, DesiredService]) -> list[str]:
-    """The order of services that do not wait for each other."""
+    """The order in which to create or update services that do not depend on each other."""
     specs = {name: service.spec for name, service in services.items()}
     # Replicas that have spread cannot join the node of a volume that they are to share.
     names = sorted(specs, key=lambda name: follows_one_of(specs[name], list(specs.values())))
@@ -134,7 +134,7 @@ def _is_changed(service: DesiredService) -> bool:
 
 
 def reason_to_serve(spec: ServiceSpec) -> str:
-    """What shows that a service must serve throughout a deployment; "" if nothing does."""
+    """The setting which shows that a service must stay up during a deployment; else ""."""
     if not is_single(spec):
         return "several replicas"
     if update_policy(spec.update_config).start_first:

@@ -180,7 +180,7 @@ class Turn:
 
 
 def describe(work: PlanSummary) -> str:
-    """Describe another's work on a stack, such as ``the deployment by ann (2 minutes ago)``."""
+    """Describe an operation on a stack, such as ``the deployment by ann (2 minutes ago)``."""
     return (
         f"the {work.kind} by {author_cells(work.author)['Who']} ({ago.describe_age(work.began_at)})"
     )

@@ -158,7 +158,7 @@ class DefinitionReader:
     def _match_mounts(
         self, project: Project, mounted: Mapping[str, LocalPath]
     ) -> dict[str, dict[str, str]]:
-        """Learn from the containers where each path beside the files is on their machine.
+        """Find out from the containers' mounts where the project's relative paths really are.
 
         Returns what the containers should have at each target, if the files can tell that.
         """

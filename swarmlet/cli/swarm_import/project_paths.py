@@ -43,7 +43,7 @@ class ProjectPaths:
         return self.sources.get(path, "" if self._is_local else path)
 
     def locate(self, path: str) -> str:
-        """Where a path of the project's files can be read on this machine."""
+        """Return a local path for a path in the project's files, and fetch a copy if needed."""
         path = posixpath.normpath(path)
         if path not in self._copies:
             self._copies[path] = self._fetch(path) if self.source_of(path) else Path(path)

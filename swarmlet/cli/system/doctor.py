@@ -327,7 +327,7 @@ def _manager_findings(
 
 
 def _ask_optional(app: App, route: TypedRoute[Nothing, Reply]) -> Reply | None:
-    """Ask a route, and return None on any error.
+    """Send an API request, and return its reply, or None on any error.
 
     Errors are expected from an older daemon, from a worker, and for a caller who is no admin.
     """

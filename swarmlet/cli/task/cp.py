@@ -213,7 +213,7 @@ def _require_on_disk(running: ApiTask | None, task: str, path: str, way_out: str
 
 
 def copy_out(app: App, task: str, source: str, destination: str, options: CopyOptions) -> None:
-    """Copy from one running task."""
+    """Copy files out of a running task to this machine."""
     _require_no_terminal(app, destination)
     running = task_lookup.find_running_task(app, task)
     remote = _in_container(task, _container_of(app, task, running), source)
@@ -324,7 +324,7 @@ def _local_place(destination: str, name: str, *, is_folder: bool) -> tuple[Path,
 
 
 def copy_in(app: App, source: str, task: str, destination: str, options: CopyOptions) -> None:
-    """Copy into one running task."""
+    """Copy files from this machine into a running task."""
     if source == STREAM and sys.stdin.isatty():
         raise UsageError("an archive is not read from a terminal", advice="redirect stdin")
     running = task_lookup.find_running_task(app, task)

@@ -1,4 +1,4 @@
-"""``exec``: a command in a task's container or beside it, on whatever node it runs."""
+"""``exec``: runs a command in a task's container, or in a debug container, on any node."""
 
 import sys
 from collections.abc import Callable
@@ -131,7 +131,7 @@ def _create(app: App, task: str, command: RemoteCommand, settings: Json) -> str:
 def run_beside(
     app: App, task: str, command: RemoteCommand, image: str, *, privileged: bool = False
 ) -> int:
-    """Run a command of another image beside a task, and return its exit status."""
+    """Run a command in a debug container attached to a task, and return its exit status."""
     from swarmlet.cli.task import one_off  # noqa: PLC0415 - a plain exec starts without trio
 
     interactive, tty = _streams(app, command)

@@ -147,7 +147,7 @@ def image_denials(scope: StackScope, path: str, image: str) -> Denials:
 
 
 def backup_place_denials(scope: StackScope, place: str, path: str, reason: str) -> Denials:
-    """Yield a denial unless a place for backups is granted to the stack.
+    """Yield a denial unless a backup location is granted to the stack.
 
     No grant covers the repositories of the cluster's own backups.
     """

@@ -297,7 +297,7 @@ class ServiceScaler:
         return any(_is_at_work(target, load.readings[target.metric]) for target in own_work)
 
     def _list_problems(self, replicas: int, needed: int, load: ServiceLoad) -> Iterator[str]:
-        """What keeps the service from following its load."""
+        """Yield the reasons why the autoscaler cannot match the replicas to the load."""
         for metric, reading in load.readings.items():
             if reading.error:
                 yield f"{metric}: {reading.error}"
@@ -403,7 +403,7 @@ def sidecar_reason(view: StoreView, service: Service) -> str:
 
 
 def trial_reason(view: StoreView, service: Service) -> str:
-    """Why a service must stay awake: it or a sidecar has a new version on trial; else "".
+    """A reason not to scale to zero while a new version is in its first minute; else "".
 
     A sleeping version could not show that it fails.
     """
@@ -565,7 +565,7 @@ def _is_overloaded(
 
 
 def scaling_times(service: Service) -> Iterator[tuple[str, Instant]]:
-    """The times that :func:`scaling_notes` may mention, each with its text in the notes."""
+    """Yield each time that :func:`scaling_notes` may mention, as its text and its instant."""
     if status := service.scaling:
         for instant in (status.manual_at, status.at):
             yield format_time(instant), instant

@@ -128,7 +128,7 @@ def manifest(
 
 
 def repository_of(view: StoreView, group: VolumeGroup) -> str:
-    """Where a volume is backed up, or was last; "" if nowhere."""
+    """The repository to which a volume is backed up, or was last; "" if there is none."""
     last = group.backups[-1].repository if group.backups else ""
     return labels.REPOSITORY.get(group_labels(view, group), last)
 

@@ -92,7 +92,7 @@ def _name_backups(names: Sequence[str], backups: Sequence[DamagedBackup]) -> str
 
 
 def _remedy(view: StoreView, check: RepositoryCheck, damage: Damage) -> str:
-    """What to do about a damaged repository. Giving backups up is always named last."""
+    """Advice for a damaged repository. Discarding the damaged backups is offered last."""
     if damage.altered:
         # While restic takes an altered file for good, no new backup saves its data again.
         return (

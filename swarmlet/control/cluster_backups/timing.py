@@ -42,7 +42,7 @@ def is_paused(view: StoreView) -> bool:
 
 
 def time_until_backup(view: StoreView, now: Instant, *, has_changed: bool) -> int | None:
-    """How long the next backup of the state waits; 0 if it is due, None if none will be."""
+    """The time until the next backup of the cluster's state; 0 if due, None if there is none."""
     settings = view.cluster_backups
     if settings is None or is_paused(view):
         return None
@@ -118,7 +118,7 @@ def expired(settings: ClusterBackups, states: Sequence[SavedState], now: Instant
 def unexpired(
     check: RepositoryCheck, remembered: Sequence[str], listed: Sequence[SavedState]
 ) -> tuple[str, ...]:
-    """The saved states that cannot have expired, even after backups that no leader recorded.
+    """The state backups that must still exist, even after backups that no leader recorded.
 
     These are the latest ones, which every ``keep`` spares, and those known to be lost.
     """

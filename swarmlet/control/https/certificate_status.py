@@ -92,7 +92,7 @@ def _describe_failure(view: StoreView, row: HostCertificate) -> str:
 
 
 def _next_attempt(view: StoreView, row: HostCertificate) -> Instant:
-    """When a failed order is repeated; 0 if none has failed."""
+    """When a failed certificate order is retried; 0 if none has failed."""
     failure = row.failure
     if failure is None:
         return Instant(0)

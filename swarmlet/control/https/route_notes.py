@@ -102,7 +102,10 @@ def earlier_passwords(present: ServiceSpec, restored: ServiceSpec) -> Iterator[L
 
 
 def unreached_proxies(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> Iterator[str]:
-    """A warning for a changed guard while a node is down: its proxy may outlive its daemon."""
+    """Warn that a route's changed access restriction does not reach proxies on down nodes.
+
+    A proxy may outlive its daemon.
+    """
     if not _guards_of(spec) - (_guards_of(old) if old else set()):
         return
     nodes = (node for node in view.nodes() if runs_proxy(view.cluster_labels, node))

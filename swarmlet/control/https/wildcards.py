@@ -55,7 +55,7 @@ def own_certificate(row: HostCertificate) -> IssuedCertificate | None:
 def relied_on(
     view: StoreView, host: str, row: HostCertificate, now: Instant
 ) -> HostCertificate | None:
-    """Like :func:`covering`, but a name keeps its own certificate until its renewal is due."""
+    """The wildcard certificate that a host name uses; None until its own is due for renewal."""
     own = own_certificate(row)
     if own is not None and now < own.renew_at:
         return None
@@ -65,7 +65,7 @@ def relied_on(
 def with_wildcard(
     view: StoreView, host: str, row: HostCertificate, now: Instant
 ) -> HostCertificate:
-    """The record of a name that relies on a wildcard: without an order, and with a current copy."""
+    """If a host name uses a wildcard certificate, copy that in, and drop its own order."""
     wildcard = relied_on(view, host, row, now)
     if wildcard is None:
         return row

@@ -67,7 +67,7 @@ def node_at(view: StoreView, address: str) -> Node | None:
 
 
 def obstacle(view: StoreView, entrance: Entrance, client: str, at: EntryPlace) -> str:
-    """What keeps a client's address from using an entrance, apart from policies; or ""."""
+    """Why a client cannot use a published port or a route, apart from policies; or ""."""
     if entrance.route:
         if at.node and not runs_proxy(view.cluster_labels, at.node):
             return f"{at.node.display_name} serves no routes ({NODES.flag})"

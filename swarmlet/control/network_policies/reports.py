@@ -246,7 +246,7 @@ def _dead_end(view: StoreView, source: ConnectionEnd, target: ConnectionEnd) -> 
 
 
 def _with_guards(entrance: Entrance) -> str:
-    """Describe an entrance with the guards of its route, which may still turn a client away."""
+    """Describe a published port or a route, with the access checks that a client must pass."""
     guards = entrance.route.guards if entrance.route else {}
     # The list of allowed clients has been judged already, by the client's address.
     unjudged = [name for name in guards if name != ALLOW.name]

@@ -176,7 +176,7 @@ def _with_policy(view: StoreView, data: _Data, options: str) -> str:
 def _no_backup(
     view: StoreView, data: Sequence[_Data], *, is_admin: bool, with_state: bool
 ) -> Risk | None:
-    """One risk for all that has no regular backup: the cluster's state, and volumes."""
+    """A single risk that names the cluster's state and all volumes without regular backups."""
     if view.is_recovering:
         return None  # that is a problem, and backups wait for its end
     progress = progress_of(view)
@@ -329,7 +329,7 @@ def _one_disk(view: StoreView, data: Sequence[_Data]) -> Risk | None:
 
 
 def _postgres_of(data: _Data) -> Service | None:
-    """The service that runs a PostgreSQL on some data, unless a label has named it as one."""
+    """The service that seems to run PostgreSQL on these volumes, without a database label."""
     if labels.DATABASE.name in data.labels:
         return None
     owners = (owner for owner in data.owners if not owner.spec.is_job)

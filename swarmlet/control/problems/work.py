@@ -1,4 +1,4 @@
-"""The problems of long work: it has stopped halfway, or lasts far longer than it should."""
+"""Reports long-running operations that have stopped halfway, or that take far too long."""
 
 from collections.abc import Container, Iterator, Sequence
 from typing import Final
@@ -25,7 +25,7 @@ _OF_FAILURES: Final = (
 def work_problems(
     view: StoreView, found: Sequence[Work], listed: Container[str], now: Instant
 ) -> Iterator[ClusterProblem]:
-    """Yield a problem for work that is overdue or has stopped halfway.
+    """Yield a problem for each operation that is overdue or has stopped halfway.
 
     ``listed`` has the IDs of the other problems.
     """

@@ -65,7 +65,7 @@ def _lacks_data(view: StoreView, service: Service) -> bool:
 
 
 def _dependency_without_data(view: StoreView, service: Service) -> Service | None:
-    """A held service that lacks its data, and that this one requires, also through others."""
+    """A direct or indirect dependency that the recovery keeps stopped for lack of its data."""
 
     def held_needs(name: str) -> Iterator[str]:
         waiting = view.service_by_name(name)
@@ -143,7 +143,7 @@ def absent_nodes(view: StoreView, recovery: Recovery) -> list[str]:
 
 
 def chores(view: StoreView, recovery: Recovery) -> Iterator[Chore]:
-    """What keeps services from serving, and data from coming back, until somebody acts."""
+    """Yield what a person must do before all services and data of a recovery are back."""
     named = set[str]()
     for service in sorted(view.services(), key=lambda service: service.spec.name):
         is_stopped_by_user = service.id in view.stopped and not is_held(view, service)
@@ -281,7 +281,7 @@ def _dependency_chores(view: StoreView, recovery: Recovery, service: Service) ->
 
 
 def _survivor_chores(view: StoreView, service: Service, hostnames: list[str]) -> Iterator[Chore]:
-    """Yield a chore for a service whose unmanaged data only surviving machines have.
+    """Yield advice for a service whose unmanaged data is only on surviving machines.
 
     It stays stopped, because it might start on another node.
     """

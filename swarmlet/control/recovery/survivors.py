@@ -51,7 +51,7 @@ def _places_of(view: StoreView, service: Service) -> set[str]:
 
 
 def used_volumes(view: StoreView, recovery: Recovery) -> dict[str, str]:
-    """The host name of a survivor for each volume of the services that ran only there."""
+    """Map each volume whose service ran only on a surviving machine to that machine's name."""
     kept = {}
     for survivor in recovery.survivors:
         for service in filter(None, map(view.service, survivor.services)):
@@ -88,7 +88,7 @@ def needs_listings(view: StoreView) -> bool:
 def with_own_data(
     view: StoreView, group: VolumeGroup, listings: Listings
 ) -> VolumeGroup | VolumeGap | None:
-    """Assign a lost group to the survivor that has its volumes; None if no machine has them.
+    """Assign a lost volume group to the surviving machine that has it; None if none does.
 
     If that is uncertain, the reason is returned as a gap, because restoring a backup could replace
     newer data.

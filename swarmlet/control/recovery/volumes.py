@@ -68,7 +68,7 @@ def lost_groups(view: StoreView) -> list[VolumeGroup]:
 
 
 def open_groups(view: StoreView) -> list[VolumeGroup]:
-    """The lost groups that are neither being restored nor given up."""
+    """The lost volume groups that are not being restored, and have no recorded obstacle."""
     assert view.recovery is not None
     gaps = view.recovery.gaps
     return [g for g in lost_groups(view) if not needs.is_loading(g) and g.id not in gaps]
@@ -289,7 +289,7 @@ def decide(view: StoreView, lists: BackupLists, listings: survivors.Listings) ->
 def _from_survivors(
     view: StoreView, group: VolumeGroup, lists: BackupLists, listings: survivors.Listings
 ) -> VolumeGroup | VolumeGap | None:
-    """Give a lost group a survivor's volumes or copy; None if no survivor has usable data.
+    """Recover a lost volume group from a surviving machine; None if none has usable data.
 
     If a person must choose, the reason is returned instead.
     """

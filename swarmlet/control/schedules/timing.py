@@ -331,7 +331,7 @@ def schedule_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def schedule_times(view: StoreView, service: Service) -> Iterator[tuple[str, Instant]]:
-    """The times that :func:`schedule_notes` may mention, each with its text in the notes."""
+    """Yield each time that :func:`schedule_notes` may mention, as its text and its instant."""
     policy = schedule_policy(service.spec)
     if policy is None or inactive_reason(view, policy):
         return

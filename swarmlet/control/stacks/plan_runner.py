@@ -195,7 +195,7 @@ class PlanRunner:
                 yield verdict.of(need.service)
 
     def _former_clients(self, obsolete: str) -> Iterator[Verdict]:
-        """Yield verdicts on the services whose old version may still use an obsolete service."""
+        """Yield the status of each service whose old version may still use a pruned service."""
         for service in self._judge.services():
             specs = filter(None, (service.spec, service.previous_spec))
             direct = {need.service for spec in specs for need in dependencies_in(spec.labels)}
@@ -382,7 +382,7 @@ class PlanRunner:
         return self._timers.lasted(f"stuck at {len(self._plan.taken)}", self._now, holds=is_stuck)
 
     def _hindered_for(self, awaited: Sequence[Verdict]) -> int:
-        """For how long, since the last step, some awaited service has been hindered."""
+        """How long, since the plan's last step, any service that it waits for has been HINDERED."""
         is_hindered = any(v.progress is Readiness.HINDERED for v in awaited)
         timer = f"hindered at {len(self._plan.taken)}"
         return self._timers.lasted(timer, self._now, holds=is_hindered)

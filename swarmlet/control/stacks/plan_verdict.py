@@ -50,7 +50,7 @@ class PlanJudge:
         return list(filter(None, map(self._view.service_by_name, taken)))
 
     def of_dependency(self, need: Dependency) -> Verdict:
-        """The verdict on a dependency: RUNNING once it is met, FAILED if it never will be."""
+        """Judge a dependency: RUNNING once it is met, FAILED if it never will be."""
         step = self.steps.get(need.service)
         if step is None or step.action is StepAction.IDLE:
             return Verdict(Readiness.RUNNING)
@@ -75,7 +75,7 @@ class PlanJudge:
         return conditions.judge_condition(self._view, need.condition, service, health, own)
 
     def of_step(self, name: str) -> Verdict:
-        """The verdict on a step that has been taken; RUNNING if it has its whole effect."""
+        """Judge a step that the plan has carried out: RUNNING once it has taken full effect."""
         step = self.steps[name]
         service = self._view.service_by_name(name)
         if step.action is StepAction.RUN:
@@ -91,7 +91,7 @@ class PlanJudge:
         return self.of_ending(step.service_id)
 
     def of_ending(self, service_id: str) -> Verdict:
-        """The verdict on a stop or a removal: RUNNING once no task is left on a live node."""
+        """Judge a service's stop or removal. RUNNING means done: no task is left on a live node."""
         tasks = self._view.tasks_of_service(service_id)
         if any(task.is_active or may_run(self._view, task) for task in tasks):
             return Verdict(Readiness.STARTING, "it is still stopping")
@@ -122,7 +122,7 @@ class PlanJudge:
         return Verdict(Readiness.FAILED, "the update was rolled back")
 
     def _objection(self, service: Service, health: ServiceHealth) -> Verdict | None:
-        """A verdict from the checks that only plans apply to a service; None if it passes them."""
+        """Apply the extra checks that a plan makes of a service; None if it passes them."""
         if health.state is ServiceState.SCHEDULED:
             return None
         if service.is_stopped and not health.converged and not health.counts.running:

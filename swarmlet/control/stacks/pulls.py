@@ -54,7 +54,7 @@ def all_pulls(view: StoreView) -> Iterator[Pull]:
 
 
 def unfinished(view: StoreView, plan: Plan, results: PullResults) -> Iterator[Verdict]:
-    """Yield a verdict for each image that is still being pulled, or that no node can get."""
+    """Yield a wait for each image still being pulled, and a failure if no node can get it."""
     # The plan goes on without an optional dependency, so the failure of one must not end it.
     optional = {need.service for step in plan.steps for need in step.after if not need.required}
     for step in _steps_to_prepare(plan):

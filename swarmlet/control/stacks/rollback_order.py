@@ -62,7 +62,7 @@ class RollbackOrder:
         return any(need.service in self._pending for need in _all_needs(self._needs, name))
 
     def starting_dependencies(self, name: str) -> Iterator[Verdict]:
-        """The verdicts on the restored dependencies of a service that may yet come up."""
+        """Yield the status of each rolled-back dependency of a service that is still starting."""
         view = self._view
         for need in _all_needs(self._needs, name):
             service = view.service_by_name(need.service)
@@ -82,7 +82,7 @@ class RollbackOrder:
         return min(filter(self.awaited_job, self._pending | self._removed), default="")
 
     def describe_wait(self) -> str:
-        """What holds the remaining steps up, in a line; "" if nothing does."""
+        """One line on what the rollback's remaining steps wait for; "" if they wait for nothing."""
         if name := self.first_held_by_job():
             return f"{name} waits for {running_jobs.describe_wait(self.awaited_job(name))}"
         for name in sorted(self._pending):

@@ -144,7 +144,7 @@ def _with_failed_update(history: Sequence[Deployment]) -> Iterator[int]:
 
 
 def _changed_programs(version: Deployment) -> set[str]:
-    """The changed services without the jobs, whose work no rollback takes back anyway."""
+    """The services that a version has changed, except jobs, whose effects cannot be undone."""
     specs = {name: decode_spec(change.after) for name, change in version.changes.items()}
     return {name for name, spec in specs.items() if spec is None or not spec.is_job}
 

@@ -356,7 +356,7 @@ class _OpenDeployment:
         return self._now - since < (STUCK_DEPENDENCY if dependency.is_stuck else SLOW_DEPENDENCY)
 
     def _wait_in_order(self) -> list[AnyCommand]:
-        """Restart the deployment's timeout while a service waits for its turn.
+        """Restart the rollback's timeout while a service waits for a job or a dependency.
 
         Otherwise a long migration would use up the time of the services.
         """

@@ -106,7 +106,7 @@ def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
 
 
 def written_failure(view: StoreView, deployment: Deployment) -> Verdict | None:
-    """The verdict on a failed service that the deployment has already changed, if there is one."""
+    """The failure of a service that the deployment has already changed; None if none failed."""
     for name, change in deployment.changes.items():
         must_run = deployment.inferred or name in deployment.services
         service = view.service_by_name(name)
@@ -120,7 +120,7 @@ def written_failure(view: StoreView, deployment: Deployment) -> Verdict | None:
 def late_failure(
     view: StoreView, deployment: Deployment, skipped: Container[str]
 ) -> Verdict | None:
-    """The verdict on a service whose new version has failed after its deployment succeeded.
+    """The failure, if any, of a service's new version after its deployment has succeeded.
 
     ``skipped`` has the names of the services that later deployments have given another version.
     """
@@ -199,7 +199,10 @@ def judge_service(
     change: ServiceChange | None,
     health: ServiceHealth | None = None,
 ) -> Verdict:
-    """The verdict on one service. ``change``: what the deployment wrote to it, if anything."""
+    """Judge whether a service runs, starts or has failed.
+
+    ``change`` is what the deployment wrote to it, if anything.
+    """
     # A service that has rolled itself back is healthy, and would pass for a success.
     written = decode_spec(change.after) if change else None
     if written is not None and not is_same_version(written, service.spec):

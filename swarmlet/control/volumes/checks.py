@@ -97,7 +97,7 @@ def lost_hosts(view: StoreView, now: Instant) -> dict[str, Instant]:
 
 
 def time_until_check(check: RepositoryCheck, now: Instant) -> int:
-    """How long the next check of a repository waits; 0 if it is due."""
+    """The time until the next check of a backup repository; 0 if it is due."""
     if check.requested > check.answered:
         return 0
     if check.failures:
@@ -188,7 +188,7 @@ def remembered_by_others(
 
 
 def without_given_up(check: RepositoryCheck, idents: Sequence[str]) -> tuple[str, ...]:
-    """Leave out the backups that were given up, whose absence is no longer damage."""
+    """Leave out the backups that were accepted as lost, whose absence is no longer damage."""
     return tuple(ident for ident in idents if ident not in check.given_up)
 
 

@@ -1,4 +1,4 @@
-"""Finds the nodes with data of unmanaged volumes, and data that moved tasks left behind.
+"""Finds the data of a task whose volumes do not tie it to a node, and data left behind.
 
 Such a task may start on any node, as in Swarm. But it prefers the node with its data, and data that
 it leaves behind is a problem until a person has dealt with it, also if a policy is added later.

@@ -241,7 +241,7 @@ def pause_limit(view: StoreView, group: VolumeGroup) -> int:
 
 
 def pause_of_limit(view: StoreView, group: VolumeGroup) -> str:
-    """The pause of a group's last backup, beside its limit."""
+    """Describe how long the last backup paused tasks, such as ``2.0 s of at most 10 s``."""
     pause = max(group.backup_pause / SECOND, 0.1)
     return f"{pause:.1f} s of at most {pause_limit(view, group) / SECOND:g} s"
 
@@ -262,7 +262,7 @@ def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> 
 
 
 def attempt_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> str:
-    """An operation's line; between the attempts of a request, why the last one has failed."""
+    """Describe a volume operation, or between retries why its last attempt failed."""
     result = next((r for r in group.outcomes if r.request_id == op.request_id), None)
     if op.request_id and result and (op.failed or op not in group.operations):
         return f"{result.message}; will try again"
@@ -286,7 +286,7 @@ def shown_operations(group: VolumeGroup) -> list[VolumeOperation]:
 
 
 def _why_move_waits(view: StoreView, group: VolumeGroup) -> DrainWait:
-    """Why volumes that must leave a drained node are not on their way."""
+    """Why the volumes of a drained node have not begun to move."""
     if held := _budget_line(view, group):
         return DrainWait(held)
     if volumes.has_one_off(view, group):
@@ -304,7 +304,10 @@ def _why_move_waits(view: StoreView, group: VolumeGroup) -> DrainWait:
 
 
 def _budget_line(view: StoreView, group: VolumeGroup) -> str:
-    """What a move waits for, if a budget or a job holds its tasks; also after an override."""
+    """Say that a volume's move waits for a disruption budget or a job; else "".
+
+    An override does not hide this line.
+    """
     reason = Gate(view, Instant(0)).obstacle_to_move(*volumes.tasks_of(view, *group.names))
     if not reason:
         return ""

@@ -389,7 +389,7 @@ def _with_verified(group: VolumeGroup, backup_id: str, now: Instant) -> VolumeGr
 
 
 def _with_new_copy(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
-    """Record a completed copy.
+    """Record a completed copy of a volume group on another node.
 
     Its node stays marked for a cleanup, which removes the previous snapshot.
     """

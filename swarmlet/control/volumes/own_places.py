@@ -1,4 +1,4 @@
-"""Checks a service's own place for backups and its secret at a deployment, not first at night."""
+"""Checks a service's backup location and secret when it is deployed, before any backup."""
 
 from swarmlet.errors import InvalidInput
 from swarmlet.model.specs import ServiceSpec
@@ -7,7 +7,7 @@ from swarmlet.state.store import StoreView
 
 
 def require_right_form(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> None:
-    """Refuse a new place that restic cannot reach. Other flaws are warnings of the label."""
+    """Refuse a new backup location that restic cannot open. Other flaws only get warnings."""
     place = labels.new_place(spec, old)
     if not place:
         return

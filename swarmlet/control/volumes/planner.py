@@ -456,7 +456,7 @@ class _Planner:
         return self._has_queued_request(op.repository)
 
     def _holds_up_restore(self, op: VolumeOperation) -> bool:
-        """Whether a scheduled backup to the cluster's place keeps another volume's restore waiting.
+        """Whether a scheduled backup to the shared repository delays another volume's restore.
 
         All volumes share that repository. A database must not stay down for hours because of the
         first upload of an archive, which begins anew afterwards.
@@ -539,7 +539,7 @@ class _Planner:
         return False
 
     def _awaits_other_replicas(self) -> bool:
-        """Whether a move must wait its turn: a service's replicas may each have their own group."""
+        """Whether this volume's move must wait for the moves of other replicas' volumes."""
         own_slots = {task.slot_key for task in self._tasks}
         service_ids = {task.service_id for task in self._tasks if task.serves}
         for service in filter(None, map(self._view.service, service_ids)):
@@ -551,7 +551,7 @@ class _Planner:
         return False
 
     def _moves_first(self, task: Task) -> bool:
-        """Whether another replica is moving, is starting after a move, or has the earlier turn."""
+        """Whether another replica is moving, is starting after a move, or is due to move first."""
         view = self._view
         groups = volumes.groups_of(view, task)
         if any(group.operation and group.operation.kind is Kind.MOVE for group in groups):

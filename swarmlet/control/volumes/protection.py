@@ -327,7 +327,7 @@ def _failed_operations(view: StoreView, group: VolumeGroup) -> Iterator[Problem]
 
 
 def _warnings_of_tasks(view: StoreView, group: VolumeGroup) -> list[Problem]:
-    """What nodes say of running tasks, such as that an image keeps data outside of the volumes."""
+    """The nodes' warnings about running tasks, such as data that is kept outside of volumes."""
     warnings = {
         task.status.err
         for task in volumes.tasks_of(view, *group.names)
@@ -445,7 +445,7 @@ def _how_node_returns(node: Node) -> str:
 
 
 def _lost_primary_advice(view: StoreView, group: VolumeGroup) -> str:
-    """What to do about a lost primary. The way that loses the fewest writes comes first."""
+    """Advice for volumes whose node is lost, with the remedy that loses the least data first."""
     advice = _overview_advice(view, group)
     primary = view.node(group.primary)
     op = group.operation
@@ -545,7 +545,7 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
 
 
 def missed_backup(schedule: CronSchedule, scheduled_at: Instant, now: Instant) -> str:
-    """Says that the first backup after ``scheduled_at`` is overdue; "" if it is not."""
+    """A message if the first backup after ``scheduled_at`` is overdue; else ""."""
     due = schedule.next_after(scheduled_at)
     # A backup takes time. Without a grace, each one would raise an alarm while it runs.
     if scheduled_at and due < now and min(schedule.next_after(due), due + BACKUP_GRACE) < now:

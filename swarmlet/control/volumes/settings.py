@@ -440,7 +440,7 @@ def keeps_by_default(view: StoreView, group: VolumeGroup) -> bool:
 
 
 def is_usual_backup(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> bool:
-    """Whether a spec has the place and the secret of a group's own settings."""
+    """Whether a backup uses the repository and the secret of the volumes' own settings."""
     usual = usual_backup_spec(view, group)
     if usual is None or backup.secret_id != usual.secret_id:
         return False
@@ -448,7 +448,7 @@ def is_usual_backup(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> 
 
 
 def usual_backup_spec(view: StoreView, group: VolumeGroup) -> BackupSpec | None:
-    """The backup spec from a group's own settings; None if they lack a place or its secret."""
+    """The backup settings of a volume group; None if they lack a repository or its secret."""
     try:
         return backup_spec(view, group, {})
     except (InvalidInput, NotFound):
@@ -456,7 +456,7 @@ def usual_backup_spec(view: StoreView, group: VolumeGroup) -> BackupSpec | None:
 
 
 def usual_place(view: StoreView, group: VolumeGroup) -> str:
-    """The repository that a request for a group means if it names none; "" without one."""
+    """The default backup repository of a volume group; "" if it has none."""
     if usual := usual_backup_spec(view, group):
         return usual.repository
     return labels.REPOSITORY.get(group_labels(view, group), "")  # its secret is missing

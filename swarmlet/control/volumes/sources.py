@@ -1,4 +1,4 @@
-"""Where the data of a volume group is when its primary cannot provide it, the newest first.
+"""Finds the copies and backups that could replace a volume group's unavailable data.
 
 The record alone may be wrong by then: a machine has joined again as another node, or the cluster
 was restored from an older state. So what nodes and the repository list now goes before it.
@@ -78,7 +78,7 @@ def copy_on(group: VolumeGroup, node_id: str, listed: Collection[NodeVolume]) ->
 def with_listings(
     group: VolumeGroup, listings: Mapping[str, Collection[NodeVolume]]
 ) -> VolumeGroup:
-    """Record the data that nodes list, and of which the group has no other record."""
+    """Add to a volume group the data that nodes list, and that it had no record of."""
     known = {group.primary, *(copy.node_id for copy in group.copies)}
     # What an operation has left may be half installed, or a fetched backup of any age.
     known.update(stale.node_id for stale in group.stale)
@@ -230,7 +230,7 @@ def command_for(view: StoreView, group: VolumeGroup, source: VolumeSource) -> st
 
 
 def title_of(view: StoreView, source: VolumeSource) -> str:
-    """A source in words, with the time of its data if that is known."""
+    """Describe a volume, copy or backup for messages, with the time of its data if known."""
     time = format_time(source.data_at)
     if source.kind is SourceKind.VOLUME:
         title = f"the volume on {node_name(view, source.node_id)}"

@@ -1,4 +1,4 @@
-"""Which data a stack has, and which of it goes when the stack is removed with its volumes."""
+"""Lists a stack's data, and decides which of it ``stack rm --volumes`` removes."""
 
 from collections.abc import Collection, Iterator, Mapping
 

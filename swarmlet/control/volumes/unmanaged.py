@@ -19,7 +19,7 @@ _SYSTEM_PATHS: Final = (
 
 
 def unmanaged_mounts(view: StoreView, service: Service) -> Iterator[Mount]:
-    """Where a service writes to its node's disk, and swarmlet neither copies nor backs that up."""
+    """Yield a service's writable local mounts that swarmlet neither copies nor backs up."""
     for mount in service.spec.task_template.container.mounts:
         if mount.read_only or not mount.source or not labels.holds_local_data(mount):
             continue

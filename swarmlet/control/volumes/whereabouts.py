@@ -1,4 +1,4 @@
-"""Tells whether a plain container on a node would find the data that a volume's name stands for."""
+"""Tells whether a plain container on a node would find a named volume's real data there."""
 
 import msgspec
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""The leader's work on the whole cluster: encryption, a new CA, backups and a recovery."""
+"""Lists the operations on the whole cluster: encryption, CA rotation, backups and recovery."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -43,9 +43,9 @@ def cluster_work(view: StoreView, now: Instant) -> Iterator[Work]:
 
 
 def cluster_outline(kind: str, name: str, *key: object) -> Work:
-    """Build the entry for running work on the whole cluster.
+    """Build the list entry for a running operation on the whole cluster.
 
-    ``key`` makes its ID differ from that of earlier work with this name.
+    ``key`` makes its ID differ from that of earlier operations with this name.
     """
     subject = WorkSubject.CLUSTER
     return Work(id=work_id(subject, name, *key), kind=kind, subject=subject, name=name)

@@ -39,7 +39,7 @@ def _position(work: Work) -> tuple[int, int]:
 
 
 def present_work(found: Sequence[Work], now: Instant) -> Iterator[Work]:
-    """Yield the work to show: all unfinished work, and else an object's recently ended work."""
+    """Yield all unfinished operations, and for other objects one that has just ended."""
     shown: set[tuple[str, str]] = set()
     for work in found:
         key = work.subject, work.name
@@ -50,9 +50,9 @@ def present_work(found: Sequence[Work], now: Instant) -> Iterator[Work]:
 
 
 def named_work(found: Sequence[Work], name: str) -> list[Work]:
-    """The work with this ID, or else all work on an object with this name.
+    """The operation with this ID, or else all operations on an object with this name.
 
-    The ID comes first, or a stack that is named like it would hide that work.
+    The ID comes first, or a stack that is named like it would hide that operation.
     """
     by_id = [work for work in found if work.id == name]
     return by_id or [work for work in found if name in {work.name, *work.other_names}]

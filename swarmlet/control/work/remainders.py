@@ -1,6 +1,6 @@
-"""Finds what ended work on a stack has left undone, as long as nobody has mended that.
+"""Finds what an interrupted operation on a stack has left undone.
 
-It is mended when the rest is done, or when the part that was done is taken back.
+That is reported until the rest is done, or the part that was done is rolled back.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,7 +25,7 @@ from swarmlet.state.store import StoreView
 
 
 class Remainder(NamedTuple):
-    """What an ended plan or version has done and left undone, as names of services."""
+    """The services that an interrupted operation has handled, and those that it has not."""
 
     id: str
     verb: str

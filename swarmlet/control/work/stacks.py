@@ -1,4 +1,4 @@
-"""The work on a stack: its plans, its rollbacks, and the deployments of other clients."""
+"""Lists the operations on a stack: plans, rollbacks, and deployments by other clients."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -29,7 +29,7 @@ _MONITORING: Final = "checking that the tasks keep running"
 
 
 def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iterator[Work]:
-    """The work that is open, has stopped halfway, or has ended after ``since``."""
+    """Yield a stack's operations that are unfinished, or that ended after ``since``."""
     history = () if is_removed(view, stack) else view.deployments.get(stack, ())
     # The cluster's own rollback is the end of a failed deployment, and must not pass for a success.
     versions = {each.id: each for each in history if each.id and each.author != THE_CLUSTER}

@@ -1,4 +1,4 @@
-"""The work on volumes: moves, failovers, backups, restores and their checks."""
+"""Lists the operations on volumes: moves, failovers, backups, restores and their checks."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -22,9 +22,9 @@ _ROUTINE: Final = frozenset({OperationKind.COPY, OperationKind.PROTECT, Operatio
 
 
 def volume_work(view: StoreView, group: VolumeGroup) -> Iterator[Work]:
-    """Yield the running, waiting and ended operations of a volume group as work.
+    """Yield list entries for the running, waiting and ended operations of a volume group.
 
-    Work that no user has requested has the same ID as the last result of its kind.
+    An operation that no user has requested has the same ID as the last result of its kind.
     """
     operations = notes.shown_operations(group)
     for op in filter(_is_listed, operations):

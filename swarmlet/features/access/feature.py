@@ -69,7 +69,7 @@ async def list_grants(call: ApiCall, _: GrantsQuery) -> list[GrantReport]:
 
 
 async def change_grants(call: ApiCall, body: GrantChange) -> ChangedGrants:
-    """Remove grants, then add others."""
+    """Change the grants of a stack: first remove some, then add others."""
     stack = call.params["name"]
 
     async def write() -> None:

@@ -39,7 +39,7 @@ async def inspect_reboot(call: ApiCall, _: Nothing) -> Outlook:
 
 
 async def override(call: ApiCall, _: Nothing) -> Overridden:
-    """Let planned work go on despite the budget."""
+    """Let a drain or an update stop a service's tasks despite its disruption budget."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     service = main_of(view, service) or service

@@ -1,1 +1,1 @@
-"""Backs up the state of the cluster and its images, and gives volumes a place for backups."""
+"""Backs up the cluster's state and images, and provides a shared repository for volumes."""

@@ -91,7 +91,7 @@ class StateSaver(LeaderTask):
             self._wakeup.set()
 
     def metrics(self) -> Iterator[MetricSample]:
-        """When the state was last saved."""
+        """Yield the metric with the time of the last backup of the cluster's state."""
         view = self._replica.view
         if view.cluster_backups:
             yield MetricSample(CLUSTER_BACKUP_TIME, progress_of(view).saved_at / SECOND)

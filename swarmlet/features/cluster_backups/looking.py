@@ -21,7 +21,10 @@ class Sighting(enum.Enum):
 
 
 async def look_for_repository(location: str, secret: bytes, cache: Path) -> Sighting:
-    """What answers at a location. Raises FailedPrecondition if this machine lacks restic."""
+    """Find out whether a location has a restic repository, and whether the password fits.
+
+    Raises FailedPrecondition if this machine lacks restic.
+    """
     repository = Repository(location, secret, cache)
     with trio.move_on_after(_TIMEOUT):
         try:

@@ -239,7 +239,7 @@ class BackupPlace(NodePart):
             return  # the check of that repository reports all other failures
 
     async def _require_no_other_cluster(self, repository: ClusterRepository, place: str) -> None:
-        """Refuse a place whose latest backup is of another cluster.
+        """Refuse a backup location whose latest backup is of another cluster.
 
         After a loss, the backups of a new, empty cluster would hide those with the real data.
         """
@@ -385,7 +385,7 @@ def _with_keep(new: ClusterBackups, old: ClusterBackups | None, keep: str) -> Cl
 
 
 async def _require_no_mistake(new: ClusterBackups, doubt: str, cache: Path) -> None:
-    """Refuse to create repositories if the place or the password looks mistyped."""
+    """Refuse to create repositories if the location or the password looks mistyped."""
     if flaw := places.flaw_of(new.place):
         raise InvalidInput(f"invalid place for backups: {flaw}")
     if doubt:

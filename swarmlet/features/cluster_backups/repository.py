@@ -1,4 +1,4 @@
-"""The restic repository with a cluster's states and images. Reading takes no lock."""
+"""The restic repository with backups of a cluster's state and images. Reads take no lock."""
 
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -49,7 +49,7 @@ class ClusterRepository(Repository):
     # --- reading --------------------------------------------------------------------------------
 
     async def states(self) -> list[SavedState]:
-        """The saved states of all clusters, the oldest first."""
+        """List the state backups of all clusters in this repository, the oldest first."""
         try:
             snapshots = await self.snapshots()
         except WrongPassword as exc:
@@ -163,7 +163,7 @@ class ClusterRepository(Repository):
         )
 
     async def forget_states(self, expired: Collection[str]) -> None:
-        """Remove states, and the images that no other state needs. Frees their space."""
+        """Remove state backups and the images that only they need, and free their space."""
         kept = (state for state in await self.states() if state.id not in expired)
         needed = {ident for state in kept for ident in state.images.values()}
         images = {s.id for s in self._snapshots if s.values(layout.IMAGE_TAG)}

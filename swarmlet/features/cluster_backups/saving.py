@@ -179,7 +179,7 @@ class StateBackup:
             return await self._repository.save_image(image.id, folder, image.blobs)
 
     async def _forget_expired(self) -> None:
-        """Remove this cluster's expired states. Those of a cluster that it has replaced stay."""
+        """Remove this cluster's expired state backups, but none of a cluster that it replaced."""
         cluster = self._leader.replica.view.cluster
         assert cluster is not None
         try:

@@ -74,7 +74,7 @@ class BlobStore:
 
     @property
     def folder(self) -> Path:
-        """Where the blobs are that have been persisted."""
+        """The folder of the blobs that are safely on disk."""
         return self._durable
 
     def open(self, digest: str) -> BinaryIO | None:

@@ -1,4 +1,4 @@
-"""The routes that tell a client what an image's name stands for, and whether it has copies."""
+"""The API routes that look up an image's digest and volumes, and whether it is mirrored."""
 
 import math
 from contextlib import suppress

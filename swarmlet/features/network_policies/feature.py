@@ -19,7 +19,7 @@ from swarmlet.state.store import StoreView
 
 
 async def explain_connection(call: ApiCall, query: ConnectionQuery) -> ConnectionVerdict:
-    """Whether policies allow a connection."""
+    """Say whether the network policies allow a connection, and why."""
     view = await fresh_view(call)
     source = _find_end(view, query.client)
     target = _find_end(view, query.server)

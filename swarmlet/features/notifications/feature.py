@@ -51,7 +51,7 @@ async def _writable_view(call: ApiCall) -> StoreView:
 
 
 async def show_notifications(call: ApiCall, _: Nothing) -> Notifications:
-    """The receivers and the silences."""
+    """List the receivers of notifications, and the silences that are in effect."""
     view = await fresh_view(call)
     now = call.backend.now()
     silences = (silence for silence in view.silences.ordered().values() if silence.until > now)

@@ -80,7 +80,7 @@ def _cancelled_moves(tasks: list[Task]) -> list[tuple[str, str]]:
 
 
 async def cancel_rebalance(call: ApiCall, _: Nothing) -> CancelledMoves:
-    """Drop the moves that have not started."""
+    """Cancel the moves of a rebalance that have not started."""
     annotations = [
         evictions.advance(
             task, EvictionState.CANCELLED, f"the move of {evictions.slot_name(task)} was cancelled"

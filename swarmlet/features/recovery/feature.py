@@ -80,7 +80,7 @@ async def load_data(call: ApiCall, _: Nothing) -> Nothing:
 
 
 async def inspect(call: ApiCall, _: Nothing) -> RecoveryStatus:
-    """How far the recovery is; ``Source`` is "" if there was none."""
+    """The progress of the cluster's recovery; ``Source`` is "" if there was none."""
     view = await fresh_view(call)
     recovery = view.recovery
     if recovery is None:

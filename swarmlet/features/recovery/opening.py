@@ -211,9 +211,9 @@ async def describe(opened: OpenedBackup) -> FoundBackup:
 
 
 def _require_volumes(repository: str, lists: volumes.BackupLists) -> None:
-    """Refuse a backup place whose repository of volumes cannot be read.
+    """Refuse a backup location whose repository of volumes cannot be read.
 
-    That happens if only half of the place was copied, or the keys open only one folder.
+    That happens if only half of the location was copied, or the keys open only one folder.
     """
     for (location, _), listed in lists.items():
         if location == repository and isinstance(listed, str):

@@ -56,24 +56,24 @@ async def inspect_job(call: ApiCall, _: Nothing) -> JobHistory:
 
 
 async def run_job(call: ApiCall, _: Nothing) -> RunReport:
-    """Start a run now."""
+    """Start a run of a scheduled job now."""
     return _run_report(await _change(call, SchedulePlan.run_now))
 
 
 async def stop_job(call: ApiCall, _: Nothing) -> Nothing:
-    """Stop the runs that are under way."""
+    """Stop the current runs of a scheduled job."""
     await _change(call, lambda plan: plan.stop("at a user's request"))
     return Nothing()
 
 
 async def suspend_job(call: ApiCall, _: Nothing) -> Nothing:
-    """Start no more scheduled runs."""
+    """Suspend a job's schedule, so that it starts no more runs."""
     await _change(call, lambda plan: plan.set_suspended(suspended=True))
     return Nothing()
 
 
 async def resume_job(call: ApiCall, _: Nothing) -> Nothing:
-    """Start scheduled runs again."""
+    """Resume the suspended schedule of a job."""
     await _change(call, lambda plan: plan.set_suspended(suspended=False))
     return Nothing()
 

@@ -91,7 +91,7 @@ def _require_order(request: PlanRequest) -> None:
 
 
 def _jobs_to_leave_out(call: ApiCall, request: PlanRequest) -> set[str]:
-    """The migrations of failed deployments, which must not run beside the old programs."""
+    """The migration jobs of failed deployments, which must not run under the old version."""
     keeps_all = request.kind in {PlanKind.START, PlanKind.RESTART}
     started = (step for step in request.steps if step.action is StepAction.RUN)
     kept = {step.service for step in started if keeps_all or step.keeps_settings}

@@ -19,7 +19,7 @@ _PATIENCE: Final = 3.0
 
 
 class PathFinder(NodePart):
-    """Says which paths this node lacks."""
+    """Answers a manager's question of which host paths do not exist on this node."""
 
     def __init__(self, context: FeatureContext) -> None:
         context.nodes.handle(MISSING_PATHS, self._missing)

@@ -102,7 +102,7 @@ async def join_line(call: ApiCall, request: TurnRequest) -> PlanProgress:
 
 
 async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
-    """Let the leader carry out a plan.
+    """Submit a plan of changes to a stack, which the leader then carries out.
 
     It is a conflict if another plan comes first, or if the stack is not as the client has seen it.
     """
@@ -159,7 +159,7 @@ def _replaced_plans(call: ApiCall, view: StoreView, request: PlanRequest) -> tup
 
 
 async def inspect_plan(call: ApiCall, query: ProgressQuery) -> PlanProgress:
-    """How far a plan is, or how it has ended."""
+    """The progress of a stack's plan, or its result if it has ended."""
     view = await _supported_view(call)
     plan = find_plan(view, call.params["name"], call.params["id"])
     if plan is None or plan.is_open:

@@ -1,1 +1,1 @@
-"""The route that lists long work."""
+"""The API route that lists long-running operations."""

@@ -1,4 +1,4 @@
-"""``/swarmlet/work``: the one list of long work."""
+"""``/swarmlet/work``: lists long-running operations, such as deployments and backups."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -12,7 +12,7 @@ from swarmlet.runtime.pacing import run_steps
 
 
 async def list_work(call: ApiCall, query: WorkQuery) -> WorkList:
-    """The work that is under way, has stopped halfway or has just ended."""
+    """List the operations that are in progress, have stopped halfway or have just ended."""
     view = await fresh_view(call)
     # A manager without a quorum would say for ever that work runs, or give an earlier outcome.
     for reason in filter(None, (call.backend.stale_reason(), *call.stale_reasons)):

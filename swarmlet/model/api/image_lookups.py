@@ -1,4 +1,4 @@
-"""The routes that tell what the name of an image stands for: its digest, and its volumes."""
+"""The API routes that look up an image's digest and its ``VOLUME`` paths."""
 
 import enum
 from typing import Annotated, Final

@@ -1,4 +1,4 @@
-"""The route that lists what is broken."""
+"""The API route that lists the cluster's current problems."""
 
 from typing import Final
 

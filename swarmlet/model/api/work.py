@@ -84,13 +84,13 @@ class Work(ApiBody, frozen=True, kw_only=True):
 
     @property
     def title(self) -> str:
-        """The work's name for use in a sentence, such as ``the deployment of shop``."""
+        """The operation's name for use in a sentence, such as ``the deployment of shop``."""
         if self.subject == WorkSubject.CLUSTER:
             return f"the {self.kind}"
         return f"the {self.kind} of {self.name}"
 
     def require_cancellation(self) -> Cancellation:
-        """Return the request that cancels this work.
+        """Return the request that cancels this operation.
 
         If there is none, raises FailedPrecondition with the reason and with what to do instead.
         """

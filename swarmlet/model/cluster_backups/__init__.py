@@ -1,1 +1,1 @@
-"""The backups of the whole cluster: their settings, and the layout of their place."""
+"""The backups of the whole cluster: their settings, and the layout of their repositories."""

@@ -30,9 +30,9 @@ IMAGE_TAG: Final = "image"
 
 
 def parse_place(text: str) -> str:
-    """Validate the place of a cluster's backups, and return it without a last slash.
+    """Validate the location of a cluster's backups, and return it without a last slash.
 
-    A place with a flaw passes if it may have backups. Only a look at it can tell.
+    One that looks mistyped passes if it may hold backups, since only reading it can tell.
     """
     place = places.parse_repository(text).rstrip("/")
     if place in {"", "s3:"} or is_archive(place):
@@ -49,7 +49,7 @@ def enclosing_place(place: str) -> str:
 
 
 def likely_mistake(place: str) -> str:
-    """Advice on how a place without backups may be mistyped; "" if it looks right."""
+    """Advice on how a location without backups may be mistyped; "" if it looks right."""
     if flaw := places.flaw_of(place):
         return flaw
     if meant := enclosing_place(place):
@@ -118,7 +118,7 @@ class ManifestImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a saved state holds, for people and their scripts. A restore reads the state."""
+    """A readable list of what a backup of the cluster holds. A restore does not rely on it."""
 
     format: int = FORMAT
     cluster_id: str

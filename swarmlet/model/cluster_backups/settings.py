@@ -73,7 +73,7 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
         }
 
     def contains(self, repository: str) -> bool:
-        """Whether a place for a volume's backups is one of the two repositories, or lies in one."""
+        """Whether a location is one of the cluster's two backup repositories, or lies in one."""
         own = (self.cluster_repository, self.volumes_repository)
         folders = tuple(f"{repository_key(each)}/" for each in own)
         return f"{repository_key(repository)}/".startswith(folders)
@@ -86,7 +86,7 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
         return backup_secrets.password_in(backup_secrets.exact(self.secret))
 
     def reached_at(self, place: str, secret: bytes) -> "ClusterBackups":
-        """The settings for the same repositories at another place, or with other keys.
+        """The settings for the same repositories at another location, or with other keys.
 
         ``secret`` has the admin's password. Raises ValueError if it lacks something.
         """

@@ -1,4 +1,4 @@
-"""Finds the requests that a route's guard or limit refused before a change, and that pass now.
+"""Finds the HTTP requests that a route refused or limited before a change, and now admits.
 
 Requests are compared, not labels: a route may get another number or another service, and the
 requests of a removed route fall to a shorter path or a wildcard.
@@ -66,7 +66,7 @@ def host_names(specs: Iterable[ServiceSpec]) -> set[str]:
 def _weaker_options(
     subject: str, old: Mapping[str, str], new: Mapping[str, str]
 ) -> Iterator[Loosening]:
-    """The guards and limits that a route's new labels drop or widen.
+    """Yield the access restrictions and limits that a route's new labels drop or widen.
 
     Another password or login service does not count: nothing shows that it admits more.
     """

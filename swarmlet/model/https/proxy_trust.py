@@ -1,4 +1,4 @@
-"""Warns when a change of the trusted proxies weakens the guards that check clients' addresses."""
+"""Warns when a change of the trusted proxies weakens routes' checks of client addresses."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_network
@@ -11,7 +11,7 @@ from swarmlet.model.paths import name_some
 
 
 class AddressGuard(NamedTuple):
-    """A guard that goes by the client's address: ``allowed`` ranges, or a rate limit."""
+    """A route's restriction by client address: its ``allowed`` ranges, or a rate limit."""
 
     route: str
     allowed: Sequence[str] = ()
@@ -24,7 +24,7 @@ class AddressGuard(NamedTuple):
 def trust_warnings(
     old: Mapping[str, str], new: Mapping[str, str], guards: Sequence[AddressGuard]
 ) -> Iterator[str]:
-    """Warnings for a change of the cluster's trusted proxies that affects routes' guards."""
+    """Warnings for a change of the trusted proxies that affects routes' address checks."""
     before = _believed_ranges(old)
     after = _believed_ranges(new)
     if guards and (added := added_ranges(before, after)):

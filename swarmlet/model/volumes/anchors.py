@@ -13,7 +13,7 @@ SUFFIX: Final = ".anchor"
 
 
 class Anchor(NamedTuple):
-    """An anchor's key below ``volumes`` in a stack file, and a path at which to mount it."""
+    """An empty volume that ties services to a node: its key in a stack file, and its mount path."""
 
     key: str
     target: str
@@ -24,7 +24,10 @@ def is_anchor(volume: str) -> bool:
 
 
 def anchor_of(folder: str) -> Anchor:
-    """The anchor for an absolute path. Its name must never change: the cluster knows it by that."""
+    """The empty volume that ties the users of a host path to its node.
+
+    Its name must never change, because the cluster knows it by that.
+    """
     path = posixpath.normpath(folder)
     words = "-".join(re.findall("[a-zA-Z0-9]+", path))[-60:].strip("-") or "root"
     # Or /srv/a-b and /srv/a/b would have one anchor.

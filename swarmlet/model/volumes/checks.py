@@ -83,7 +83,7 @@ class RepositoryCheck(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
         return any(backup.id == backup_id[:SHORT_ID] for backup in damaged)
 
     def is_lost(self, backup_id: str) -> bool:
-        """Whether a backup is damaged, or was gone and has been given up."""
+        """Whether a backup is damaged, or has vanished and was accepted as lost."""
         return self.is_damaged(backup_id) or backup_id[:SHORT_ID] in self.given_up
 
 
@@ -100,7 +100,7 @@ def rebuild_advice(repository: str) -> str:
 
 
 class CheckOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """What one check of a repository is to do."""
+    """The instructions for one check of a backup repository."""
 
     #: restic's ID of the repository; "" if the cluster has not recorded it.
     repository_id: str = ""

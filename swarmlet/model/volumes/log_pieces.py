@@ -63,7 +63,7 @@ class LogSpan(msgspec.Struct, frozen=True):
 
 
 def without_superseded(pieces: Iterable[LogPiece]) -> list[LogPiece]:
-    """Sort pieces in the order of the log, and drop those that a later piece fully contains."""
+    """Sort the saved parts of a log, and drop those that a later one fully contains."""
     ordered = sorted(pieces, key=lambda piece: (piece.last, piece.at))
     latest = {(piece.series, timeline_of(piece.last), piece.first): piece for piece in ordered}
     kept = set(latest.values())
@@ -99,7 +99,7 @@ def has_gap(base: LogBase, pieces: Collection[LogPiece]) -> bool:
 
 
 def up_to(chain: Sequence[LogPiece], moment: Instant) -> list[LogPiece] | None:
-    """The first pieces of a chain, as many as reach ``moment``; None if the chain ends earlier."""
+    """The saved parts of a log that are needed to reach ``moment``; None if they end earlier."""
     # What the former node has saved after a failover lacks the commits of the new one.
     in_use = (timeline_of(piece.last) for piece in chain if piece.branched_at <= moment)
     timeline = max(in_use, default="")

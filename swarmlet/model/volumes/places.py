@@ -1,4 +1,4 @@
-"""The places of backups: a folder, or an address that restic reads as ``s3:SERVER/BUCKET/PATH``.
+"""Backup locations: a folder, or an address that restic reads as ``s3:SERVER/BUCKET/PATH``.
 
 A text is never rewritten, because older releases, grants and stored labels compare it as it is.
 One that was copied in another form is refused, with the right form. Messages repeat only a server,
@@ -46,7 +46,7 @@ _WEB_PAGE: Final = re.compile(
 
 
 class _Address(NamedTuple):
-    """An ``s3:`` place, split as restic splits it."""
+    """An ``s3:`` backup location, split into its parts as restic does it."""
 
     #: "" if the place has none. restic then takes https, and all that follows as it stands.
     scheme: str
@@ -107,7 +107,7 @@ def can_have_backups(repository: str) -> bool:
 
 
 def lacks_server(place: str) -> bool:
-    """Whether a place has the form of Amazon's tools, ``s3://BUCKET/PATH``."""
+    """Whether a backup location has the form of Amazon's tools, ``s3://BUCKET/PATH``."""
     address = _split(place)
     is_one_word = re.fullmatch(r"[\w-]+", address.server) and address.host != "localhost"
     return place.startswith("s3:") and not address.scheme and bool(is_one_word)

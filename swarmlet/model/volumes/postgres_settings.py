@@ -40,13 +40,13 @@ def receiver_name(term: int) -> str:
 
 
 def standby_names(terms: Collection[int]) -> str:
-    """The ``synchronous_standby_names`` that make commits wait for these terms' receivers."""
+    """The ``synchronous_standby_names`` that make commits wait for these numbered streams."""
     names = ", ".join(map(receiver_name, sorted(terms)))
     return f"FIRST {len(terms)} ({names})" if terms else ""
 
 
 def required_terms(text: str) -> frozenset[int]:
-    """The terms of the receivers for which a file, or the setting's value, makes commits wait."""
+    """The numbers (terms) of the log streams for which a settings text makes commits wait."""
     return frozenset(map(int, re.findall(r"[( ]swarmlet_(\d+)(?=[,)])", text)))
 
 

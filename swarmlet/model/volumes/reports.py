@@ -1,4 +1,4 @@
-"""What the API reports about volumes, for the commands that decide by it."""
+"""The API's reports about volumes that commands act on, as before a drain or a removal."""
 
 import enum
 from collections.abc import Sequence
@@ -8,7 +8,7 @@ import msgspec
 
 
 class DrainWait(msgspec.Struct, frozen=True, rename="pascal"):
-    """What the drain of a node waits for, for one volume group."""
+    """Why a group of volumes has not yet moved off a drained node."""
 
     message: str
     #: The volumes must move, but no node can take them, so waiting alone does not help.

@@ -35,7 +35,7 @@ class SegmentHeader(NamedTuple):
 
 
 class SegmentEnd(NamedTuple):
-    """How far a segment is written."""
+    """The end of the written part of a WAL segment, as a length and a log position."""
 
     length: int
     #: A position up to which all records are whole, in the last page on which one begins; or 0.

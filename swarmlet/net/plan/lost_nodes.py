@@ -25,7 +25,7 @@ def lost_nodes(tables: ForwardingTables) -> set[int]:
 
 
 def new_losses(old: ForwardingPlan, new: ForwardingPlan) -> Losses:
-    """The tasks of lost nodes that are no longer live, and the nodes that are no longer awaited.
+    """The tasks and nodes that a new forwarding plan gives up as lost for good.
 
     Tasks that merely stop close their own connections.
     """

@@ -69,7 +69,10 @@ class FoundProject(NamedTuple):
 
 
 def find_project(options: ProjectOptions, around: Surroundings) -> FoundProject:
-    """Find what Compose would use, and swarmlet's own file beside it. Raises ValueError."""
+    """Find a project's files as Compose would, and ``compose.swarmlet.yml`` beside them.
+
+    Raises ValueError.
+    """
     files = [_absolute(file, around) for file in options.files]
     # The first .env may name the files. Their folder may have another, which adds to it.
     first_folder = _folder_of(options, files, around)

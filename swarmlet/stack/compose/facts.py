@@ -16,7 +16,10 @@ ImageVolumes = Mapping[str, Collection[str]]
 
 @dataclass(frozen=True)
 class ComposeFacts:
-    """What the command line found out before the rewrite. The defaults are those of a new stack."""
+    """The facts about this machine and the cluster that converting a Compose file needs.
+
+    The defaults are those of a new stack.
+    """
 
     #: The stack's name.
     stack: str

@@ -55,7 +55,7 @@ def is_node_folder(path: str, facts: ComposeFacts) -> bool:
 
 
 def _anchored_folders(root: YamlNode, facts: ComposeFacts) -> list[str]:
-    """The absolute paths that need an anchor, because they hold data or services share them."""
+    """The host paths that tie services to a node, because they hold data or are shared."""
     uses = [
         (name, path, mount)
         for name, service in node_at(root, "services").fields.items()

@@ -1,4 +1,4 @@
-"""Turns mounts of paths beside the Compose file into secrets that are unpacked, and volumes."""
+"""Turns a Compose file's mounts of local paths into volumes, and archives in secrets."""
 
 import posixpath
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Decides what becomes of each path beside a Compose file: files that are sent, or data.
+"""Decides for each mounted local path whether its files are uploaded, or are cluster data.
 
 Paths are absolute here. Only what is remembered uses their names, such as ``./data``, which are
 the same on every machine that deploys the stack.

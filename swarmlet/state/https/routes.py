@@ -216,7 +216,7 @@ def settle_routes(store: Store, stack: str) -> None:
 
 
 def apply_options(store: Store) -> None:
-    """Put into effect the route options, such as guards, that an older release ignored."""
+    """Apply the route options, such as access restrictions, that an older release ignored."""
     _return_names(store, list(filter(None, map(store.service, sorted(store.routes)))))
 
 

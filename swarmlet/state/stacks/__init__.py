@@ -1,1 +1,1 @@
-"""What the cluster records of each stack: its deployments, their plans and their origins."""
+"""What the cluster records of each stack: its deployments, their plans and source files."""

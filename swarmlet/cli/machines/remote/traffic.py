@@ -1,4 +1,4 @@
-"""A machine's part in the check of traffic: the image of its task, a client, and the cleaning up.
+"""The steps of the traffic test that run on a machine: load an image, connect, clean up.
 
 The client has a network namespace of its own. A process of the host would not do: it gets its
 node's overlay address, so its packets are not forwarded, and replies find it by an ordinary route.
@@ -94,7 +94,10 @@ def prepare_task(node_id: str) -> Json:
 
 
 def visit(tasks: Sequence[tuple[int, str]], within: float) -> list[str]:
-    """Connect to published ports, each with the ID of its task's node; returns why not, or ""."""
+    """Connect to published ports, and return for each why that failed, or "".
+
+    Each port comes with the ID of the node whose task must answer.
+    """
     with ThreadPoolExecutor(1) as pool:  # only this thread leaves the host's namespace
         return pool.submit(_visit_from_outside, tasks, time.monotonic() + within).result()
 

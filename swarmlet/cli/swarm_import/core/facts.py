@@ -68,7 +68,7 @@ class DataTransfer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ContainerBefore(msgspec.Struct, frozen=True, kw_only=True):
-    """How a container of a Compose project was before the import stopped it."""
+    """The state and restart policy of a Compose container before the import stopped it."""
 
     restart_policy: dict[str, str | int] = {}
     runs: bool = False

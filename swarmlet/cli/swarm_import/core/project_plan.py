@@ -38,7 +38,7 @@ _SLOT: Final = "{{.Task.Slot}}"
 
 
 class DataMove(NamedTuple):
-    """A volume or path of the project, and the volume or path that a service has in its place."""
+    """A Compose project's volume or path, and the one in the cluster that gets its data."""
 
     source: str
     target: str
@@ -395,7 +395,7 @@ class ProjectPlan:
                 self._refuse(self._node_name, f"{text}; choose another with --node")
 
     def _report_rest(self, known: set[str]) -> None:
-        """Report the project's volumes that have data, and no place in the stack."""
+        """Report the project's volumes that have data, but that no imported service mounts."""
         survey = self.survey
         mounted = {
             source_of(mount): (container.service, target)

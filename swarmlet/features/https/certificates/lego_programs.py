@@ -60,7 +60,7 @@ class LegoOutput(NamedTuple):
 
 
 class UnfitLego(Exception):
-    """This lego does not start or cannot serve a setting, so it has placed no order."""
+    """This version of lego cannot start or use a setting, so no certificate was ordered."""
 
     def __init__(self, reason: str, advice: str = "") -> None:
         super().__init__(reason)

@@ -78,7 +78,7 @@ async def check_dns(call: ApiCall, query: DnsCheckQuery) -> dict[str, LegoVerdic
 
 
 async def retry_order(call: ApiCall, _: Nothing) -> OrderedName:
-    """End the back-off of a failed order."""
+    """Retry a failed certificate order without waiting for its back-off."""
 
     def edit(view: StoreView, host: str, row: HostCertificate) -> HostCertificate:
         if row.failure is None or row.failure.directory != row.source:

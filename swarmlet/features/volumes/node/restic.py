@@ -473,7 +473,7 @@ class Repository:
         raise FailedPrecondition(f"the repository does not list the new snapshot {ident[:8]}")
 
     async def add_note(self, tag: str) -> None:
-        """Store a note about a snapshot. Unlike adding a tag, that needs no exclusive lock."""
+        """Record a tag in a tiny snapshot of its own, since retagging needs an exclusive lock."""
         argv = ("backup", "--quiet", "--stdin", "--stdin-filename=note", f"--tag={tag}")
         await self.run(*argv, stdin=f"{tag}\n".encode())
 

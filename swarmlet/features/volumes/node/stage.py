@@ -35,7 +35,7 @@ _Identity = tuple[int, int, int]
 
 
 class SavedFile(NamedTuple):
-    """A file as a snapshot has it."""
+    """The size and the modification time of a file in a restic snapshot."""
 
     size: int
     modified_at: int
@@ -59,7 +59,7 @@ class Stage:
         self._update(saved, has_content=False)
 
     def update(self, settled: Iterable[int]) -> None:
-        """Copy all that has changed.
+        """Copy all changed files from the volume to the staging copy.
 
         Later updates skip the files whose signature is still one of the ``settled`` ones.
         """

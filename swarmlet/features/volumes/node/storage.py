@@ -435,7 +435,7 @@ async def _rename(source: Path, target: Path) -> None:
 async def _with_details(
     volume: NodeVolume, folder: Path, plain_containers: list[Json], *, sizes: bool
 ) -> NodeVolume:
-    """Add what only the folder and the containers tell: size, stamp and writers."""
+    """Add to a listed volume its size, its version stamp and the containers that write it."""
     if volume.storage:
         return volume  # its folder may be a remote mount, which is slow or hangs
     if sizes:

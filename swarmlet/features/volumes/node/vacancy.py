@@ -1,4 +1,4 @@
-"""Proves that a place holds no repository, before ``restic init`` writes there.
+"""Proves that a backup location holds no repository, before ``restic init`` writes there.
 
 restic cannot be trusted with that. Before 0.15 it takes every error for a missing file, and before
 0.17 it looks only for the file ``config``. Its new key and config make all backups unreadable.
@@ -23,7 +23,7 @@ _PARTS_WITH_BACKUPS: Final = ("snapshots/", "index/", "data/", "config")
 
 
 class _Folder:
-    """A place on a file system, with the methods of :class:`.S3Folder`."""
+    """A backup location on a file system, with the methods of :class:`.S3Folder`."""
 
     def __init__(self, location: str) -> None:
         self._root = Path(location)
@@ -62,7 +62,7 @@ async def lacks_keys(location: str, credentials: Mapping[str, str]) -> bool:
 
 
 async def clear_for_new_repository(location: str, credentials: Mapping[str, str]) -> None:
-    """Raise FailedPrecondition unless a complete listing shows no backups in a place.
+    """Raise FailedPrecondition unless a complete listing shows no backups in a location.
 
     Keys without anything else are left from a creation that broke off, and are deleted: restic
     would take one of them for the new repository's.

@@ -63,7 +63,10 @@ async def start_container(call: ApiCall) -> ApiResponse | None:
 
 
 async def _local_container(call: ApiCall, reference: str) -> str:
-    """What this node's engine calls a container. Raises DataOutOfReach for another node's."""
+    """Resolve a container's name for this node's engine.
+
+    Raises DataOutOfReach if the container is on another node.
+    """
     if (view := manager_view(call)) is None:
         return reference
     container = reference

@@ -60,7 +60,7 @@ def is_cut_off(tables: ForwardingTables, unreached: Collection[str]) -> bool:
 
 
 class HealthHistory:
-    """What the health path answers, since when, and when it was last checked."""
+    """Tracks the answer of the proxy's health check URL, and when that was last requested."""
 
     def __init__(self) -> None:
         #: None until this daemon has loaded a proxy.

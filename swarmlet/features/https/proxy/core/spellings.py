@@ -60,7 +60,7 @@ _ANY: Final = "any"
 
 
 class _Place(NamedTuple):
-    """A route's simplified path, and whether the route has a guard, or a limit."""
+    """A route's simplified path, and whether the route restricts or limits requests."""
 
     path: bytes
     route: str
@@ -102,7 +102,7 @@ def reading_rules(route: PlannedRoute) -> Iterator[str]:
 
 
 def bypasses(route: PlannedRoute) -> Iterator[str]:
-    """The conditions under which a request could bypass another route's guard or limit."""
+    """HAProxy's conditions for a request that could bypass another route's restrictions."""
     yield "!{ req.fhdr(host) -m reg '^[A-Za-z0-9._-]+(:[0-9]*)?$' }"
     yield "!{ var(txn.simple) -m beg / }"
     # A null byte would hide the rest of the path from these rules.

@@ -107,7 +107,7 @@ class RouteSurvey:
         self._addresses.update(addresses)
 
     def misdirected_names(self, view: StoreView) -> Misdirected:
-        """The names that point to a node without a proxy, for a later survey to remember."""
+        """The host names that resolve to a node without a proxy, to keep for the next check."""
         reports = {host: self.name_report(host) for host in view.routes.hosts()}
         names = {host: report.addresses for host, report in reports.items() if report.failing_nodes}
         addresses = {address for found in names.values() for address in found}
@@ -271,7 +271,7 @@ def _task_problems(
 
 
 def _is_certificate_at_hand(view: StoreView, host: str) -> bool:
-    """Whether a name has a certificate, or gets one without an order, which may take any time."""
+    """Whether a host name has a certificate, or gets one without a slow ACME order."""
     status = certificate_status(view, host)
     is_being_made = status.state is CertificateState.PENDING and not is_acme(status.source)
     return is_being_made or bool(status.fingerprint)

@@ -1,4 +1,4 @@
-"""What the visitors of the cluster's sites lose while one node is away."""
+"""Works out which web sites become unreachable while one node is out of service."""
 
 from collections import defaultdict
 from collections.abc import Iterable

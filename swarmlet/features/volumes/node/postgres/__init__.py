@@ -1,1 +1,1 @@
-"""A node's work for a PostgreSQL in its volumes (docs/design/postgres.md)."""
+"""A node's replication, backups and restores of PostgreSQL (docs/design/postgres.md)."""

@@ -182,7 +182,10 @@ class BackupModes:
                 yield BackupMode(server.folder, session, stop, started.first)
 
     async def _wait_ready(self, database: DatabaseAccess) -> PostgresServer | None:
-        """The database's server; None if no task runs."""
+        """Wait until the database accepts connections, and return its server.
+
+        Returns None if no task runs.
+        """
         volume = volume_of(database.path)
         folder = DataFolder(await self._storage.folder(volume), database.path)
         with trio.move_on_after(_START_TIME):

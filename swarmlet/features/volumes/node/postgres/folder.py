@@ -183,7 +183,7 @@ class DataFolder:
             self.write_settings(postgres_settings.ordinary(text))
 
     def obstacle(self) -> str:
-        """Which files of the database are outside of this folder; "" if none."""
+        """A message if some of the database's files are outside its data folder; else ""."""
         with self.opened() as folder, folder.below("pg_tblspc") as tablespaces:
             if stat.S_ISLNK(folder.status(LOG).st_mode):
                 return f"its folder {LOG} is a link, as after POSTGRES_INITDB_WALDIR"

@@ -46,7 +46,7 @@ class _OrdersFile(msgspec.Struct):
 
 
 class _Guarded:
-    """One database with its guard, which feeds the copies, and its shipper, which saves the log."""
+    """The two workers for one database: one streams its log to copies, the other saves it."""
 
     def __init__(self, guard: DatabaseGuard, shipper: LogShipper) -> None:
         self.guard = guard
@@ -99,7 +99,7 @@ class _Guarded:
 
 
 class DatabaseGuards:
-    """Runs a guard and a log shipper for each database whose primary is this node.
+    """Replicates and saves the write-ahead log of each database that runs on this node.
 
     Methods raise SwarmletError or OSError.
     """

@@ -37,7 +37,7 @@ class _UnpackedLog(NamedTuple):
 
 
 def _reach_of(base: LogBase, chain: Sequence[LogPiece]) -> Instant:
-    """The latest time to which a backup can be restored with this chain of log pieces."""
+    """The latest time to which a backup can be restored with these saved parts of the log."""
     return max(base.data_at, chain[-1].at) if chain else base.data_at
 
 
@@ -164,7 +164,7 @@ class LogRestore:
         return Recovered(reached) if unpacked.pieces else self._without_log("none of them is saved")
 
     async def _unpack(self, base: LogBase, volume: str, end: Instant, work: Path) -> _UnpackedLog:
-        """Unpack the log from a backup to a time, or to the first piece that the store has lost."""
+        """Fetch the saved log from a backup up to a time, or up to its first lost part."""
         repository, listed = await self._log(volume)
         chain = log_pieces.chain_from(base, listed)
         needed = log_pieces.up_to(chain, end) or chain

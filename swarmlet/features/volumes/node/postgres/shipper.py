@@ -187,7 +187,7 @@ class LogShipper:
         )
 
     async def _ship(self, store: _Store, spool: Path, place: LogPlace) -> bool:
-        """Save the next piece of the log, if it has grown. Returns whether more is left."""
+        """Save the new part of the write-ahead log, if any. Returns whether more is left."""
         folder = await self._folder()
         last = await files.in_own_thread(folder.last_segment)
         series = last.series(self._order().series)
@@ -250,7 +250,7 @@ class LogShipper:
             self._wakeup.set()
 
     async def _remove_needless(self, store: _Store, damaged: set[str]) -> None:
-        """Remove damaged pieces, and each hour those that have expired."""
+        """Remove damaged snapshots of the log, and once an hour the expired ones."""
         needless = set(damaged)
         if self._checked_at - self._tidied_at > _TIDY_EVERY:
             self._tidied_at = self._checked_at
