@@ -121,7 +121,7 @@ def _check_before_copying(
 
 
 def _log_in_to_manager(app: App, machines: Sequence[Machine]) -> list[Machine]:
-    """Log in to the context's manager, to test traffic between it and the new machines.
+    """Log in to the context's manager for the traffic test, and return its machine in a list.
 
     The list is empty if it is one of ``machines``, or if the context has no ssh login for it.
     """

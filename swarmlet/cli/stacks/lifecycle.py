@@ -35,7 +35,7 @@ _FOLLOW: Final = "swarmlet service ls"
 def _by_stack(
     app: App, services: Sequence[ApiService], kind: PlanKind
 ) -> Iterator[tuple[Turn | None, list[ApiService]]]:
-    """Group services by their stack's queue of plans; under None if they need no plan.
+    """Yield each stack's queue with its services, and None with services that need no plan.
 
     The command handles these itself: they are in no stack, or have managers of an older release.
     And one service alone is stopped or started by one write, which must work at once, whoever
