@@ -34,8 +34,9 @@ MANAGERS: Final = 3
 #: Seconds for new daemons to finish what they do only once.
 SETTLE_SECONDS: Final = 10.0
 
-#: Seconds of idling for which time is measured, and as many for which calls are counted.
-IDLE_SECONDS: Final = 30.0
+#: Seconds of idling for which time is measured, and as many for which calls are counted. In a
+#: shorter time, the checks that run once a minute would count for only one of the versions.
+IDLE_SECONDS: Final = 60.0
 
 #: How often a trial is begun before its elections count as a failure.
 ATTEMPTS: Final = 3
@@ -52,9 +53,8 @@ def two_clusters(commit: str) -> Iterator[tuple[Cluster, Cluster]]:
             hosts = playground.record.hosts
             earlier = Cluster(playground, hosts[:MANAGERS], source)
             checkout = Cluster(playground, hosts[MANAGERS:], releases.TODAY)
-            for cluster in (earlier, checkout):
-                cluster.start()
-                works.start_standing_services(cluster)
+            _on_both(Cluster.start, earlier, checkout)
+            _on_both(works.start_standing_services, earlier, checkout)
             time.sleep(SETTLE_SECONDS)
             yield earlier, checkout
 
@@ -82,7 +82,7 @@ def compare(work: Work, earlier: Cluster, checkout: Cluster, trials: int) -> Com
     turns = [(earlier, comparison.earlier), (checkout, comparison.checkout)]
     earlier.counts_calls = checkout.counts_calls = False
     # The first time loads code and fills caches, so its cost is dropped.
-    at_once(lambda index: work.run((earlier, checkout)[index]), 2)
+    _on_both(work.run, earlier, checkout)
     for _ in range(trials):
         for counts_calls in (False, True):
             for cluster, results in turns:
@@ -91,6 +91,10 @@ def compare(work: Work, earlier: Cluster, checkout: Cluster, trials: int) -> Com
                 results.append(cluster.cost)
         turns.reverse()
     return comparison
+
+
+def _on_both(act: Callable[[Cluster], None], *clusters: Cluster) -> None:
+    at_once(lambda index: act(clusters[index]), len(clusters))
 
 
 def _without_election(trial: Callable[[], None], *clusters: Cluster) -> None:
