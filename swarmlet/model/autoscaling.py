@@ -420,7 +420,10 @@ class MetricSummary(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class ReplayStep(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """Ten seconds of a dry run, at Unix ``time``. ``actual`` counts the tasks that really ran."""
+    """Ten seconds of the autoscaler's dry run, at Unix ``time``.
+
+    ``actual`` counts the tasks that really ran.
+    """
 
     time: int
     before: int

@@ -36,7 +36,10 @@ class Gap(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
-    """The effects of a node's reboot. ``held`` and ``serving`` go into its :class:`Reboot`."""
+    """The predicted effects of a node's reboot: what it interrupts, and what it waits for.
+
+    ``held`` and ``serving`` are stored with the reboot's progress (:class:`Reboot`).
+    """
 
     gaps: list[Gap] = []
     #: The texts of ``gaps``, which are all that clients of 0.4 read.

@@ -343,7 +343,7 @@ class DataCheck:
         return None
 
     def _may_send(self, data: DataPath, mark: Mark | None) -> bool:
-        """Whether ``--send`` would work, and no sign says that the files are a backup."""
+        """Whether ``--send`` would work, and the local files do not look like a backup."""
         if mark and (mark.had_files or (mark.has_note and not data_marks.has_note(data.path))):
             return False
         try:
@@ -380,7 +380,7 @@ class DataCheck:
             data_marks.leave_note(folder, is_readable=self._is_copied_as_source(folder))
 
     def _is_copied_as_source(self, folder: Path) -> bool:
-        """Whether a build or a CI job may copy this folder, and fail on an unreadable note."""
+        """Whether a build or a CI job may copy this folder, and fail on an unreadable file."""
         if os.environ.get("CI"):
             return True
         has_build = any("build" in service.fields for service in self._services.values())

@@ -15,7 +15,7 @@ class ReplicatedState(ApiBody, frozen=True):
 
 
 class RestoreRequest(ApiBody, frozen=True, kw_only=True):
-    """The body of ``POST /swarmlet/restore``; ``force`` ignores a still running old cluster.
+    """A request to restore a cluster's state; ``force`` ignores a still running old cluster.
 
     A ``rehearsal`` runs beside the old cluster, and reaches nothing outside.
     """

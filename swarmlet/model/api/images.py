@@ -91,7 +91,7 @@ class MirrorQuery(ApiQuery, frozen=True, kw_only=True):
 
 
 class MissingCopies(ApiBody, frozen=True):
-    """Why the store lacks copies of a service's image."""
+    """Why the cluster's image store has no copy of a service's image."""
 
     service: str
     reason: str
