@@ -4,18 +4,22 @@ The commands are those that a user would type, and the dialog shows them so that
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple
 
 from swarmlet.display import amounts
 from swarmlet.display.cells import ENDED
 from swarmlet.display.cluster import ClusterModel, service_health, task_summary
 from swarmlet.display.resources import nodes, services, tasks, work
-from swarmlet.model.dashboard import NodeRow, ServiceRow, TaskRow, image_version
+from swarmlet.display.resources.images import ImageRow
+from swarmlet.display.resources.secrets import FileRow
+from swarmlet.display.resources.stacks import StackRow
+from swarmlet.display.resources.volumes import VolumeRow
+from swarmlet.display.resources.work import WorkRow
+from swarmlet.display.table import Row
+from swarmlet.model.dashboard import NetworkRow, NodeRow, ServiceRow, TaskRow, image_version
 
-SelectedRows = Sequence[Any]
 
-
-class RowAction(NamedTuple):
+class RowAction(NamedTuple, Generic[Row]):
     """An action on dashboard rows of one kind, such as scaling services.
 
     ``command`` builds the command line from a row and the typed text. ``describe`` lists the
@@ -24,29 +28,29 @@ class RowAction(NamedTuple):
     """
 
     verb: str
-    command: Callable[[Any, str], tuple[str, ...]]
-    describe: Callable[[ClusterModel, SelectedRows], Sequence[str]]
-    refuse: Callable[[ClusterModel, Any], str] = lambda *_: ""
+    command: Callable[[Row, str], tuple[str, ...]]
+    describe: Callable[[ClusterModel, Sequence[Row]], Sequence[str]]
+    refuse: Callable[[ClusterModel, Row], str] = lambda *_: ""
     prompt: str = ""
-    default: Callable[[Any], str] = lambda _: ""
+    default: Callable[[Row], str] = lambda _: ""
     confirm_by_name: bool = False
 
 
 # -- consequences ----------------------------------------------------------------------------------
 
 
-def _replica_lines(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _replica_lines(cluster: ClusterModel, rows: Sequence[ServiceRow]) -> list[str]:
     return [
         f"{row.name} runs {services.ready_count(cluster, row)} of {row.wanted} tasks"
         for row in rows
     ]
 
 
-def _image_lines(_: ClusterModel, rows: SelectedRows) -> list[str]:
+def _image_lines(_: ClusterModel, rows: Sequence[ServiceRow]) -> list[str]:
     return [f"{row.name} is set to {image_version(row.image, row.digest)}" for row in rows]
 
 
-def _rollback_effects(_: ClusterModel, rows: SelectedRows) -> list[str]:
+def _rollback_effects(_: ClusterModel, rows: Sequence[ServiceRow]) -> list[str]:
     return [line for row in rows for line in _rollback_effect(row)]
 
 
@@ -62,14 +66,14 @@ def _rollback_effect(row: ServiceRow) -> list[str]:
     return [f"{row.name} returns to its earlier settings, with {image} {row.image}"]
 
 
-def _promotion_effects(_: ClusterModel, rows: SelectedRows) -> list[str]:
+def _promotion_effects(_: ClusterModel, rows: Sequence[ServiceRow]) -> list[str]:
     return [
         f"The release of {image_version(row.image, row.digest)} goes on to its next step."
         for row in rows
     ]
 
 
-def _task_restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _task_restart_effects(cluster: ClusterModel, rows: Sequence[TaskRow]) -> list[str]:
     return [
         *(
             f"{tasks.unique_name(cluster, row)} on {tasks.task_node(cluster, row) or 'no node'}, "
@@ -80,21 +84,21 @@ def _task_restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str
     ]
 
 
-def _restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _restart_effects(cluster: ClusterModel, rows: Sequence[ServiceRow]) -> list[str]:
     count = sum(len(task_summary(cluster, row).live) for row in rows)
     return [
         f"{amounts.format_count(count, 'task')} will be replaced, as set in the update settings."
     ]
 
 
-def _removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _removal_effects(cluster: ClusterModel, rows: Sequence[ServiceRow]) -> list[str]:
     count = sum(service_health(cluster, row).running for row in rows)
     return [
         f"{amounts.format_count(count, 'running task')} will be stopped. This cannot be undone."
     ]
 
 
-def _stop_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _stop_effects(cluster: ClusterModel, rows: Sequence[ServiceRow]) -> list[str]:
     count = sum(service_health(cluster, row).running for row in rows)
     return [
         f"{amounts.format_count(count, 'running task')} will be stopped.",
@@ -102,19 +106,19 @@ def _stop_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     ]
 
 
-def _start_effects(_: ClusterModel, rows: SelectedRows) -> list[str]:
+def _start_effects(_: ClusterModel, rows: Sequence[ServiceRow]) -> list[str]:
     names = ", ".join(row.name for row in rows if services.is_stopped(row))
     return [f"{names or 'Nothing'} will start again."]
 
 
 def _of_stacks(
-    describe: Callable[[ClusterModel, SelectedRows], list[str]],
-) -> Callable[[ClusterModel, SelectedRows], list[str]]:
+    describe: Callable[[ClusterModel, Sequence[ServiceRow]], list[str]],
+) -> Callable[[ClusterModel, Sequence[StackRow]], list[str]]:
     """Describe an action on stacks as that action on all their services."""
     return lambda cluster, rows: describe(cluster, [s for row in rows for s in row.services])
 
 
-def _stack_removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _stack_removal_effects(cluster: ClusterModel, rows: Sequence[StackRow]) -> list[str]:
     stack_services = [service for row in rows for service in row.services]
     return [
         (
@@ -125,7 +129,7 @@ def _stack_removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[st
     ]
 
 
-def _drain_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _drain_effects(cluster: ClusterModel, rows: Sequence[NodeRow]) -> list[str]:
     """What a drain does to the tasks, and to the other nodes."""
     leaving = {row.id for row in rows}
     moving = [t for t in cluster.tasks.values() if t.node in leaving and t.state not in ENDED]
@@ -164,7 +168,7 @@ def _takes_tasks(node: NodeRow) -> bool:
     return node.state == "ready" and node.availability == "active"
 
 
-def _quorum_lines(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _quorum_lines(cluster: ClusterModel, rows: Sequence[NodeRow]) -> list[str]:
     """Describe how a promotion or demotion changes the number of managers that may fail."""
     current = sum(node.manager for node in cluster.nodes.values())
     after = current + sum(-1 if row.manager else 1 for row in rows)
@@ -193,72 +197,72 @@ def _transfer_refusal(_: ClusterModel, row: NodeRow) -> str:
     return "it is already the leader" if row.leader else ""
 
 
-ACTIONS: Final = {
-    "scale": RowAction(
+ACTIONS: Final[dict[str, RowAction[Any]]] = {
+    "scale": RowAction[ServiceRow](
         "Scale",
         lambda row, text: ("service", "scale", "--detach", f"{row.name}={text}"),
         _replica_lines,
         refuse=_scale_refusal,
         prompt="replicas",  # no default: a typed 9 would turn 2 into 29
     ),
-    "image": RowAction(
+    "image": RowAction[ServiceRow](
         "Update",
         lambda row, text: ("service", "update", "--detach", "--image", text, row.name),
         _image_lines,
         prompt="image",
         default=lambda row: row.image,
     ),
-    "back": RowAction(
+    "back": RowAction[ServiceRow](
         "Roll back",
         lambda row, _: ("service", "rollback", "--detach", row.name),
         _rollback_effects,
         refuse=_rollback_refusal,
     ),
-    "force": RowAction(
+    "force": RowAction[ServiceRow](
         "Restart",
         lambda row, _: ("service", "update", "--detach", "--force", row.name),
         _restart_effects,
         refuse=lambda _, row: "it is stopped: start it first" if services.is_stopped(row) else "",
     ),
-    "force stacks": RowAction(
+    "force stacks": RowAction[StackRow](
         "Restart stack",
         lambda row, _: ("stack", "restart", "--detach", row.id),
         _of_stacks(_restart_effects),
     ),
-    "stop": RowAction(
+    "stop": RowAction[ServiceRow](
         "Stop",
         lambda row, _: ("service", "stop", "--detach", row.name),
         _stop_effects,
         refuse=lambda _, row: "it is already stopped" if services.is_stopped(row) else "",
     ),
-    "stop stacks": RowAction(
+    "stop stacks": RowAction[StackRow](
         "Stop stack",
         lambda row, _: ("stack", "stop", "--detach", row.id),
         _of_stacks(_stop_effects),
     ),
-    "start": RowAction(
+    "start": RowAction[ServiceRow](
         "Start",
         lambda row, _: ("service", "start", "--detach", row.name),
         _start_effects,
         refuse=lambda _, row: "" if services.is_stopped(row) else "it is not stopped",
     ),
-    "start stacks": RowAction(
+    "start stacks": RowAction[StackRow](
         "Start stack",
         lambda row, _: ("stack", "start", "--detach", row.id),
         _of_stacks(_start_effects),
     ),
-    "release": RowAction(
+    "release": RowAction[ServiceRow](
         "Promote",
         lambda row, _: ("service", "promote", "--detach", row.name),
         _promotion_effects,
         refuse=lambda _, row: "" if row.update == "updating" else "it has no release in progress",
     ),
-    "run": RowAction(
+    "run": RowAction[ServiceRow](
         "Run",
         lambda row, _: ("job", "run", "--detach", row.name),
         lambda *_: ["The job starts now. Its schedule stays as it is."],
     ),
-    "forward": RowAction(
+    "forward": RowAction[ServiceRow](
         "Forward",
         lambda row, text: ("forward", row.name, text),
         lambda *_: [
@@ -267,94 +271,96 @@ ACTIONS: Final = {
         ],
         prompt="port, or LOCAL:PORT",
     ),
-    "suspend": RowAction(
+    "suspend": RowAction[ServiceRow](
         "Suspend",
         lambda row, _: ("job", "suspend", row.name),
         lambda *_: ["No more scheduled runs start. A current run continues."],
     ),
-    "resume": RowAction(
+    "resume": RowAction[ServiceRow](
         "Resume",
         lambda row, _: ("job", "resume", row.name),
         lambda *_: ["The job runs again from its next due time."],
     ),
-    "backup": RowAction(
+    "backup": RowAction[VolumeRow](
         "Back up",
         lambda row, _: ("volume", "backup", "--detach", row.name),
         lambda *_: ["A backup begins now, as the labels of the volume's service describe it."],
     ),
-    "cancel": RowAction(
+    "cancel": RowAction[WorkRow](
         "End the work on",
         lambda row, _: ("work", "cancel", row.id),
         lambda _, rows: [work.cancel_effect(row.work) for row in rows],
         refuse=work.cancel_refusal,
     ),
-    "drain": RowAction("Drain", lambda row, _: ("node", "drain", row.name), _drain_effects),
-    "activate": RowAction(
+    "drain": RowAction[NodeRow](
+        "Drain", lambda row, _: ("node", "drain", row.name), _drain_effects
+    ),
+    "activate": RowAction[NodeRow](
         "Activate",
         lambda row, _: ("node", "activate", row.name),
         lambda *_: ["The node can get new tasks. Running tasks stay on their nodes."],
     ),
-    "promote": RowAction(
+    "promote": RowAction[NodeRow](
         "Promote",
         lambda row, _: ("node", "promote", row.name),
         _quorum_lines,
         refuse=lambda _, row: "it is already a manager" if row.manager else "",
     ),
-    "demote": RowAction(
+    "demote": RowAction[NodeRow](
         "Demote",
         lambda row, _: ("node", "demote", row.name),
         _quorum_lines,
         refuse=_demote_refusal,
     ),
-    "lead": RowAction(
+    "lead": RowAction[NodeRow](
         "Elect",
         lambda row, _: ("node", "lead", row.name),
         lambda *_: ["This manager becomes the leader. Running tasks are not affected."],
         refuse=_transfer_refusal,
     ),
-    "restart": RowAction(
+    "restart": RowAction[TaskRow](
         "Restart",
         lambda row, _: ("task", "restart", row.id),
         _task_restart_effects,
         refuse=lambda _, row: "it has ended" if row.state in ENDED else "",
     ),
-    "remove services": RowAction(
+    "remove services": RowAction[ServiceRow](
         "Remove",
         lambda row, _: ("service", "rm", row.name),
         _removal_effects,
         confirm_by_name=True,
     ),
-    "remove stacks": RowAction(
+    "remove stacks": RowAction[StackRow](
         "Remove stack",
         lambda row, _: ("stack", "rm", "--yes", row.id),
         _stack_removal_effects,
         confirm_by_name=True,
     ),
-    "remove nodes": RowAction(
+    "remove nodes": RowAction[NodeRow](
         "Remove",
         lambda row, _: ("node", "rm", row.name),
         lambda *_: ["The node will be removed from the cluster. If it is up, it must leave first."],
         confirm_by_name=True,
     ),
-    "remove networks": RowAction(
+    "remove networks": RowAction[NetworkRow](
         "Remove",
         lambda row, _: ("network", "rm", row.name),
         lambda *_: ["Only an unused network can be removed."],
         confirm_by_name=True,
     ),
-    "remove secrets": RowAction(
+    "remove secrets": RowAction[FileRow](
         "Remove",
         lambda row, _: ("secret", "rm", row.name),
         lambda *_: ["Only an unused secret can be removed. Its data cannot be brought back."],
         confirm_by_name=True,
     ),
-    "remove configs": RowAction(
+    "remove configs": RowAction[FileRow](
         "Remove",
         lambda row, _: ("config", "rm", row.name),
         lambda *_: ["Only an unused config can be removed."],
         confirm_by_name=True,
     ),
-    "remove images": RowAction(
+    "remove images": RowAction[ImageRow](
         "Remove",
         lambda row, _: ("image", "rm", row.name),
         lambda *_: ["An image that a service runs or can roll back to stays, without its tag."],

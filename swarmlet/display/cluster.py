@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import reduce
 from itertools import groupby
 from operator import add
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -14,6 +14,7 @@ from msgspec.structs import astuple, replace
 from swarmlet.display.cells import ENDED, HALTED, UPDATING
 from swarmlet.display.reads import ApiRead, ReadResult
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.api_routes import Reply
 from swarmlet.model.dashboard import (
     Board,
     BoardEvent,
@@ -173,9 +174,10 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
     def used(self) -> ResourceUsage:
         return reduce(add, self.sample.nodes.values(), NOTHING)
 
-    def answer(self, read: ApiRead) -> Any:  # noqa: ANN401 - the read names its type
+    def answer(self, read: ApiRead[Reply]) -> Reply | None:
         """The last answer to a read; None if there is none yet."""
-        return self.results.get(read.path, ReadResult()).value
+        reply: Reply | None = self.results.get(read.path, ReadResult()).value
+        return reply
 
 
 def apply_board(before: ClusterModel, board: Board) -> ClusterModel:

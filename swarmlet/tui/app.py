@@ -29,7 +29,7 @@ from swarmlet.cli.errors import from_click
 from swarmlet.cli.main import cli
 from swarmlet.client.api import Client, DaemonAddress, TlsAddress
 from swarmlet.display.cluster import ClusterModel, apply_board
-from swarmlet.display.reads import ApiRead
+from swarmlet.display.reads import AnyRead
 from swarmlet.display.resources import tasks
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.api.docker.nodes import ApiNode
@@ -205,7 +205,7 @@ class Dashboard:
         self._log = trio.CancelScope()
         self._keyboard = trio.CancelScope()
         self._suspended = False
-        self._reads: dict[ApiRead, trio.CancelScope] = {}
+        self._reads: dict[AnyRead, trio.CancelScope] = {}
         self._running_actions = 0
         self._forwards = ForwardProcesses(self._show)
         #: The context that the user has asked for; "" after quitting.
@@ -279,7 +279,7 @@ class Dashboard:
             self._reads[read] = trio.CancelScope()
             self._nursery.start_soon(self._repeat_read, read, self._reads[read])
 
-    async def _repeat_read(self, read: ApiRead, cancel_scope: trio.CancelScope) -> None:
+    async def _repeat_read(self, read: AnyRead, cancel_scope: trio.CancelScope) -> None:
         with cancel_scope:
             await feed.repeat_read(self._subscription, read, self._send)
 

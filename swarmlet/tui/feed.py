@@ -23,7 +23,7 @@ from swarmlet.client.api import (
     split_lines,
 )
 from swarmlet.client.objects import get_object
-from swarmlet.display.reads import ApiRead, ReadResult
+from swarmlet.display.reads import AnyRead, ReadResult
 from swarmlet.errors import NotSupported, SwarmletError, Unavailable
 from swarmlet.model.api.dashboard import ALL_PROBLEMS, STREAM_BOARD
 from swarmlet.model.api.docker.services import SERVICES
@@ -179,7 +179,7 @@ class BoardSubscription:
 ANSWER_TIMEOUT: Final = 90.0
 
 
-def fetch_result(client: Client, read: ApiRead) -> ReadFinished:
+def fetch_result(client: Client, read: AnyRead) -> ReadFinished:
     """Send a page's API request. A failure is returned in the result, and not raised."""
     try:
         result = ReadResult(msgspec.convert(client.get(read.path), read.kind))
@@ -196,7 +196,7 @@ def describe_error(error: SwarmletError) -> str:
 
 
 async def repeat_read(
-    subscription: BoardSubscription, read: ApiRead, send: trio.abc.SendChannel[DashboardMessage]
+    subscription: BoardSubscription, read: AnyRead, send: trio.abc.SendChannel[DashboardMessage]
 ) -> None:
     """Repeat a read until cancelled, always at the manager that sends the board."""
     while True:

@@ -28,7 +28,7 @@ def event_rows(cluster: ClusterModel, _: ListScope) -> Sequence[EventRow]:
     ]
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[EventRow]] = TableSpec(
     name="events",
     columns=(
         ColumnSpec(

@@ -25,7 +25,7 @@ class ImageRow(BoardRow, frozen=True):
 
 def image_rows(cluster: ClusterModel, _: ListScope) -> Sequence[ImageRow]:
     rows: list[ImageRow] = []
-    images: Sequence[ListedImage] = cluster.answer(IMAGES) or ()
+    images = cluster.answer(IMAGES) or ()
     for image in images:
         names = image.tagged_names or [f"{image.repository}@{image.digest}"]
         rows += (ImageRow(id=name, name=name, image=image) for name in names)
@@ -72,7 +72,7 @@ def _words(_: ClusterModel, row: ImageRow) -> str:
     return f"{row.name} {' '.join(row.image.services)}"
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[ImageRow]] = TableSpec(
     name="images",
     columns=(
         ColumnSpec("IMAGE", _name_cell, 16, 70, end=True),

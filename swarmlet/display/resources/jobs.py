@@ -11,7 +11,7 @@ from swarmlet.display.resources import services
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec
 from swarmlet.display.times import from_stamp, local_time, time_left
 from swarmlet.model.api import jobs
-from swarmlet.model.api.jobs import JobReport, LoggedRun
+from swarmlet.model.api.jobs import JobHistory, JobReport, LoggedRun
 from swarmlet.model.dashboard import BoardRow, ServiceRow
 
 _STYLES: Final = {"complete": "good", "scheduled": "good", "running": "busy", "failed": "bad"}
@@ -76,7 +76,7 @@ def _time_cell(cluster: ClusterModel, row: JobRow) -> Span:
     return Span(local_time(cluster, due) if due else "", "dim")
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[JobRow]] = TableSpec(
     name="jobs",
     columns=(
         ColumnSpec("JOB", lambda _, r: Span(r.name, "bold"), 12, 40),
@@ -103,7 +103,7 @@ class RunRow(BoardRow, frozen=True):
     run: LoggedRun
 
 
-def _job_of(scope: ListScope) -> ApiRead:
+def _job_of(scope: ListScope) -> ApiRead[JobHistory]:
     return ApiRead.of(jobs.SHOW, id=scope.id)
 
 
@@ -130,7 +130,7 @@ def _duration_cell(_: ClusterModel, row: RunRow) -> Span:
     return NO_VALUE if row.run.duration is None else Span(amounts.run_time(row.run.duration))
 
 
-RUNS: Final[TableSpec] = TableSpec(
+RUNS: Final[TableSpec[RunRow]] = TableSpec(
     name="runs",
     columns=(
         ColumnSpec("RUN", lambda _, r: Span(r.id, "bold"), 4, 9, key=lambda _, r: r.run.number),

@@ -33,7 +33,7 @@ def manager_rows(cluster: ClusterModel, _: ListScope) -> Sequence[NodeRow]:
     return sorted((n for n in cluster.nodes.values() if n.manager), key=lambda row: row.name)
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[NodeRow]] = TableSpec(
     name="members",
     columns=(
         ColumnSpec("MANAGER", lambda _, r: Span(r.name, "bold"), 10, 40),

@@ -38,7 +38,7 @@ def network_rows(cluster: ClusterModel, _: ListScope) -> Sequence[NetworkRow]:
     return sorted(cluster.networks.values(), key=lambda row: row.name)
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[NetworkRow]] = TableSpec(
     name="networks",
     columns=(
         ColumnSpec("NETWORK", lambda _, r: Span(r.name, "bold"), 14, 40),

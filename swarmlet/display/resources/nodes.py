@@ -74,7 +74,7 @@ def node_labels(row: NodeRow) -> str:
     return format_labels(row.labels, " ")
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[NodeRow]] = TableSpec(
     name="nodes",
     columns=(
         ColumnSpec("NODE", lambda _, r: Span(r.name, "bold"), 10, 40),

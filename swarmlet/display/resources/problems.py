@@ -51,7 +51,7 @@ def _severity_cell(_: ClusterModel, row: ProblemRow) -> Span:
     return Span(row.problem.severity.name.lower(), problem_severity(row.problem))
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[ProblemRow]] = TableSpec(
     name="problems",
     columns=(
         ColumnSpec("PROBLEM", lambda c, r: Span(local_text(c, r.problem.title), "bold"), 56, 120),

@@ -66,7 +66,7 @@ def route_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[RouteRow]:
     return sorted(rows, key=lambda row: row.name)
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[RouteRow]] = TableSpec(
     name="routes",
     columns=(
         ColumnSpec("ROUTE", lambda _, r: Span(r.name, "bold"), 16, 60, grows_first=True),

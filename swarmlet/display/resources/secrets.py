@@ -3,32 +3,18 @@
 from collections import defaultdict
 from collections.abc import Sequence
 
-import msgspec
-
 from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.reads import ApiRead
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column
 from swarmlet.display.times import from_stamp
+from swarmlet.model.api.docker.files import ApiFile
 from swarmlet.model.dashboard import BoardRow
-
-
-class ListedFileSpec(msgspec.Struct, frozen=True, rename="pascal"):
-    name: str
-    labels: dict[str, str] | None = None
-
-
-class ListedFile(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """An entry of ``/secrets`` or ``/configs``."""
-
-    id: str = msgspec.field(name="ID")
-    created_at: str
-    spec: ListedFileSpec
 
 
 class FileRow(BoardRow, frozen=True):
     name: str
-    file: ListedFile
+    file: ApiFile
     #: The names of the services that have it.
     users: tuple[str, ...]
 
@@ -37,9 +23,9 @@ def _users_cell(_: ClusterModel, row: FileRow) -> Span:
     return Span(" ".join(row.users)) if row.users else NO_VALUE
 
 
-def file_table(noun: str) -> TableSpec:
+def file_table(noun: str) -> TableSpec[FileRow]:
     """Build the table of secrets or that of configs; ``noun`` is ``secret`` or ``config``."""
-    read = ApiRead(f"/{noun}s", list[ListedFile])
+    read = ApiRead(f"/{noun}s", list[ApiFile])
 
     def file_rows(cluster: ClusterModel, _: ListScope) -> Sequence[FileRow]:
         users = defaultdict[str, set[str]](set)
@@ -64,7 +50,7 @@ def file_table(noun: str) -> TableSpec:
         rows=file_rows,
         words=lambda _, r: " ".join((r.name, *r.users)),
         severity=lambda *_: "",
-        labels=lambda r: r.file.spec.labels or {},
+        labels=lambda r: r.file.spec.labels,
         empty=f"no {noun}s: swarmlet {noun} create NAME FILE",
         source=lambda _: read,
     )

@@ -163,7 +163,7 @@ def service_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[ServiceRow
     return sorted(service_rows, key=lambda row: row.name)
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[ServiceRow]] = TableSpec(
     name="services",
     columns=(
         ColumnSpec("SERVICE", lambda _, r: Span(r.name, "bold"), 12, 40),
@@ -176,7 +176,7 @@ TABLE: Final[TableSpec] = TableSpec(
         ColumnSpec("5 MIN", _trend_cell, TREND, rank=4),
         ColumnSpec("PORTS", lambda _, r: Span(format_ports(r)), 5, 24, 7),
         ColumnSpec("STACK", lambda _, r: Span(r.stack), 6, 20, 8, wide=True),
-        age_column("AGE", lambda r: r.created, 8)._replace(wide=True),
+        age_column("AGE", lambda r: r.created, 8, wide=True),
     ),
     rows=service_rows,
     words=lambda _, r: f"{r.name} {r.mode} {r.image} {r.stack} {' '.join(r.ports)}",

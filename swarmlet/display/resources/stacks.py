@@ -68,7 +68,7 @@ def _stack_usage(cluster: ClusterModel, row: StackRow) -> ResourceUsage:
     return sum((services.service_usage(cluster, service) for service in row.services), NOTHING)
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[StackRow]] = TableSpec(
     name="stacks",
     columns=(
         ColumnSpec("STACK", lambda _, r: Span(r.id, "bold"), 12, 40),

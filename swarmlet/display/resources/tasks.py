@@ -111,7 +111,7 @@ def task_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[TaskRow]:
     return [task for task in rows if task.node == scope.id] if scope.kind == "node" else rows
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[TaskRow]] = TableSpec(
     name="tasks",
     columns=(
         ColumnSpec(

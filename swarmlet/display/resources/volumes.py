@@ -32,7 +32,7 @@ class VolumeRow(BoardRow, frozen=True):
 
 def volume_rows(cluster: ClusterModel, _: ListScope) -> Sequence[VolumeRow]:
     """A row for each volume on each node. A copy is a part of its primary's row, if it has one."""
-    listing: VolumeListing = cluster.answer(VOLUMES) or VolumeListing()
+    listing = cluster.answer(VOLUMES) or VolumeListing()
     listed = listing.volumes
     primaries = {volume.name for volume in listed if volume.role == "primary"}
     copies = defaultdict[str, list[ListedVolume]](list)
@@ -100,18 +100,18 @@ def _copies_cell(cluster: ClusterModel, row: VolumeRow) -> Span:
 
 def _protection_column(
     title: str, time_of: Callable[[VolumeProtection], str], rank: int
-) -> ColumnSpec:
+) -> ColumnSpec[VolumeRow]:
     """A column with the age of a volume's last backup or verification."""
 
-    def stamp_of(row: VolumeRow) -> str:
-        return time_of(row.volume.protection or VolumeProtection())
+    def done_at(row: VolumeRow) -> Instant:
+        return from_stamp(time_of(row.volume.protection or VolumeProtection()))
 
     def cell(cluster: ClusterModel, row: VolumeRow) -> Span:
         if row.volume.protection is None:
             return NO_VALUE
-        return Span(amounts.age(from_stamp(stamp_of(row)), cluster.at) or "never")
+        return Span(amounts.age(done_at(row), cluster.at) or "never")
 
-    return age_column(title, lambda row: from_stamp(stamp_of(row)), rank)._replace(cell=cell)
+    return age_column(title, done_at, rank)._replace(cell=cell)
 
 
 def _node_cell(_: ClusterModel, row: VolumeRow) -> Span:
@@ -126,7 +126,7 @@ def _volume_words(_: ClusterModel, row: VolumeRow) -> str:
     return " ".join((row.name, row.volume.node, row.volume.role, *row.volume.services))
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[VolumeRow]] = TableSpec(
     name="volumes",
     columns=(
         ColumnSpec("VOLUME", lambda _, r: Span(r.name, "bold"), 18, 64, grows_first=True),
@@ -152,14 +152,14 @@ class BackupRow(BoardRow, frozen=True):
     backup: VolumeBackup
 
 
-def _backups_of(scope: ListScope) -> ApiRead:
+def _backups_of(scope: ListScope) -> ApiRead[VolumeBackupListing]:
     # Each answer reads the repository, whose provider may charge for that.
     return ApiRead.of(LIST_BACKUPS, name=scope.id).after(ONCE)
 
 
 def _backup_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[BackupRow]:
     """The backups of the volume named in ``scope``, the newest first."""
-    listing: VolumeBackupListing = cluster.answer(_backups_of(scope)) or VolumeBackupListing()
+    listing = cluster.answer(_backups_of(scope)) or VolumeBackupListing()
     return [BackupRow(id=backup.id, backup=backup) for backup in reversed(listing.backups)]
 
 
@@ -175,7 +175,7 @@ def _saved_volumes(row: BackupRow) -> str:
     return " ".join(row.backup.volumes)
 
 
-BACKUPS: Final[TableSpec] = TableSpec(
+BACKUPS: Final[TableSpec[BackupRow]] = TableSpec(
     name="backups",
     columns=(
         ColumnSpec("BACKUP", lambda _, r: Span(r.id[:8], "bold"), 8),

@@ -58,7 +58,7 @@ def _note(_: ClusterModel, row: WorkRow) -> str:
     return " · ".join(filter(None, (work.details, work.advice))) if has_failed else ""
 
 
-TABLE: Final[TableSpec] = TableSpec(
+TABLE: Final[TableSpec[WorkRow]] = TableSpec(
     name="work",
     columns=(
         ColumnSpec("NAME", lambda _, r: Span(r.name, "bold"), 8, 40),

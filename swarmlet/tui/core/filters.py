@@ -8,14 +8,14 @@ import re
 from collections.abc import Callable
 
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.display.table import TableSpec
+from swarmlet.display.table import AnyTable
 from swarmlet.model.dashboard import BoardRow
 
 #: Whether a text matches.
 TextPredicate = Callable[[str], bool]
 
 
-def row_filter(table: TableSpec, cluster: ClusterModel, query: str) -> Callable[[BoardRow], bool]:
+def row_filter(table: AnyTable, cluster: ClusterModel, query: str) -> Callable[[BoardRow], bool]:
     """Compile a filter query into a predicate on a table's rows."""
     columns = {column.title.lower(): column for column in table.columns}
     fields = [word.split("=", 1) for word in query.split() if "=" in word]

@@ -22,13 +22,13 @@ from swarmlet.display.resources import (
     volumes,
     work,
 )
-from swarmlet.display.table import ColumnSpec, TableSpec
+from swarmlet.display.table import AnyColumn, AnyTable
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.tui.core import filters, local_lists
 from swarmlet.tui.core.state import Pane
 from swarmlet.tui.core.table import content_widths
 
-TABLES: Final[dict[str, TableSpec]] = {
+TABLES: Final[dict[str, AnyTable]] = {
     table.name: table
     for table in (
         services.TABLE,
@@ -77,7 +77,7 @@ def refresh_pane(pane: Pane, cluster: ClusterModel) -> Pane:
 
 
 def _sort_rows(
-    table: TableSpec, cluster: ClusterModel, rows: Sequence[BoardRow], pane: Pane
+    table: AnyTable, cluster: ClusterModel, rows: Sequence[BoardRow], pane: Pane
 ) -> list[BoardRow]:
     column = next(column for column in table.columns if column.title == pane.viewport.sort)
     key = column.key or (lambda cluster, row: column.cell(cluster, row).text)
@@ -85,7 +85,7 @@ def _sort_rows(
     return sorted(rows, key=lambda row: key(cluster, row), reverse=backwards)
 
 
-def _cursor_position(table: TableSpec, pane: Pane, rows: Sequence[BoardRow]) -> int:
+def _cursor_position(table: AnyTable, pane: Pane, rows: Sequence[BoardRow]) -> int:
     cursor = pane.viewport.cursor
     if pane.row is None or (table.stream and cursor == 0):
         return 0
@@ -129,7 +129,7 @@ def selected_rows(pane: Pane) -> tuple[BoardRow, ...]:
 
 def cycle_sort(pane: Pane) -> Pane:
     """Sort by the next column; after the last one, in the natural order again."""
-    columns: Sequence[ColumnSpec] = TABLES[pane.table].columns
+    columns: Sequence[AnyColumn] = TABLES[pane.table].columns
     titles = ["", *(column.title for column in columns if not column.wide or pane.viewport.wide)]
     after = titles[(titles.index(pane.viewport.sort) + 1) % len(titles)]
     return replace(pane, viewport=pane.viewport._replace(sort=after, backwards=False))

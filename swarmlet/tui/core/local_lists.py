@@ -21,7 +21,7 @@ class ContextRow(BoardRow, frozen=True):
 
 CONTEXTS: Final = ApiRead("contexts", tuple[ContextRow, ...])
 
-CONTEXT_TABLE: Final[TableSpec] = TableSpec(
+CONTEXT_TABLE: Final[TableSpec[ContextRow]] = TableSpec(
     name="contexts",
     columns=(
         ColumnSpec("CONTEXT", lambda _, r: Span(r.id, "bold"), 12, 40),
@@ -46,7 +46,7 @@ class ForwardRow(BoardRow, frozen=True):
 
 FORWARDS: Final = ApiRead("forwards", tuple[ForwardRow, ...])
 
-FORWARD_TABLE: Final[TableSpec] = TableSpec(
+FORWARD_TABLE: Final[TableSpec[ForwardRow]] = TableSpec(
     name="forwards",
     columns=(ColumnSpec("FORWARD", lambda _, r: Span(r.report or f"to {r.name} …"), 20, 200),),
     rows=lambda cluster, _: cluster.answer(FORWARDS) or (),

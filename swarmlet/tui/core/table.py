@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.display.table import ColumnSpec, TableSpec
+from swarmlet.display.table import AnyColumn, AnyTable
 from swarmlet.display.times import local_text
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.runtime.plain_text import one_line
@@ -34,7 +34,7 @@ MAX_NOTE_LINES: Final = 6
 MEASURED: Final = 200
 
 #: Columns that are shown, with their widths.
-ColumnLayout = Sequence[tuple[ColumnSpec, int]]
+ColumnLayout = Sequence[tuple[AnyColumn, int]]
 
 
 class RenderedTable(NamedTuple):
@@ -46,7 +46,7 @@ class RenderedTable(NamedTuple):
 
 
 class TableContent(NamedTuple):
-    table: TableSpec
+    table: AnyTable
     cluster: ClusterModel
     rows: Sequence[BoardRow]
     viewport: Viewport
@@ -58,7 +58,7 @@ class TableContent(NamedTuple):
 
 
 def content_widths(
-    table: TableSpec, cluster: ClusterModel, rows: Sequence[BoardRow]
+    table: AnyTable, cluster: ClusterModel, rows: Sequence[BoardRow]
 ) -> tuple[int, ...]:
     """The width of each column's longest text, in a sample of the rows."""
     sample = rows[:: len(rows) // MEASURED + 1]
@@ -71,7 +71,7 @@ def content_widths(
 
 
 def layout_columns(
-    table: TableSpec, preferred: Sequence[int], available: int, *, wide: bool
+    table: AnyTable, preferred: Sequence[int], available: int, *, wide: bool
 ) -> ColumnLayout:
     """The columns that fit, and their widths."""
     available -= MARGIN - GAP
@@ -181,7 +181,7 @@ def _draw_row(content: TableContent, columns: ColumnLayout, number: int) -> Line
     return (Span("".join(span.text for span in line), "cursor"),) if selected else line
 
 
-def _fit_cell(text: str, width: int, column: ColumnSpec) -> str:
+def _fit_cell(text: str, width: int, column: AnyColumn) -> str:
     return fit_text(keep_end(text, width) if column.end else text, width, right=column.right)
 
 

@@ -4,7 +4,8 @@ from unittest import mock
 
 import msgspec
 import pytest
-from swarmlet.display.resources.secrets import ListedFile, file_table
+from swarmlet.display.resources.secrets import file_table
+from swarmlet.model.api.docker.files import ApiFile
 from swarmlet.model.dashboard import ServiceRow
 
 
@@ -15,6 +16,6 @@ def test_the_secret_of_backups_is_used_by_their_service(noun, users, reference):
     db = msgspec.convert(fields | {"id": "s", "name": "db", "backup_secret": reference}, ServiceRow)
     listed = {"ID": "id-restic", "CreatedAt": "", "Spec": {"Name": "restic"}}
     cluster = mock.Mock(services={"s": db})
-    cluster.answer.return_value = [msgspec.convert(listed, ListedFile)]
+    cluster.answer.return_value = [msgspec.convert(listed, ApiFile)]
     [row] = file_table(noun).rows(cluster, None)
     assert row.users == users

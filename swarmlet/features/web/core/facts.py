@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from swarmlet.display.cells import ENDED, UPDATING, Span
 from swarmlet.display.cluster import ClusterModel, service_health
 from swarmlet.display.resources import nodes, services, tasks
-from swarmlet.display.table import ListScope, TableSpec
+from swarmlet.display.table import AnyTable, ListScope
 from swarmlet.display.times import split_at_times
 from swarmlet.features.web.core.places import PAGE_ROWS, PagePlace, link, log_span
 from swarmlet.model.access.roles import Caller, Permission
@@ -74,13 +74,13 @@ def by_urgency(cluster: ClusterModel, rows: Iterable[ServiceRow]) -> list[Servic
     return sorted(rows, key=lambda row: (-services.urgency(cluster, row)[0], row.name))
 
 
-def cells(cluster: ClusterModel, table: TableSpec, row: object, *titles: str) -> list[Span]:
+def cells(cluster: ClusterModel, table: AnyTable, row: object, *titles: str) -> list[Span]:
     """The dashboard's cells of a row, in the columns with these titles."""
     columns = {column.title: column for column in table.columns}
     return [columns[title].cell(cluster, row) for title in titles]
 
 
-def matching(cluster: ClusterModel, table: TableSpec, rows: Iterable[Any], text: str) -> list[Any]:
+def matching(cluster: ClusterModel, table: AnyTable, rows: Iterable[Any], text: str) -> list[Any]:
     """The rows that contain all words of a filter."""
     words = text.lower().split()
     return [row for row in rows if all(word in table.words(cluster, row).lower() for word in words)]

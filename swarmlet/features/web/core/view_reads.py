@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from swarmlet.display.reads import ApiRead
+from swarmlet.display.reads import AnyRead, ApiRead
 from swarmlet.features.web.core.places import PagePlace
 from swarmlet.model.api import jobs, notifications
 from swarmlet.model.api.audit import READ_AUDIT, AuditSelection
@@ -25,7 +25,7 @@ AUDIT_ENTRIES: Final = 100
 class ViewRead(NamedTuple):
     """An API request of a view. With ``follows_rows``, a change of the board repeats it early."""
 
-    request: ApiRead
+    request: AnyRead
     follows_rows: bool = False
 
     def decode(self, body: bytes) -> object:

@@ -19,7 +19,7 @@ from swarmlet.display.cluster import (
     is_update_the_problem,
     trend,
 )
-from swarmlet.display.reads import ApiRead
+from swarmlet.display.reads import AnyRead
 from swarmlet.display.resources import networks, nodes, routes, services, tasks, volumes
 from swarmlet.display.table import ListScope
 from swarmlet.display.times import from_stamp, local_text, local_time
@@ -53,7 +53,7 @@ _REASON_LINES: Final = 6
 _ROUTE_LINES: Final = 4
 
 
-def reads(scope: ListScope, cluster: ClusterModel) -> Iterator[ApiRead]:
+def reads(scope: ListScope, cluster: ClusterModel) -> Iterator[AnyRead]:
     """The API requests that the details of an object need, besides the stream of rows."""
     if scope.kind == "volume":
         yield volumes.VOLUMES

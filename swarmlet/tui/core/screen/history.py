@@ -7,7 +7,7 @@ from swarmlet.display import disks
 from swarmlet.display.amounts import format_count, format_usage
 from swarmlet.display.cells import Span, sparkline
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.display.reads import ONCE, ApiRead, ReadResult
+from swarmlet.display.reads import ONCE, AnyRead, ApiRead, ReadResult
 from swarmlet.display.table import ListScope
 from swarmlet.display.times import local_time
 from swarmlet.model.access.roles import ClientRole
@@ -27,7 +27,7 @@ _BESIDE_CHART: Final = 41
 _NAMED: Final = 5
 
 
-def reads(scope: ListScope, cluster: ClusterModel) -> Iterator[ApiRead]:
+def reads(scope: ListScope, cluster: ClusterModel) -> Iterator[AnyRead]:
     if peaks := _peaks_read(scope, cluster):
         yield peaks
     if scope.kind == "node":
@@ -36,7 +36,7 @@ def reads(scope: ListScope, cluster: ClusterModel) -> Iterator[ApiRead]:
             yield _owners_read(scope.id)
 
 
-def _peaks_read(scope: ListScope, cluster: ClusterModel) -> ApiRead | None:
+def _peaks_read(scope: ListScope, cluster: ClusterModel) -> ApiRead[PeakHistory] | None:
     if scope.kind == "node":
         query = PeaksQuery(node=scope.id)
     elif scope.kind == "service" and scope.id in cluster.services:
@@ -46,11 +46,11 @@ def _peaks_read(scope: ListScope, cluster: ClusterModel) -> ApiRead | None:
     return ApiRead.of(usage.PEAKS, query).after(_EVERY)
 
 
-def _space_read(node_id: str) -> ApiRead:
+def _space_read(node_id: str) -> ApiRead[DiskReport]:
     return ApiRead.of(usage.DISKS, NodeQuery(node_id)).after(_EVERY)
 
 
-def _owners_read(node_id: str) -> ApiRead:
+def _owners_read(node_id: str) -> ApiRead[DiskReport]:
     # The node walks through its disk for each answer.
     return ApiRead.of(usage.DISK_OWNERS, DiskOwnersQuery(node_id)).after(ONCE)
 
@@ -74,7 +74,7 @@ def peak_lines(
     read = _peaks_read(scope, cluster)
     if read is None:
         return [], []
-    history: PeakHistory | None = cluster.answer(read)
+    history = cluster.answer(read)
     series = _own_series(scope, cluster, history) if history else None
     if history is None or series is None:
         return [], [("2 days", _absence(cluster.results.get(read.path), "loading …"))]
@@ -140,7 +140,7 @@ def _highest_by_cell(values: Sequence[int | None], cells: int) -> list[int]:
 def disk_facts(cluster: ClusterModel, node_id: str) -> Iterator[Detail]:
     """The free space of each of a node's disks and, for an admin, its largest owners."""
     space_read, owners_read = _space_read(node_id), _owners_read(node_id)
-    spaces: DiskReport = cluster.answer(space_read) or DiskReport()
+    spaces = cluster.answer(space_read) or DiskReport()
     if not spaces.nodes:
         yield "disk", _absence(cluster.results.get(space_read.path), "loading …")
         return
@@ -148,7 +148,7 @@ def disk_facts(cluster: ClusterModel, node_id: str) -> Iterator[Detail]:
         yield "disk", Span(f"{disk.space.path}: {disks.describe_space(disk.space)}")
     if cluster.role is not ClientRole.ADMIN:
         return
-    measured: DiskReport = cluster.answer(owners_read) or DiskReport()
+    measured = cluster.answer(owners_read) or DiskReport()
     if not measured.nodes:
         yield "used by", _absence(cluster.results.get(owners_read.path), "measuring …")
         return

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from swarmlet.display import amounts
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.display.reads import ApiRead
+from swarmlet.display.reads import AnyRead
 from swarmlet.display.resources.nodes import node_severity, node_state
-from swarmlet.display.table import TableSpec
+from swarmlet.display.table import AnyTable
 from swarmlet.display.times import local_text, local_time
 from swarmlet.model.quantities import format_bytes, format_duration
 from swarmlet.runtime.plain_text import one_line
@@ -92,10 +92,10 @@ def layout_page(state: DashboardState, width: int, height: int) -> Block:
     return _with_header(head, list_block)
 
 
-def page_reads(state: DashboardState) -> set[ApiRead]:
+def page_reads(state: DashboardState) -> set[AnyRead]:
     """The API requests that the open pages need, besides the stream of rows."""
     # Those below the visible page count too, or each way back would repeat a costly read.
-    reads: set[ApiRead] = set()
+    reads: set[AnyRead] = set()
     for page in state.pages:
         if not page.pager:
             reads.update(filter(None, (TABLES[p.table].source(p.scope) for p in page.panes)))
@@ -136,7 +136,7 @@ def _render_list(state: DashboardState, number: int, width: int, height: int) ->
     return Block(lines, ((drawn.top, len(set(drawn.rows))),), tuple(targets))
 
 
-def _with_doubts(pane: Pane, cluster: ClusterModel) -> tuple[TableSpec, list[str]]:
+def _with_doubts(pane: Pane, cluster: ClusterModel) -> tuple[AnyTable, list[str]]:
     """A pane's table, with warnings if its rows may be old or incomplete.
 
     The table is called empty only after the API has answered.
