@@ -8,7 +8,7 @@ ConnectionLost. A caller adds the timeout for its whole request.
 import base64
 import ssl
 import string
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import cache
 from typing import Final
@@ -36,7 +36,27 @@ _HEADERS: Final = {
     "Connection": "close",
 }
 
-_tls_context: Final = cache(ssl.create_default_context)
+#: The only headers that follow a redirect to another server. Any other might be a credential.
+_HARMLESS_HEADERS: Final = ("Accept", "Range")
+
+
+def new_tls_context() -> ssl.SSLContext:
+    """TLS settings that trust the system's CAs, and judge certificates as Docker and restic do."""
+    context = ssl.create_default_context()
+    # Python 3.13 would refuse a private CA that a plain ``openssl req -x509`` has made.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    # A trusted certificate need not be a root.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
+_tls_context: Final = cache(new_tls_context)
+
+
+def origin_of(url: str) -> str:
+    """The scheme, host and port of a URL: whom a credential is meant for. Raises ValueError."""
+    parts = urlsplit(url)
+    return f"{parts.scheme}://{parts.hostname}:{parts.port or _PORTS.get(parts.scheme)}"
 
 
 class Response:
@@ -44,6 +64,8 @@ class Response:
 
     def __init__(self, stream: trio.abc.Stream, peer: str) -> None:
         self.status = 0
+        #: The URL that has answered, after any redirects.
+        self.url = ""
         self.headers: dict[str, str] = {}
         #: The part of the body that has arrived. Clear it to read a large body in pieces.
         self.body = bytearray()
@@ -95,6 +117,7 @@ async def request(  # noqa: PLR0913 - options by keyword
     *,
     peer: str,
     headers: Mapping[str, str] = {},
+    authorize: Callable[[str], str] = lambda _url: "",
     body: bytes = b"",
     public: bool = False,
     tls: ssl.SSLContext | None = None,
@@ -104,6 +127,9 @@ async def request(  # noqa: PLR0913 - options by keyword
     Only a request for ``public`` data follows redirects and obeys ``HTTPS_PROXY``, ``HTTP_PROXY``
     and ``NO_PROXY``. Any other goes directly to the server that the user has named. ``tls``
     takes the place of the system's CAs.
+
+    Credentials in ``headers`` and ``body`` never follow a redirect to another server.
+    ``authorize`` returns the ``Authorization`` header for each URL on the way, or "" for none.
     """
     for _ in range(MAX_REDIRECTS + 1):
         async with AsyncExitStack() as streams:
@@ -112,15 +138,21 @@ async def request(  # noqa: PLR0913 - options by keyword
                     streams, urlsplit(url), peer, tls, public=public
                 )
                 response = Response(stream, peer)
+                response.url = url
+                if authorization := authorize(url):
+                    fields["Authorization"] = authorization
                 await response.exchange(method, target, {**fields, **headers}, body)
                 location = response.headers.get("location", "")
                 if is_redirected := public and response.status in _REDIRECTS and location:
                     url = urljoin(url, quote(location, string.punctuation, "latin-1"))
+                is_other_server = origin_of(url) != origin_of(response.url)
             if not is_redirected:
                 yield response
                 return
-        # Registries redirect to storage services, which must not see their token, and refuse it.
-        headers = {name: text for name, text in headers.items() if name != "Authorization"}
+        if is_other_server:
+            if body:
+                raise ConnectionLost(f"{peer} redirects to another server, which gets no login")
+            headers = {name: text for name, text in headers.items() if name in _HARMLESS_HEADERS}
     raise ConnectionLost(f"{peer} redirects more than {MAX_REDIRECTS} times")
 
 

@@ -28,6 +28,9 @@ CERTIFICATE_FOLDERS: Final = (Path("/etc/docker/certs.d"), Path("/etc/containers
 
 _ACCEPT: Final = ", ".join((*INDEX_TYPES, *manifests.MANIFEST_TYPES))
 
+#: The servers that may ask for a token in one request: a registry, and those it redirects to.
+_MAX_CHALLENGES: Final = 3
+
 
 class RegistryRefusal(ConnectionLost):
     """A registry has answered, but with an error."""
@@ -78,7 +81,7 @@ def _tls_context(host: str, *, is_insecure: bool) -> ssl.SSLContext | None:
     files = sorted(file for folder in CERTIFICATE_FOLDERS for file in (folder / host).glob("*"))
     if not (files or is_insecure):
         return None
-    context = ssl.create_default_context()
+    context = http_client.new_tls_context()
     if is_insecure:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -131,7 +134,7 @@ class RemoteRepository:
         self._endpoint = endpoint
         self._path = path
         self._login = _Login() if endpoint.is_mirror else _parse_login(login)
-        self._authorization = ""
+        self._authorizations: dict[str, str] = {}
 
     async def read(self, digest: str, kind: str = "manifests") -> bytes:
         """A manifest, or from "blobs" a configuration. Raises ConnectionLost or DigestMismatch."""
@@ -163,41 +166,63 @@ class RemoteRepository:
         """Yield a successful response, after logging in if needed. Raises ConnectionLost."""
         url = f"{self.url}/v2/{self._path}/{path}"
         headers = {"Accept": _ACCEPT} | ({"Range": f"bytes={offset}-"} if offset else {})
-        for may_log_in in (True, False):
-            headers |= {"Authorization": self._authorization} if self._authorization else {}
+        answered: set[str] = set()
+        while True:
             async with http_client.request(
-                method, url, peer=self.url, headers=headers, public=True, tls=self._endpoint.tls
+                method,
+                url,
+                peer=self.url,
+                headers=headers,
+                authorize=self._authorization_for,
+                public=True,
+                tls=self._endpoint.tls,
             ) as response:
                 if response.status < 300:
                     yield response
                     return
-            if response.status != 401 or not may_log_in:
+            server = http_client.origin_of(response.url)
+            if response.status != 401 or server in answered or len(answered) == _MAX_CHALLENGES:
                 raise RegistryRefusal(f"{self.url} answers HTTP {response.status}")
-            self._authorization = await self._log_in(response.headers.get("www-authenticate", ""))
+            answered.add(server)
+            self._authorizations[server] = await self._log_in(url, response)
 
-    async def _log_in(self, challenge: str) -> str:
-        """Answer a ``WWW-Authenticate`` header with an ``Authorization`` header."""
-        if self._login.registrytoken:
-            return f"Bearer {self._login.registrytoken}"
-        if challenge.lower().startswith("bearer "):
-            return f"Bearer {await self._get_token(_challenge_parameters(challenge))}"
-        return self._login.basic
+    def _authorization_for(self, url: str) -> str:
+        """The header that the server of a URL has asked for earlier, or ""."""
+        if url.startswith(f"{self.url}/") and not url.startswith(f"{self.url}/v2/"):
+            return ""  # a storage service under the registry's own name would refuse its token
+        return self._authorizations.get(http_client.origin_of(url), "")
 
-    async def _get_token(self, challenge: dict[str, str]) -> str:
+    async def _log_in(self, url: str, refusal: http_client.Response) -> str:
+        """The ``Authorization`` header for the server that has refused a request for ``url``."""
+        # Another server could name a token service of its own, and so learn the user's password.
+        is_registry = http_client.origin_of(refusal.url) == http_client.origin_of(url)
+        login = self._login if is_registry else _Login()
+        if login.registrytoken:
+            return f"Bearer {login.registrytoken}"
+        header = refusal.headers.get("www-authenticate", "")
+        if not header.lower().startswith("bearer "):
+            return login.basic
+        challenge = _challenge_parameters(header)
+        scope = f"repository:{self._path}:pull"
+        if refusal.url != url:  # the repository may have another name there
+            scope = challenge.get("scope", scope)
+        return f"Bearer {await self._get_token(challenge, scope, login)}"
+
+    async def _get_token(self, challenge: dict[str, str], scope: str, login: _Login) -> str:
         realm, peer = challenge.get("realm", ""), f"the token service of {self.url}"
         # A login for a registry with TLS must not be sent in the clear.
         if _scheme(realm) not in {"https", _scheme(self.url)}:
             raise RegistryRefusal(f"{self.url} names no usable token service: {realm[:80]!r}")
-        fields = {"service": challenge.get("service", ""), "scope": f"repository:{self._path}:pull"}
-        if self._login.identitytoken:
+        fields = {"service": challenge.get("service", ""), "scope": scope}
+        if login.identitytoken:
             fields["grant_type"], fields["client_id"] = "refresh_token", "docker"
-            fields["refresh_token"] = self._login.identitytoken
+            fields["refresh_token"] = login.identitytoken
             method, url, body = "POST", realm, urlencode(fields).encode()
             headers = {"Content-Type": "application/x-www-form-urlencoded"}
         else:
             method, body = "GET", b""
             url = f"{realm}{'&' if '?' in realm else '?'}{urlencode(fields)}"
-            headers = {"Authorization": self._login.basic} if self._login.basic else {}
+            headers = {"Authorization": login.basic} if login.basic else {}
         async with http_client.request(
             method, url, peer=peer, headers=headers, body=body, public=True, tls=self._endpoint.tls
         ) as response:

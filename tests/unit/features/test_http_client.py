@@ -1,5 +1,6 @@
 """Redirects, proxies and timeouts of the client for outside servers, all on loopback."""
 
+import base64
 import os
 import ssl
 from functools import partial
@@ -8,6 +9,8 @@ import pytest
 import trio
 import trustme
 from swarmlet.features import http_client
+from swarmlet.features.images import remote
+from swarmlet.model.images.store import ImageReference
 from swarmlet.rpc.channel import ConnectionLost
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -38,7 +41,7 @@ async def serve(nursery, *responses, tunnel=None):
 
 
 async def get(url, *, public=True):
-    login = {"Authorization": "Bearer t"}
+    login = {"Authorization": "Bearer t", "x-amz-security-token": "Bearer t"}
     async with http_client.request("GET", url, peer="it", headers=login, public=public) as response:
         await response.read_body(100)
     return response.status, response.body
@@ -48,11 +51,58 @@ def redirect(location):
     return f"HTTP/1.1 307 \r\nLocation: {location}\r\n\r\n".encode()
 
 
-async def test_a_redirect_is_followed_without_the_token(nursery):
-    server, requests = await serve(nursery, redirect("/a b?c=%2F"), OK)
+async def test_credentials_follow_a_redirect_only_on_the_same_server(nursery):
+    other, elsewhere = await serve(nursery, OK)
+    server, requests = await serve(nursery, redirect("/a b?c=%2F"), redirect(f"http://{other}/"))
     assert await get(f"http://{server}/") == (200, b"ok")
     assert requests[1].startswith(b"GET /a%20b?c=%2F ")
-    assert [b"Bearer t" in request for request in requests] == [True, False]
+    assert [b"Bearer t" in request for request in requests + elsewhere] == [True, True, False]
+
+
+async def test_a_body_does_not_follow_a_redirect_to_another_server(nursery):
+    other, elsewhere = await serve(nursery, OK)
+    server, _ = await serve(nursery, redirect(f"http://{other}/"))
+    with pytest.raises(ConnectionLost, match="another server"):
+        async with http_client.request(
+            "POST", f"http://{server}/", peer="it", body=b"refresh_token=t", public=True
+        ):
+            pass
+    assert elsewhere == []
+
+
+async def test_a_registry_behind_a_redirect_gets_its_own_token_and_never_the_login(nursery):
+    tokens, at_tokens = await serve(nursery, b'HTTP/1.1 200 OK\r\n\r\n{"token": "anonymous"}')
+    challenge = f'Bearer realm="http://{tokens}/",scope="repository:moved:pull"'
+    refusal = f"HTTP/1.1 401 \r\nWWW-Authenticate: {challenge}\r\n\r\n".encode()
+    target, at_target = await serve(nursery, refusal, OK)
+    named, at_named = await serve(nursery, redirect(f"http://{target}/v2/moved/manifests/1"))
+    login = base64.urlsafe_b64encode(b'{"username": "me", "password": "secret"}').decode()
+    repository = remote.RemoteRepository(
+        remote.RegistryAddress(f"http://{named}"), ImageReference.parse(f"{named}/db:1"), login
+    )
+    async with repository.open("manifests/1") as response:
+        assert response.status == 200
+    assert b"Authorization: Bearer anonymous" in at_target[1]
+    assert b"scope=repository%3Amoved%3Apull" in at_tokens[0]
+    assert not any(b"Authorization" in request for request in at_tokens + at_named)
+
+
+def test_a_private_ca_is_not_held_to_the_strict_rules_of_newer_pythons(monkeypatch, tmp_path):
+    def as_in_python_3_13():
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", as_in_python_3_13)
+    monkeypatch.setattr(remote, "CERTIFICATE_FOLDERS", (tmp_path,))
+    (tmp_path / "registry").mkdir()
+    trustme.CA().cert_pem.write_to_path(tmp_path / "registry" / "ca.crt")
+    for context in (
+        http_client._tls_context.__wrapped__(),
+        remote._tls_context("registry", is_insecure=False),
+    ):
+        assert not context.verify_flags & ssl.VERIFY_X509_STRICT
+        assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
 
 
 @pytest.mark.parametrize(

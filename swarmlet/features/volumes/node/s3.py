@@ -151,10 +151,7 @@ class S3Folder:
 
 
 def _trusting(certificates: str) -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    # Python 3.13 would refuse private CAs that restic accepts, and restic trusts intermediate ones.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context = http_client.new_tls_context()
     if certificates:
         context.load_verify_locations(cadata=certificates)
     return context
