@@ -4,6 +4,7 @@ Ports are read from the kernel's table, so the application sees no connection.
 """
 
 import math
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
@@ -41,6 +42,9 @@ CHECK_TIMEOUT: Final = 5.0
 _MAX_ANSWER: Final = 64 << 10
 
 _PASSING: Final = range(200, 400)
+
+#: Matches the interim responses, such as 103 Early Hints, at the start of an answer. 101 is final.
+_INTERIM: Final = re.compile(rb"\A(?:HTTP/1\.[01] (?!101)1\d\d.*?\n\r?\n)+", re.DOTALL)
 
 
 class _CheckResult(NamedTuple):
@@ -248,8 +252,12 @@ async def http_problem(address: str, port: int, path: str, seconds: float) -> st
                 if not chunk:
                     break
                 answer += chunk
-                if b"\r\n\r\n" in answer:  # the head has come, and the body may never end
+                if b"\r\n\r\n" in _INTERIM.sub(b"", answer):
+                    # The final head has come, and the body may never end.
                     scope.deadline = min(scope.deadline, trio.current_time() + 0.1)
+    final = _INTERIM.sub(b"", answer)
+    if final or scope.cancelled_caught:  # otherwise an interim status is all that the server said
+        answer = final
     if status := _status_code(http, answer):
         return "" if status in _PASSING else f"answered {status}"
     if scope.cancelled_caught:

@@ -50,6 +50,9 @@ def test_only_listening_sockets_are_read_and_only_from_the_right_process(monkeyp
         (rb"HTTP/1.1 503\n\n", "answered 503"),
         (b"HTTP/1.1 20\r\n\r\n", "gave no HTTP answer"),
         (b"HTTP/1.1 100 Continue\r\n\r\n", "answered 100"),
+        (b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n" * 2 + b"HTTP/1.1 200 OK\r\n\r\n", ""),
+        (b"HTTP/1.1 103\n\nHTTP/1.1 503\n\n", "answered 503"),
+        (b"HTTP/1.1 101\r\n\r\nHTTP/1.1 200\r\n\r\n", "gave no HTTP answer"),
         (b"", "gave no HTTP answer"),
         (b"HTTP/1.1 503 Busy\r\n\r\n", "answered 503"),
         (b"-ERR unknown command\r\n", "gave no HTTP answer"),
@@ -64,6 +67,26 @@ async def test_an_http_check_passes_with_a_status_below_400(nursery, answer, pro
     (listener,) = await nursery.start(partial(trio.serve_tcp, respond, 0, host="127.0.0.1"))
     port = listener.socket.getsockname()[1]
     assert await serving.http_problem("127.0.0.1", port, "/ready", 30) == problem
+
+
+async def test_an_http_check_waits_for_the_status_that_follows_early_hints(
+    nursery, monkeypatch, autojump_clock
+):
+    async def respond(stream):
+        await stream.send_all(b"HTTP/1.1 103 Early Hints\r\n\r\n")
+        await trio.sleep(2)
+        with suppress(trio.BrokenResourceError):
+            await stream.send_all(b"HTTP/1.1 200 OK\r\n\r\n")
+
+    async def connect(_address, _port):
+        client, server = trio.testing.memory_stream_pair()
+        nursery.start_soon(respond, server)
+        return client
+
+    monkeypatch.setattr(serving, "_connect", connect)
+    assert await serving.http_problem("127.0.0.1", 80, "/", 5) == ""
+    with pytest.raises(trio.TooSlowError):
+        await serving.http_problem("127.0.0.1", 80, "/", 1)
 
 
 class HangingEngine:
