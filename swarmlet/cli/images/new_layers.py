@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import IO, Final
 
+from swarmlet.cli.common.local_ports import require_no_server
 from swarmlet.cli.images.archive import ImageBlobs
 from swarmlet.cli.images.local_engine import EngineCli, LocalImage
 from swarmlet.cli.images.upload import ImageUpload, temporary_file
@@ -104,8 +105,9 @@ def _serving(receiver: _Receiver) -> Generator[int]:
     """Serve the engine's requests, and yield the port."""
     handler = type("Handler", (_Handler,), {"receiver": receiver})
     try:
+        require_no_server(_HOST, PORT)
         server = ThreadingHTTPServer((_HOST, PORT), handler)
-    except OSError:  # another deployment has the port
+    except OSError:  # another deployment or program has the port
         server = ThreadingHTTPServer((_HOST, 0), handler)
     with server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()

@@ -11,6 +11,7 @@ import click
 import trio
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.local_ports import require_no_server
 from swarmlet.cli.common.options import SERVICE
 from swarmlet.cli.errors import CliError, parse_option
 from swarmlet.cli.task import shared_connection
@@ -77,6 +78,8 @@ def _listen(local: int | None, port: int) -> list[socket.socket]:
 
 def _listen_on_loopback(port: int) -> list[socket.socket]:
     """Listen at both addresses of ``localhost``, unless the machine has no IPv6."""
+    require_no_server(_LOOPBACK, port)
+    require_no_server(_LOOPBACK_IPV6, port)
     first = socket.create_server((_LOOPBACK, port), backlog=MAX_STREAMS)
     try:
         address = (_LOOPBACK_IPV6, first.getsockname()[1])

@@ -3,6 +3,7 @@
 import socket
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 import trio
@@ -30,6 +31,14 @@ def test_only_loopback_is_bound():
     for listener in forward._listen(0, 80):
         with listener:
             assert listener.getsockname()[0] in {"127.0.0.1", "::1"}
+
+
+def test_a_local_server_is_found_also_where_the_system_would_share_its_port(cli, api, monkeypatch):
+    """MacOS shares the port of a server that listens at all addresses."""
+    monkeypatch.setattr(socket, "create_server", partial(socket.create_server, reuse_port=True))
+    with socket.create_server(("127.0.0.1", 0)) as local:
+        done = cli("forward", "db", str(local.getsockname()[1]))
+    assert (done.status, "is in use on this machine" in done.err) == (4, True)
 
 
 def test_a_local_server_at_the_port_is_an_error(cli, api):
