@@ -20,6 +20,7 @@ class Machine:
             manual=root / "swarmlet.1",
             completions={"bash": root / "completion.bash", "no-such-shell": root / "completion"},
             settings=root / "99-swarmlet.conf",
+            restart_exception=root / "needrestart" / "conf.d" / "swarmlet.conf",
             config=root / "etc" / "swarmletd.toml",
             state=root / "state",
             socket=root / "run" / "swarmlet.sock",

@@ -54,6 +54,13 @@ _PODMAN_ORDER: Final = f"""\
 Before={systemd.FILE.name}
 """
 
+#: Ubuntu's nightly upgrades restart each service whose libraries have changed, on all machines
+#: within one hour. With autolock, the cluster would have no manager in the morning.
+_RESTART_EXCEPTION: Final = f"""\
+# Written by `swarmlet install`. A restart would lock a manager that has autolock.
+$nrconf{{override_rc}}{{qr(^{systemd.FILE.stem}\\.service$)}} = 0;
+"""
+
 #: This directory exists only while systemd runs, so not while a disk image is prepared.
 _BOOTED: Final = Path("/run/systemd/system")
 
@@ -64,6 +71,7 @@ class InstallPaths(NamedTuple):
     One of the ``links`` points to the program. ``manual`` is the main man page, in the folder of
     the others. ``settings`` is the sysctl file of ``doctor --fix``. ``config`` is the daemon's
     configuration file, which ``uninstall`` keeps. ``remote`` is what commands leave over ssh.
+    ``restart_exception`` keeps needrestart from restarting the daemon.
     """
 
     unit: Path
@@ -71,6 +79,7 @@ class InstallPaths(NamedTuple):
     manual: Path
     completions: Mapping[str, Path]
     settings: Path
+    restart_exception: Path
     config: Path
     state: Path
     socket: Path
@@ -95,6 +104,7 @@ class InstallPaths(NamedTuple):
             self.manual,
             *self.completions.values(),
             self.settings,
+            self.restart_exception,
         )
         yield from links
         yield from (
@@ -125,6 +135,7 @@ def local_install_paths() -> InstallPaths:
             "fish": Path("/etc/fish/completions/swarmlet.fish"),
         },
         settings=SYSCTL_FILE,
+        restart_exception=Path("/etc/needrestart/conf.d/swarmlet.conf"),
         config=config.DEFAULT_FILE,
         state=Path(settings.state_dir),
         socket=Path(settings.socket),
@@ -237,6 +248,7 @@ class Installer:
             for link in links:
                 durable.replace_link(link, self._program)
             self._write_unit()
+            self._write_restart_exception()
             self._write_help()
             self._manage("enable", self._paths.unit.name)
             sync_installation()
@@ -305,6 +317,12 @@ class Installer:
             durable.replace_file(self._paths.podman_order, _PODMAN_ORDER.encode(), mode=0o644)
         self._manage("daemon-reload")
         self._app.note(f"installed the service {self._paths.unit.stem}, which runs {command}")
+
+    def _write_restart_exception(self) -> None:
+        """Write it on every machine: needrestart, autolock or a promotion may come later."""
+        path = self._paths.restart_exception
+        path.parent.mkdir(parents=True, exist_ok=True)
+        durable.replace_file(path, _RESTART_EXCEPTION.encode(), mode=0o644)
 
     def _write_help(self) -> None:
         cli = click.get_current_context().find_root().command
@@ -461,6 +479,9 @@ class Uninstaller:
                 path.unlink()
         with suppress(OSError):  # there is none, or other programs have drop-ins there
             paths.podman_order.parent.rmdir()
+        with suppress(OSError):  # needrestart is installed, and has its own files there
+            paths.restart_exception.parent.rmdir()
+            paths.restart_exception.parent.parent.rmdir()
         _remove_empty(paths.socket.parent)
 
 

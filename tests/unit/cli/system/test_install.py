@@ -80,6 +80,12 @@ def test_the_service_starts_after_the_network_mounts_that_tasks_may_use(cli, mac
     assert "After=remote-fs.target" in machine.places.unit.read_text().splitlines()
 
 
+def test_nightly_upgrades_are_told_not_to_restart_the_daemon(cli, machine):
+    assert cli("install").status == 0
+    lines = machine.places.restart_exception.read_text().splitlines()
+    assert r"$nrconf{override_rc}{qr(^swarmletd\.service$)} = 0;" in lines
+
+
 def test_an_upgrade_restarts_no_daemon(cli, machine):
     """Upgrading all machines at once would otherwise lose the quorum."""
     cli("install")
