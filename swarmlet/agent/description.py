@@ -10,6 +10,7 @@ import trio
 
 from swarmlet.agent.host_subnets import own_addresses, own_subnets
 from swarmlet.engine.client import Engine
+from swarmlet.model.networks import NODE_ADDRESSES
 from swarmlet.model.objects import ADDRESS_PLUGIN, ARCHIVE_PLUGIN, NodeDescription, Plugin
 from swarmlet.model.specs import GenericResource, Platform, Resources
 from swarmlet.net.relay.supervisor import own_ipv6_addresses
@@ -41,10 +42,11 @@ def outer_addresses(subnets: Iterable[str]) -> list[str]:
     ``subnets`` are :func:`own_subnets`. They lack the overlays, whose addresses come and go.
     """
     networks = [ipaddress.IPv4Network(subnet) for subnet in subnets]
+    nodes = ipaddress.IPv4Network(NODE_ADDRESSES)  # a wide route of the host may contain them
     found: list[ipaddress.IPv4Address | ipaddress.IPv6Address] = [
         address
         for address in map(ipaddress.IPv4Address, own_addresses())
-        if any(address in network for network in networks)
+        if address not in nodes and any(address in network for network in networks)
     ]
     found += (a for a in set(own_ipv6_addresses()) if not (a.is_link_local or a.is_loopback))
     found.sort(key=lambda address: (not address.is_global, address.version, int(address)))

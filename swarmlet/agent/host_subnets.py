@@ -1,6 +1,6 @@
-"""The IPv4 subnets that a machine uses itself: those of its routes and of its own addresses.
+"""The IPv4 subnets that a machine relies on: its routes, addresses, gateways and resolvers.
 
-Overlay networks avoid them. They are read from /proc, without a subprocess. The files there have a
+Networks and nodes avoid them. They are read from files, without a subprocess. Those in /proc have a
 line for each node and task that this node forwards to; those lines are skipped unparsed.
 """
 
@@ -17,11 +17,19 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from swarmlet.model.networks import LAN_LENGTH, NODE_ADDRESSES, NODE_POOL
+from swarmlet.model.networks import LAN_LENGTH, NODE_ADDRESSES, is_address
 from swarmlet.net.plan.constants import BRIDGE_PREFIX, DEVICE, OUR_DEVICES
 
 _ROUTES: Final = Path("/proc/net/route")
 _ADDRESSES: Final = Path("/proc/net/fib_trie")
+
+#: With systemd-resolved, the first file names only a stub on loopback.
+_RESOLVER_FILES: Final = (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf"))
+_RESOLVER: Final = re.compile(r"^nameserver[ \t]+(\S+)", re.MULTILINE)
+
+#: In a FIB trie: a routing table other than the main and the local one, and a route's length.
+_OTHER_TABLE: Final = re.compile(r"Id -?\d+:\n((?: .*\n)*)")
+_ROUTE_LENGTH: Final = re.compile(r"/(\d+) \w+ UNICAST")
 
 #: Exists while the machine is a node, or after an unclean leave. Unlike /sys, /proc shows this
 #: process's own network namespace.
@@ -46,30 +54,37 @@ _WIDEST: Final = 8
 _LINES: Final = 4096
 _MAX_SUBNETS: Final = 1000
 
-_NODES: Final = ipaddress.IPv4Network(NODE_POOL)
-_EXCLUDED: Final = (ipaddress.IPv4Network("127.0.0.0/8"), _NODES)
+_NODES: Final = ipaddress.IPv4Network(NODE_ADDRESSES)
+_LOOPBACK: Final = ipaddress.IPv4Network("127.0.0.0/8")
+_TAILNET: Final = ipaddress.IPv4Network("100.64.0.0/10")
 
 
 def own_subnets() -> tuple[str, ...]:
     """The IPv4 subnets that this machine uses; empty if /proc cannot be read."""
-    before = _own_bridges()
+    before = _overlay_addresses()
     routes = _read(_ROUTES)
     trie = _read(_ADDRESSES)
     if not (routes and trie):
         return ()
-    # A bridge that is being added or removed briefly has an address but no route.
-    return parse_subnets(routes, trie, bridge_addresses=before | _own_bridges())
+    return parse_subnets(
+        routes,
+        trie,
+        resolv_conf="\n".join(map(_read, _RESOLVER_FILES)),
+        # A bridge that is being added or removed briefly has an address but no route.
+        overlay_addresses=before | _overlay_addresses(),
+    )
 
 
-def _own_bridges() -> set[ipaddress.IPv4Address]:
-    """The addresses of the bridges of overlay networks."""
-    bridge_addresses = set[ipaddress.IPv4Address]()
+def _overlay_addresses() -> set[ipaddress.IPv4Address]:
+    """The addresses of swarmlet's own interfaces: bridges, VXLAN devices and tunnels."""
+    addresses = set[ipaddress.IPv4Address]()
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for name in (path.name for path in _NODE_DEVICE.parent.glob(f"{BRIDGE_PREFIX}*")):
+        bridges = (path.name for path in _NODE_DEVICE.parent.glob(f"{BRIDGE_PREFIX}*"))
+        for name in (*bridges, *OUR_DEVICES):
             with suppress(OSError):
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("16s24x", name.encode()))
-                bridge_addresses.add(ipaddress.IPv4Address(answer[20:24]))
-    return bridge_addresses
+                addresses.add(ipaddress.IPv4Address(answer[20:24]))
+    return addresses
 
 
 def own_addresses() -> frozenset[str]:
@@ -91,38 +106,61 @@ def addresses_in_vtep_range() -> tuple[str, ...]:
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text("ascii")
-    except (OSError, UnicodeDecodeError):
+        return path.read_text("ascii", errors="replace")
+    except OSError:
         return ""
 
 
 def parse_vtep_addresses(trie: str) -> tuple[str, ...]:
     """Parse ``/proc/net/fib_trie`` for local addresses in 100.64.0.0/18, the overlay's range."""
-    nodes = ipaddress.IPv4Network(NODE_ADDRESSES)
     addresses = set(map(ipaddress.IPv4Address, _local_addresses(trie)))
-    return tuple(str(address) for address in sorted(addresses) if address in nodes)
+    return tuple(str(address) for address in sorted(addresses) if address in _NODES)
 
 
 def parse_subnets(
-    routes: str, trie: str, *, bridge_addresses: Collection[ipaddress.IPv4Address] = ()
+    routes: str,
+    trie: str,
+    *,
+    resolv_conf: str = "",
+    overlay_addresses: Collection[ipaddress.IPv4Address] = (),
 ) -> tuple[str, ...]:
-    """Parse the machine's subnets from ``/proc/net/route`` and ``/proc/net/fib_trie``.
+    """Parse the machine's subnets from ``/proc/net/route``, ``/proc/net/fib_trie`` and resolv.conf.
 
-    ``bridge_addresses`` belong to overlay networks, and are left out.
+    ``overlay_addresses`` belong to swarmlet's own interfaces, and are left out.
     """
     lines = tuple(match[1] for match in islice(_SUBNET_ROUTE.finditer(routes), _LINES))
-    return _used_subnets(lines, frozenset(_local_addresses(trie)), frozenset(bridge_addresses))
+    resolvers = filter(is_address, _RESOLVER.findall(resolv_conf))
+    return _used_subnets(
+        lines,
+        tuple(islice(_routes_of_other_tables(trie), _LINES)),
+        frozenset((*_local_addresses(trie), *resolvers)),
+        frozenset(overlay_addresses),
+    )
+
+
+def _routes_of_other_tables(trie: str) -> Iterator[str]:
+    """Yield the destinations outside the main routing table, where many VPNs keep their routes.
+
+    swarmlet's own tables have only default routes, which are left out.
+    """
+    for table in _OTHER_TABLE.findall(trie):
+        for leaf in table.split("|-- ")[1:]:
+            address = leaf.partition("\n")[0]
+            for length in _ROUTE_LENGTH.findall(leaf):
+                if int(length) >= _WIDEST:
+                    yield f"{address}/{length}"
 
 
 @functools.lru_cache(maxsize=1)
 def _used_subnets(
     routes: tuple[str, ...],
+    other_routes: tuple[str, ...],
     addresses: frozenset[str],
-    bridge_addresses: frozenset[ipaddress.IPv4Address],
+    overlay_addresses: frozenset[ipaddress.IPv4Address],
 ) -> tuple[str, ...]:
     # What belongs to the overlays is left out. Otherwise a network's own subnet would count as the
     # host's, and be refused when the network is created again.
-    overlays = [ipaddress.IPv4Network(address) for address in bridge_addresses]
+    overlays = [ipaddress.IPv4Network(address) for address in overlay_addresses]
     used: list[ipaddress.IPv4Network] = []
     for interface, destination, gateway in _parse_routes(routes):
         if interface.startswith(_OWN_PREFIXES):
@@ -132,10 +170,14 @@ def _used_subnets(
             used.append(destination)
         if int(gateway):  # an overlay with the gateway's address would cut the host off
             used.append(ipaddress.IPv4Network(gateway))
+    for destination in map(ipaddress.IPv4Network, other_routes):
+        # Tailscale has a route for each peer. They would crowd out the subnets that matter.
+        if destination.overlaps(_NODES) or not destination.subnet_of(_TAILNET):
+            used.append(destination)
     for address in map(ipaddress.IPv4Network, addresses):
         if not any(address.subnet_of(overlay) for overlay in overlays):
             used.append(address)
-    foreign = [n for n in used if not any(n.overlaps(excluded) for excluded in _EXCLUDED)]
+    foreign = [network for network in used if not network.overlaps(_LOOPBACK)]
 
     # A wide subnet may be a summary route, inside which managers may still place an overlay. So it
     # must not swallow the addresses and LANs in it, which they always have to avoid.

@@ -1,22 +1,26 @@
-"""The subnets that a new network must avoid, because nodes use them or route them elsewhere."""
+"""The subnets that new networks and nodes must avoid, because machines rely on them."""
 
 import ipaddress
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model import address_conflicts
 from swarmlet.model.networks import (
     DEFAULT_POOLS,
     DEFAULT_SUBNET_SIZE,
+    LINK_LENGTH,
+    NODE_ADDRESSES,
     NODE_POOL,
     NetworkSpec,
     find_overlap,
 )
-from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid, with_safety_margin
+from swarmlet.state.allocator import free_node_number
+from swarmlet.state.ipam import covers_half, first_free_subnet, subnets_to_avoid, with_safety_margin
 from swarmlet.state.store import StoreView
 
-#: The prefix length of the largest local link. A wider subnet is a route to many networks.
-_LINK: Final = 16
+#: How each subnet in the nodes' range begins. A join need not parse the others of all nodes.
+_NODE_PREFIX: Final = NODE_POOL.removesuffix("0.0/16")
 
 
 class _HostSubnet(NamedTuple):
@@ -69,7 +73,7 @@ def overlap_warnings(view: StoreView, spec: NetworkSpec) -> list[str]:
     ]
     for overlap, hostname in hits:
         length = ipaddress.IPv4Network(overlap).prefixlen
-        if length >= min(_LINK, ipaddress.IPv4Network(subnet).prefixlen):
+        if length >= min(LINK_LENGTH, ipaddress.IPv4Network(subnet).prefixlen):
             raise FailedPrecondition(
                 f"subnet {subnet} overlaps {overlap}, which node {hostname} has an address in or "
                 "a route to",
@@ -80,6 +84,53 @@ def overlap_warnings(view: StoreView, spec: NetworkSpec) -> list[str]:
         f"other machines in {subnet}"
         for overlap, hostname in hits
     ]
+
+
+def require_no_conflict(view: StoreView, subnets: tuple[str, ...]) -> None:
+    """Refuse a joining machine if the cluster has an address in the ``subnets`` that it uses."""
+    nodes = ((node.display_name, node.number) for node in view.nodes())
+    conflict = next(address_conflicts.node_conflicts(subnets, nodes), None)
+    conflict = conflict or _first_network_conflict(view, subnets)
+    if conflict:
+        raise FailedPrecondition(conflict.message, advice=conflict.advice)
+
+
+def _first_network_conflict(
+    view: StoreView, subnets: tuple[str, ...]
+) -> address_conflicts.AddressConflict | None:
+    """A network that would hide addresses from a machine that uses ``subnets``."""
+    pools = view.cluster.address_pools if view.cluster else ()
+    networks = ((network.spec.name, network.subnet) for network in view.networks())
+    for conflict in address_conflicts.network_conflicts(subnets, networks):
+        # The admin has put the pool into this route. To refuse it would keep every machine out.
+        is_chosen = any(covers_half(conflict.used, pool) for pool in pools)
+        if conflict.is_harmful or not is_chosen:
+            return conflict
+    return None
+
+
+def reserved_node_addresses(view: StoreView, subnets: tuple[str, ...]) -> tuple[str, ...]:
+    """The subnets in which a new node gets no address. Its machine uses ``subnets``.
+
+    Raises FailedPrecondition if they contain all addresses that are still free.
+    """
+    used = set(subnets)
+    for node in view.nodes():
+        reported = node.description.subnets if node.description else ()
+        in_range = [subnet for subnet in reported if subnet.startswith(_NODE_PREFIX)]
+        # No choice helps a member with a route to the whole range, and it must not stop all joins.
+        used.update(s for s in in_range if not address_conflicts.blocks_all_numbers([s]))
+    needed = tuple(sorted(s for s in used if address_conflicts.blocked_numbers([s])))
+    with_margin = (*needed, address_conflicts.USUAL_GATEWAYS)
+    if free_node_number(view, with_margin):
+        return with_margin
+    if free_node_number(view) and not free_node_number(view, needed):
+        raise FailedPrecondition(
+            f"no address for a further node is left in {NODE_ADDRESSES}: the machines rely on "
+            f"{', '.join(needed)}",
+            advice="move these routes out of that range, or make them narrower",
+        )
+    return needed
 
 
 def _host_subnets(view: StoreView) -> Iterator[_HostSubnet]:

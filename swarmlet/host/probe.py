@@ -165,6 +165,7 @@ def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> Ho
         ),
         disks=tuple(_disks(filter(None, (str(state_dir), engine.root_dir, *engine.image_dirs)))),
         taken_addresses=addresses_in_vtep_range(),
+        subnets=own_subnets(),
         remains=_has_member(state_dir),
         unit=systemd.is_installed(),
         packager=packages.detect_package_manager(),
@@ -185,7 +186,6 @@ def _add_other_facts(facts: HostFacts, control_port: int) -> HostFacts:
         clock_synchronized=_clock_synchronized(),
         memory=total,
         memory_free=free,
-        subnets=own_subnets(),
     )
 
 

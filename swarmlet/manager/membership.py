@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.consensus.interface import Consensus, ProposalId, ReadRequester
-from swarmlet.control import forwarding, roles
+from swarmlet.control import forwarding, roles, subnets
 from swarmlet.control.images import holders as image_holders
 from swarmlet.control.volumes import protection
 from swarmlet.errors import (
@@ -214,6 +214,7 @@ class MembershipServer:
         ca.load_request(request.csr)  # validated first, so that a bad request leaves no node behind
         if len(self._replica.view.nodes()) >= LAST_NUMBER:
             raise _cluster_full()
+        subnets.require_no_conflict(self._replica.view, request.subnets)
         addr = complete_addr(request.addr, caller.host)
         node_id = ids.new_id(self._rng)
         try:
@@ -239,7 +240,8 @@ class MembershipServer:
                 message="joining",
             ),
         )
-        await self._proposer.propose(PutNode(node=node, expect=0))
+        avoid = subnets.reserved_node_addresses(self._replica.view, request.subnets)
+        await self._proposer.propose(PutNode(node=node, expect=0, avoid=avoid))
         # Issue the certificate only after the commit: a CA rotation waits only for existing nodes.
         await self._proposer.barrier()
         if not self._node(node_id).number:  # a concurrent join took the last node number

@@ -101,6 +101,7 @@ WILDCARD_COPIES: Final = Capability(
 BACKUP_CHECKS: Final = Capability("0.6", "cannot check backups")
 DATABASES: Final = Capability("0.6", "copies and restores a database without its log")
 FULL_BACKUPS: Final = Capability("0.6", "cannot back up everything at one request")
+HOST_ADDRESSES: Final = Capability("0.6", "may give such an address to a node")
 LENT_PATHS: Final = Capability("0.6", "cannot lend a path to a one-off")
 PASSWORD_RECEIPTS: Final = Capability(
     "0.6", "cannot store that nobody has seen the backups' password"

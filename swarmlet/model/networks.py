@@ -30,6 +30,9 @@ DEFAULT_DATA_PORT: Final = 4789
 #: addresses and gateways inside that subnet.
 LAN_LENGTH: Final = 24
 
+#: The prefix length of the largest local link. A wider subnet is a route to many networks.
+LINK_LENGTH: Final = 16
+
 #: Addresses of the nodes themselves inside the overlay (RFC 6598, shared address space).
 NODE_POOL: Final = "100.64.0.0/16"
 

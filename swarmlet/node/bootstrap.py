@@ -7,8 +7,10 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.backend import InitRequest
+from swarmlet.control.subnets import reserved_node_addresses
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import defaults, ids
+from swarmlet.model.address_conflicts import describe_use, network_conflicts
 from swarmlet.model.api.cluster_state import FormerNode
 from swarmlet.model.networks import DEFAULT_POOLS, INGRESS, NODE_POOL, NetworkSpec
 from swarmlet.model.objects import Cluster, Network, Node, NodeStatus
@@ -52,7 +54,7 @@ def bootstrap_cluster(
 ) -> ClusterBootstrap:
     """Create a cluster's CA and tokens, and its first manager's identity.
 
-    ``subnets`` are this machine's subnets, which the ingress network avoids if it can.
+    ``subnets`` are this machine's subnets, which its node and the ingress network avoid.
     """
     cluster_id, node_id = ids.new_id(rng), ids.new_id(rng)
     root = ca_rotation.initial_root(request.spec, now())
@@ -73,7 +75,7 @@ def bootstrap_cluster(
         _identity(cluster, node_id, now=now),
         (
             PutCluster(cluster=cluster, expect=0),
-            PutNode(node=node, expect=0),
+            PutNode(node=node, expect=0, avoid=reserved_node_addresses(Store(), subnets)),
             _ingress(cluster, subnets, rng),
         ),
     )
@@ -82,12 +84,20 @@ def bootstrap_cluster(
 def _ingress(cluster: Cluster, subnets: tuple[str, ...], rng: Rng) -> PutNetwork:
     """The command that creates the ingress network.
 
-    If the host's subnets fill the whole pool, the network overlaps them, as in Docker.
+    If the host's routes fill the whole pool, the network overlaps them, as in Docker. Raises
+    FailedPrecondition if it would then hide the host's gateway or its local network.
     """
     pools = cluster.address_pools or DEFAULT_POOLS
     avoid = subnets_to_avoid(pools, cluster.subnet_size, subnets)
     avoid = with_safety_margin(pools, cluster.subnet_size, avoid)
     free_subnet = first_free_subnet(pools, cluster.subnet_size, [*avoid, NODE_POOL])
+    subnet = free_subnet or first_free_subnet(pools, cluster.subnet_size, [NODE_POOL])
+    for conflict in network_conflicts(subnets, [(INGRESS, subnet)]):
+        if conflict.is_harmful:
+            raise FailedPrecondition(
+                f"{describe_use(conflict.used)}, but the first network would get {subnet}",
+                advice="choose a range that this machine does not use with --default-addr-pool",
+            )
     network = Network(
         id=ids.new_id(rng), spec=NetworkSpec(name=INGRESS, driver="overlay", ingress=True)
     )
@@ -160,6 +170,16 @@ async def _find_running_workers(store: Store, named: Collection[str], running: l
                 nursery.start_soon(ask, node)
 
 
+def require_networks_fit(store: Store, subnets: tuple[str, ...]) -> None:
+    """Raise FailedPrecondition if a backup's network would hide this machine's local network."""
+    networks = ((network.spec.name, network.subnet) for network in store.networks())
+    for conflict in network_conflicts(subnets, networks):
+        if conflict.is_harmful:  # a mere risk must not stop a recovery
+            raise FailedPrecondition(
+                conflict.message, advice=f"restore on a machine that does not use {conflict.taken}"
+            )
+
+
 def former_nodes(store: Store) -> tuple[FormerNode, ...]:
     """The nodes in a backup, so that operators can join and label them again."""
     nodes = sorted(store.nodes(), key=lambda node: (node.role is not Role.MANAGER, node.hostname))
@@ -172,7 +192,7 @@ def volumes_on(store: Store, node_id: str) -> tuple[str, ...]:
     return tuple(group.id for group in groups if node_id and group.primary == node_id)
 
 
-def restore_cluster(
+def restore_cluster(  # noqa: PLR0913 - options by keyword
     store: Store,
     advertise_addr: str,
     *,
@@ -180,6 +200,7 @@ def restore_cluster(
     now: WallClock,
     rng: Rng,
     is_rehearsal: bool = False,
+    subnets: tuple[str, ...] = (),
 ) -> ClusterBootstrap:
     """Turn a backup's state into a cluster with one manager; modifies ``store``.
 
@@ -196,7 +217,7 @@ def restore_cluster(
     commands: tuple[AnyCommand, ...] = (
         *(DeleteNode(id=old.id, expect=old.version) for old in store.nodes()),
         PutCluster(cluster=cluster, expect=cluster.version),
-        PutNode(node=node, expect=0),
+        PutNode(node=node, expect=0, avoid=reserved_node_addresses(Store(), subnets)),
     )
     outcomes = fsm.apply(store, Batch(FORMAT, timestamp, commands), store.index + 1)
     assert not any(outcomes), outcomes

@@ -13,7 +13,7 @@ from swarmlet.agent.last_leader import LastLeader
 from swarmlet.errors import NotAllowed, NotSupported, SwarmletError, Unavailable
 from swarmlet.model.specs import Availability
 from swarmlet.node import addresses
-from swarmlet.node.join_checks import Joiner, require_reachable
+from swarmlet.node.join_checks import Joiner, require_addresses_spared, require_reachable
 from swarmlet.rpc.calls import (
     CallRefused,
     CaRequest,
@@ -231,6 +231,7 @@ async def _join_via(
             addr=addr,
             availability=availability,
             reads=formats.NEWEST,
+            subnets=joiner.subnets if joiner else (),
         )
         if ca.certifies_manager(authority, peer, now()):
             verified = stream
@@ -240,10 +241,12 @@ async def _join_via(
             if joiner and (check := await _request_join_check(verified, target, request, joiner)):
                 check_clock_skew(check.validity, now())
                 require_reachable(joiner, check, verified.local_host)
+                require_addresses_spared(joiner, check.format)
                 if not joiner.has_manager_setting:
                     await _require_manager_reached(target, check.managers, authority)
             elif joiner:  # a manager before 0.3: only its own certificate tells of its clock
                 check_clock_skew(ca.validity(peer), now())
+                require_addresses_spared(joiner, formats.FIRST)
                 # 0.1.0 closes the connection after an unknown request.
                 verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
             answer = await call_once(verified, request, peer=target)

@@ -12,6 +12,7 @@ import trio
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import capabilities
+from swarmlet.model.address_conflicts import blocked_numbers, describe_use
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 from swarmlet.model.paths import GIVE_IPV4, NEEDS_IPV4, is_public, obstacle
 from swarmlet.model.since import knows
@@ -24,17 +25,22 @@ from swarmlet.rpc.calls import JoinCheckResponse
 
 _NONCE_BYTES: Final = 16
 
+#: The addresses that an older manager gives to its first 255 nodes.
+_FIRST_NODES: Final = "100.64.0.0/24"
+
 
 class Joiner(NamedTuple):
     """A machine that is joining. Its port answers connections with ``nonce``.
 
     ``no_tunnel`` is why it has no WireGuard, or "". ``has_manager_setting``: it has ``--managers``.
+    ``subnets`` are those that the machine itself relies on.
     """
 
     file: NodeFile
     nonce: bytes = b""
     no_tunnel: str = ""
     has_manager_setting: bool = False
+    subnets: tuple[str, ...] = ()
 
 
 @asynccontextmanager
@@ -104,6 +110,22 @@ def require_reachable(joiner: Joiner, check: JoinCheckResponse, source: str) -> 
             advice=f"{lack[1]}; or forward {port}/tcp and the UDP ports of networks to this "
             f"machine, and join with --advertise-addr {check.seen_from}",
         )
+
+
+def require_addresses_spared(joiner: Joiner, log_format: int) -> None:
+    """Refuse to join older managers whose nodes may get an address that this machine relies on.
+
+    They do not say which addresses their nodes have, but they always give out the lowest.
+    """
+    if knows(log_format, capabilities.HOST_ADDRESSES):
+        return
+    for subnet in joiner.subnets:
+        if blocked_numbers([subnet]) & blocked_numbers([_FIRST_NODES]):
+            raise FailedPrecondition(
+                f"{describe_use(subnet)}, and a manager with an older release of swarmlet may "
+                "give such an address to a node",
+                advice="upgrade swarmlet on all managers, and join again",
+            )
 
 
 def _lack_behind_nat(joiner: Joiner, check: JoinCheckResponse) -> tuple[str, str] | None:

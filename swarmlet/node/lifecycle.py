@@ -140,6 +140,9 @@ class MembershipOperations:
             is_rehearsal = request.rehearsal or store.is_rehearsal
             if not (request.force or is_rehearsal):
                 await manager_modules.bootstrap.require_cluster_lost(store, besides=former_id)
+            subnets = own_subnets()
+            if not survivor:  # a survivor has had these networks all along
+                manager_modules.bootstrap.require_networks_fit(store, subnets)
             file = self._addresses(_as_before(request, survivor) if survivor else request)
             former_nodes = manager_modules.bootstrap.former_nodes(store)
             own_volumes = manager_modules.bootstrap.volumes_on(store, former_id)
@@ -150,6 +153,7 @@ class MembershipOperations:
                 now=self._clock,
                 rng=self._rng,
                 is_rehearsal=is_rehearsal,
+                subnets=subnets,
             )
             if survivor:  # last, so that its tasks go on serving after each refusal
                 await self._give_up(survivor)
@@ -236,7 +240,9 @@ class MembershipOperations:
                         addr=file.advertise_addr if file.asked_addr else file.listen_addr,
                         availability=request.availability,
                         now=self._clock,
-                        joiner=Joiner(file, nonce, no_tunnel, bool(self._config.managers)),
+                        joiner=Joiner(
+                            file, nonce, no_tunnel, bool(self._config.managers), own_subnets()
+                        ),
                     )
                 join.check_clock_skew(ca.validity(admission.identity.cert), self._clock())
                 self._save(admission.identity, replace(file, managers=admission.managers))

@@ -27,9 +27,10 @@ from swarmlet.features.https.certificates.lego_check import LegoChecker
 from swarmlet.host import probe
 from swarmlet.manager.event_log import EventLog
 from swarmlet.model import ids
+from swarmlet.model.address_conflicts import AddressConflict, network_conflicts, node_conflicts
 from swarmlet.model.api.host_facts import HostFacts, LegoFacts, MembershipFacts
 from swarmlet.model.dashboard import RaftStatus
-from swarmlet.model.forwarding import ServiceRecord
+from swarmlet.model.forwarding import ForwardingTables, ServiceRecord
 from swarmlet.model.https import acme_settings
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT
@@ -290,6 +291,7 @@ async def _gather_facts(
             facts,
             past_firewall=await probe.services_past_firewall(plan.tables),
             blocks_transit=plan.host.blocks_transit,
+            address_conflict=_worst_conflict(facts.subnets, membership.agent.networking.tables),
             lego=await _lego_facts(membership),
         )
     manager = membership.role_manager.manager if membership else None
@@ -302,6 +304,13 @@ async def _gather_facts(
         reach=await membership.reachability.facts() if membership else facts.reach,
         member=replace(_membership(membership_state, local), set_aside=tuple(map(str, set_aside))),
     )
+
+
+def _worst_conflict(subnets: tuple[str, ...], tables: ForwardingTables) -> AddressConflict | None:
+    nodes = ((peer.hostname or peer.id, peer.number) for peer in tables.peers.values())
+    networks = ((network.name, network.subnet) for network in tables.networks.values())
+    conflicts = (*node_conflicts(subnets, nodes), *network_conflicts(subnets, networks))
+    return max(conflicts, key=lambda conflict: conflict.is_harmful, default=None)
 
 
 async def _lego_facts(membership: Membership) -> dict[str, LegoFacts]:

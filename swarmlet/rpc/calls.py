@@ -99,6 +99,7 @@ class JoinClusterRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
     """Requests to join the cluster. ``reads`` is the newest log format that the caller supports.
 
     ``addr`` is the caller's ``host:port``. A wildcard host means the request's source address.
+    ``subnets`` are those that its machine relies on; releases before 0.6 send none.
     """
 
     token: str
@@ -106,6 +107,7 @@ class JoinClusterRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
     addr: str
     availability: Availability
     reads: int = FIRST
+    subnets: tuple[str, ...] = ()
 
 
 class JoinClusterResponse(RpcBody, frozen=True, kw_only=True, tag="Joined"):

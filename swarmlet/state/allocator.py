@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.errors import About, AlreadyExists, FailedPrecondition, InvalidInput, NotFound
+from swarmlet.model.address_conflicts import blocked_numbers
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.https.routes import RouteRecord, has_routes
 from swarmlet.model.network_policies.labels import needs_address
@@ -47,9 +48,12 @@ LAST_NUMBER: Final = 4095
 # --- nodes --------------------------------------------------------------------------------------
 
 
-def free_node_number(store: Store) -> int:
-    """The lowest unused node number; 0 if none is left, and that node joins no overlay network."""
-    free = ~(store.node_numbers | 1)
+def free_node_number(store: StoreView, avoid: tuple[str, ...] = ()) -> int:
+    """The lowest unused node number that has no address in the subnets ``avoid``.
+
+    It is 0 if none is left, and that node joins no overlay network.
+    """
+    free = ~(store.node_numbers | blocked_numbers(avoid) | 1)
     lowest = (free & -free).bit_length() - 1
     return lowest if lowest <= LAST_NUMBER else 0
 

@@ -74,10 +74,17 @@ class BeginEpoch(Command, frozen=True, kw_only=True):
 
 
 class PutNode(Command, frozen=True, kw_only=True):
-    """Create a node, or replace it to change its spec, role or manager address."""
+    """Create a node, or replace it to change its spec, role or manager address.
+
+    A new node gets no address in the subnets ``avoid``, which the hosts themselves rely on.
+    """
 
     node: Node
     expect: int
+    avoid: tuple[str, ...] = ()
+
+
+formats.SINCE[PutNode] = {"avoid": formats.V0_6}
 
 
 class NodeChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

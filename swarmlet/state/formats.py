@@ -98,6 +98,7 @@ V0_5: Final = FORMATS["0.5"]
 #: A volume group may have a database, whose copies receive its log and whose restores replay it.
 #: A node says whether it runs the hooks of containers.
 #: A volume that a recovery has left out names the node whose data its advice offers.
+#: A new node gets no address that a host relies on.
 V0_6: Final = FORMATS["0.6"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT

@@ -156,7 +156,10 @@ def _put_node(store: Store, command: commands.PutNode, now: Instant) -> Outcome:
     if not _has_version(old, command.expect):
         return STALE
     fields = _metadata(store, old, now)
-    fields["number"] = old.number if old is not None else allocator.free_node_number(store)
+    if old is None:
+        fields["number"] = allocator.free_node_number(store, command.avoid)
+    else:
+        fields["number"] = old.number
     node = replace(command.node, **fields)
     if node.is_awaited and node.is_drained and not (old and old.is_drained):
         # Who drains a silent node does not wait for it. An earlier drain says no such thing: its

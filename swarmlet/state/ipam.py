@@ -186,7 +186,7 @@ def subnets_to_avoid(
     if first_free_subnet(pools, size, [*used_subnets, *foreign, NODE_POOL]):
         return tuple(foreign)
     return tuple(
-        subnet for subnet in foreign if not any(_covers_half(subnet, pool) for pool in pools)
+        subnet for subnet in foreign if not any(covers_half(subnet, pool) for pool in pools)
     )
 
 
@@ -211,7 +211,7 @@ def _enclosing_site(subnet: str) -> str:
     return str(network.supernet(new_prefix=min(network.prefixlen, _SITE_LENGTH)))
 
 
-def _covers_half(subnet: str, pool: str) -> bool:
+def covers_half(subnet: str, pool: str) -> bool:
     wide = ipaddress.IPv4Network(subnet)
     narrow = ipaddress.IPv4Network(pool)
     return wide.overlaps(narrow) and wide.prefixlen <= narrow.prefixlen + 1

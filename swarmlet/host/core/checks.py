@@ -10,12 +10,19 @@ from swarmlet.engine.core.versions import OLDEST_API
 from swarmlet.errors import LET_THROUGH, UNLOCK
 from swarmlet.host.core.network_checks import REOPEN_NETWORKS
 from swarmlet.model import older_texts
+from swarmlet.model.address_conflicts import blocked_numbers, blocks_all_numbers, describe_use
 from swarmlet.model.allowed_clients import ALLOW
 from swarmlet.model.api.host_facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.model.diagnostics import TrafficKind
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.https.acme_settings import INSTALL_LEGO
-from swarmlet.model.networks import DEFAULT_POOLS, DEFAULT_SUBNET_SIZE, NODE_ADDRESSES, NODE_POOL
+from swarmlet.model.networks import (
+    DEFAULT_POOLS,
+    DEFAULT_SUBNET_SIZE,
+    NODE_ADDRESSES,
+    NODE_POOL,
+    find_overlap,
+)
 from swarmlet.model.paths import (
     BOTH_BEHIND_NAT,
     GIVE_IPV4,
@@ -511,6 +518,27 @@ def _addresses(context: CheckContext) -> CheckOutcome:
             "100.64.0.0/10 do no harm)"
         )
         return PROBLEM, detail, fix
+    if conflict := facts.address_conflict:
+        return PROBLEM if conflict.is_harmful else WARNING, conflict.message, conflict.advice
+    in_range = [subnet for subnet in facts.subnets if find_overlap(subnet, [NODE_ADDRESSES])]
+    if blocks_all_numbers(in_range):
+        detail = (
+            f"{describe_use(', '.join(in_range))}, which leaves no addresses for nodes in "
+            f"{NODE_ADDRESSES}"
+        )
+        return PROBLEM, detail, f"move that network out of {NODE_ADDRESSES}, or narrow its route"
+    result, detail, fix = _address_pools(facts)
+    wide_routes = [subnet for subnet in in_range if not blocked_numbers([subnet])]
+    if result == OK and wide_routes:
+        detail = (
+            f"this machine has a route to {wide_routes[0]}, and nodes have addresses in "
+            f"{NODE_ADDRESSES}: as a node, it may not reach other machines in that part"
+        )
+        return NOTE, detail, f"give other machines addresses outside of {NODE_ADDRESSES}"
+    return result, detail, fix
+
+
+def _address_pools(facts: HostFacts) -> tuple[str, str, str]:
     pools = facts.pools or DEFAULT_POOLS
     pool_list = ", ".join(pools)
     clear = subnets_to_avoid(pools, DEFAULT_SUBNET_SIZE, facts.subnets)

@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.address_conflicts import AddressConflict
 from swarmlet.model.api_routes import Nothing, TypedRoute
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.encryption import Encryption
@@ -177,6 +178,8 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     memory_free: int = 0
     taken_addresses: tuple[str, ...] = ()
     subnets: tuple[str, ...] = ()
+    #: The worst overlap of ``subnets`` with this node's cluster. Daemons before 0.6 omit it.
+    address_conflict: AddressConflict | None = None
     pools: tuple[str, ...] = ()
     daemon: str | None = None
     remains: bool = False

@@ -94,6 +94,14 @@ def test_interrupted_upgrade_reports_its_progress_and_how_to_continue(make_outda
         logins.installations["n1"]["is_broken"] = True  # it is repaired during the checks
 
 
+def test_upgrade_only_warns_of_an_address_that_the_cluster_has_had_before(make_outdated):
+    _, logins = make_outdated()
+    problem = HostCheckResult("addresses", PROBLEM, "the gateway is hidden", "join again")
+    logins.after_activation["n1"]["checks"] = (problem,)
+    result = logins.run("upgrade")
+    assert (result.status, result.err.count("warning: n1: the gateway is hidden")) == (0, 1)
+
+
 def test_upgrade_only_warns_of_a_dns_setting_that_lego_cannot_serve(make_outdated):
     _, logins = make_outdated()
     problem = HostCheckResult("lego", PROBLEM, "orders fail", "use a token")

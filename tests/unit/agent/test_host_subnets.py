@@ -54,7 +54,7 @@ def test_a_wide_route_does_not_hide_the_subnets_inside_it():
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
 def test_the_address_of_an_overlay_bridge_without_a_route_is_no_host_subnet():
     """This happens briefly while a bridge is added or removed."""
-    subnets = parse_subnets(ROUTES, TRIE, bridge_addresses={ipaddress.IPv4Address("10.9.9.9")})
+    subnets = parse_subnets(ROUTES, TRIE, overlay_addresses={ipaddress.IPv4Address("10.9.9.9")})
     assert subnets == ("10.66.0.0/24", "172.17.0.0/16")
 
 
@@ -84,3 +84,37 @@ def test_a_host_address_in_the_overlays_node_range_is_detected():
 
 def test_a_machine_without_routes_has_no_subnets():
     assert parse_subnets("Iface\tDestination\n", "Main:\n") == ()
+
+
+@pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
+def test_a_gateway_is_listed_even_if_the_node_has_taken_its_address():
+    default = "pub0\t00000000\t01004064\t0003\t0\t0\t0\t00000000\t0\t0\t0\n"
+    assert "100.64.0.1/32" in parse_subnets(ROUTES + default, TRIE)
+
+
+def test_resolvers_on_other_machines_are_listed():
+    text = "nameserver 127.0.0.53\n#nameserver 10.1.1.1\nnameserver ::1\nnameserver 10.76.0.2\n"
+    assert parse_subnets("Iface\n", "Main:\n", resolv_conf=text) == ("10.76.0.2/32",)
+
+
+def test_the_routes_in_the_table_of_a_vpn_are_listed():
+    trie = """\
+Id 52:
+  +-- 0.0.0.0/1 2 0 2
+     |-- 0.0.0.0
+        /0 universe UNICAST
+     +-- 10.0.0.0/9 2 0 2
+        |-- 10.3.0.0
+           /24 universe THROW
+        |-- 10.76.0.0
+           /24 link UNICAST
+           /16 link UNICAST
+     |-- 100.64.0.20
+        /32 link UNICAST
+     |-- 100.101.0.20
+        /32 link UNICAST
+Main:
+  |-- 100.64.0.17
+     /32 link UNICAST
+"""
+    assert parse_subnets("Iface\n", trie) == ("10.76.0.0/24", "100.64.0.20/32", "10.76.0.0/16")

@@ -2,9 +2,15 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.subnets import overlap_warnings, reserved_subnets
+from swarmlet.control.subnets import (
+    overlap_warnings,
+    require_no_conflict,
+    reserved_node_addresses,
+    reserved_subnets,
+)
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
+from swarmlet.state.allocator import free_node_number
 from swarmlet.state.commands import PutCluster, PutNetwork
 
 from tests.fakes.world import World, a_network, a_node
@@ -90,3 +96,27 @@ def test_a_chosen_subnet_that_a_node_routes_elsewhere_is_warned_of():
     for subnet in ("172.17.9.0/24", "10.0.0.0/24", "10.3.0.0/25", "10.3.0.0/16", "192.0.2.0/28"):
         with pytest.raises(FailedPrecondition, match="has an address in"):
             overlap_warnings(world.store, spec_with(subnet))
+
+
+@pytest.mark.parametrize(
+    ("used", "number"),
+    [
+        ("100.64.0.0/24", 256),
+        ("100.64.48.16/31", 18),  # the addresses of two nodes in a tunnel
+        ("100.64.64.16/32", 16),
+        ("100.64.0.0/16", 16),
+        ("100.64.0.0/10", 16),
+        ("100.64.nonsense", 16),
+    ],
+)
+def test_a_new_node_avoids_what_a_member_uses_unless_that_is_the_whole_range(used, number):
+    store = a_cluster(w1=(used,)).store
+    assert free_node_number(store, reserved_node_addresses(store, ())) == number
+
+
+def test_a_machine_may_join_with_a_route_to_the_pool_but_not_with_a_gateway_in_a_network():
+    world = a_cluster("10.5.0.0/16")
+    assert chosen(world) == "10.5.0.0/24"
+    require_no_conflict(world.store, ("10.5.0.0/16", "10.0.0.0/8"))
+    with pytest.raises(FailedPrecondition, match="network shop"):
+        require_no_conflict(world.store, ("10.5.0.1/32",))

@@ -13,11 +13,11 @@ from swarmlet.node import bootstrap, join
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import ca, tokens
 from swarmlet.state import snapshot
-from swarmlet.state.commands import FORMAT, PutCluster
+from swarmlet.state.commands import FORMAT, PutCluster, PutNetwork
 from swarmlet.state.store import Store
 from swarmlet.state.volumes import is_default_on
 
-from tests.fakes.world import START, World, a_job, a_node, a_secret, a_service
+from tests.fakes.world import START, World, a_job, a_network, a_node, a_secret, a_service
 
 LATER = Instant(START + 3600 * SECOND)
 ROOT = ca.create_root(START)
@@ -145,3 +145,12 @@ def test_no_join_token_and_no_client_of_the_real_cluster_opens_its_rehearsal(wor
     [kept] = rehearsal.api_clients
     assert kept.serial != client.serial
     assert replace(kept, serial=client.serial) == client
+
+
+def test_a_restored_cluster_takes_no_address_that_its_machine_relies_on(world):
+    _, node = restored(world, subnets=("100.64.0.0/24",))
+    assert node.number == 256
+    world.ok(PutNetwork(network=a_network("shop", subnet="10.5.0.0/24")))
+    bootstrap.require_networks_fit(saved(world), ("10.5.0.0/16",))
+    with pytest.raises(FailedPrecondition, match="network shop"):
+        bootstrap.require_networks_fit(saved(world), ("10.5.0.1/32",))

@@ -185,8 +185,12 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def problems(self) -> list[HostCheckResult]:
-        return [c for c in self.checks if c.result == PROBLEM and c.check not in _SETTING_CHECKS]
+        return [c for c in self.checks if c.result == PROBLEM and not self._is_setting(c.check)]
 
     @property
     def setting_problems(self) -> list[HostCheckResult]:
-        return [c for c in self.checks if c.result == PROBLEM and c.check in _SETTING_CHECKS]
+        return [c for c in self.checks if c.result == PROBLEM and self._is_setting(c.check)]
+
+    def _is_setting(self, check: str) -> bool:
+        # An upgrade only reveals that the cluster has an address which a member relies on.
+        return check in _SETTING_CHECKS or (check == "addresses" and self.is_member)

@@ -121,6 +121,8 @@ def test_on_a_healthy_machine_every_check_is_ok_and_has_a_detail():
         ("data-port", PROBLEM, {"data_port": PortFacts(number=4789, taken_by="vpn")}),
         ("firewall", PROBLEM, {"refusals": (FirewallBlock(chain="c", traffic=TrafficKind.VXLAN),)}),
         ("firewall", WARNING, {"suspects": ("ufw",)}),
+        ("addresses", PROBLEM, {"subnets": ("100.64.0.0/16",)}),
+        ("addresses", NOTE, {"subnets": ("100.64.0.0/10",)}),
         ("addresses", PROBLEM, {"taken_addresses": ("100.64.0.7",)}),
         ("addresses", WARNING, {"subnets": ("10.0.0.0/8",)}),
         ("ip-forward", WARNING, {"ip_forward": False}),
