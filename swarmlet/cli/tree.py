@@ -360,6 +360,9 @@ ROOT: Final[CommandTree] = {
     "import": _entry(
         "swarm_import.command:import_swarm", "Take over a Compose project or a Swarm with its data"
     ),
+    "export": _entry(
+        "stacks.export.command:export", "Write a stack with its data as a Compose project"
+    ),
     "rebalance": _entry(
         "placement:rebalance", "Move tasks to where a new deployment would put them"
     ),
@@ -404,7 +407,7 @@ COMMAND_HEADINGS: Final = {
     "What applications use": ("volume", "secret", "config", "image", "network"),
     "Watching": ("work", "stats", "events", "audit", "notify", "web", "doctor", "info", "version"),
     "Cluster and machines": (
-        "setup", "node", "backup", "upgrade", "update", "system", "rebalance", "import",
+        "setup", "node", "backup", "upgrade", "update", "system", "rebalance", "import", "export",
     ),
     "Access": ("context", "client", "grant", "ca"),
     "On a node, by hand": (
@@ -430,7 +433,7 @@ _ENGINE: Final = (
 
 _ENGINE_COMMANDS: Final = (
     "attach", "create", "kill", "pause",
-    "unpause", "wait", "rename", "rm", "ps", "diff", "export", "commit",
+    "unpause", "wait", "rename", "rm", "ps", "diff", "commit",
     "port", "inspect", "images", "pull", "push", "build", "builder", "tag",
     "rmi", "save", "load", "history", "search", "login", "logout",
     "container", "plugin", "manifest", "trust", "buildx",

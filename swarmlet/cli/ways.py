@@ -146,6 +146,8 @@ WAYS: Final = (
         "debug"),
     Way("swarmlet logs SERVICE", "show the logs of a service or a stack",
         "ls logs, inspect logs, attach"),
+    Way("swarmlet export STACK FOLDER", "take a stack with its data to Docker Compose",
+        "stack export, eject"),
     Way("swarmlet cp SERVICE:PATH FOLDER", "copy files out of a service that has the volume",
         "volume cp, volume export"),
     Way("swarmlet cp --backup latest VOLUME:PATH FOLDER", "copy files out of a backup",

@@ -10,8 +10,10 @@ from swarmlet.model.objects import slot_number
 from swarmlet.model.specs import ContainerSpec, Mount, Platform
 from swarmlet.model.templates import (
     LABELS,
+    LOOKUPS,
     BadTemplate,
     Template,
+    TemplateLookup,
     TemplateScope,
     TemplateValue,
 )
@@ -73,6 +75,32 @@ def expand_spec(container: ContainerSpec, context: TemplateContext) -> Container
 def expand_text(text: str, scope: TemplateScope) -> str:
     """Render a text if it is a template, else return it unchanged. Raises BadTemplate."""
     return Template(text).render(scope) if is_template(text) else text
+
+
+def render_file(
+    ident: str, payloads: Mapping[str, bytes], container: ContainerSpec, context: TemplateContext
+) -> bytes:
+    """Render the templated secret or config with this ID. Raises BadTemplate.
+
+    ``payloads`` has the data of the container's secrets and configs by ID.
+    """
+
+    def text_of(other: str) -> str | None:
+        # Invalid UTF-8 survives the round trip.
+        return payloads[other].decode(errors="surrogateescape") if other in payloads else None
+
+    split = (entry.partition("=") for entry in reversed(container.env))
+    variables = {name: value for name, _, value in split}
+    secrets = {secret.file.name: secret.secret_id for secret in container.secrets if secret.file}
+    configs = {config.file.name: config.config_id for config in container.configs if config.file}
+    functions: dict[str, TemplateLookup] = {
+        "env": lambda name: variables.get(name, ""),
+        "secret": lambda target: text_of(secrets.get(target, "")),
+        "config": lambda target: text_of(configs.get(target, "")),
+    }
+    template = Template(payloads[ident].decode(errors="surrogateescape"), LOOKUPS)
+    rendered = template.render(TemplateScope(context.fields, functions))
+    return rendered.encode(errors="surrogateescape")
 
 
 def _entry(entry: str, scope: TemplateScope) -> str:

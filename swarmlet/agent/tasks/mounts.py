@@ -19,11 +19,11 @@ from swarmlet.agent.tasks.secrets import FileMount
 from swarmlet.agent.volumes import placing
 from swarmlet.agent.volumes.placing import FilePlacement, Owner
 from swarmlet.engine.client import Engine
-from swarmlet.engine.core import convert, users
+from swarmlet.engine.core import convert
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.core.volumes import is_stopped, parse_volume
 from swarmlet.errors import NotFound, PreparationFailed
-from swarmlet.model import file_archives
+from swarmlet.model import file_archives, users
 from swarmlet.model.file_archives import ArchiveEntry, EntryKind
 from swarmlet.model.paths import name_some
 from swarmlet.model.quantities import format_bytes

@@ -28,9 +28,7 @@ from swarmlet.errors import PreparationFailed
 from swarmlet.model import templates
 from swarmlet.model.file_archives import read_archive
 from swarmlet.model.secret_files import ContainerFile, files_of
-from swarmlet.model.specs import ContainerSpec
-from swarmlet.model.template_expansion import TemplateContext
-from swarmlet.model.templates import TemplateLookup
+from swarmlet.model.template_expansion import TemplateContext, render_file
 from swarmlet.rpc.core.messages import Assignment, Payloads
 
 _SHARED: Final = "shared"
@@ -183,34 +181,11 @@ class PayloadStore:
 
     def _render(self, task: Assignment, file: ContainerFile, context: TemplateContext) -> bytes:
         """Render a templated secret or config. Raises PreparationFailed."""
-        text = _decode_for_template(self._data[file.ident])
         try:
-            template = templates.Template(text, templates.LOOKUPS)
-            functions = self._template_functions(task.spec.container)
-            rendered = template.render(templates.TemplateScope(context.fields, functions))
+            return render_file(file.ident, self._data, task.spec.container, context)
         except templates.BadTemplate as exc:
             self.release(task.task_id)
             raise PreparationFailed(f"{file.kind} {file.name}: {exc}") from exc
-        return rendered.encode(errors="surrogateescape")
-
-    def _template_functions(self, container: ContainerSpec) -> dict[str, TemplateLookup]:
-        """The template functions ``env``, ``secret`` and ``config``, which give raw values."""
-        split = (entry.partition("=") for entry in reversed(container.env))
-        variables = {name: value for name, _, value in split}
-        secrets = {
-            secret.file.name: secret.secret_id for secret in container.secrets if secret.file
-        }
-        configs = {
-            config.file.name: config.config_id for config in container.configs if config.file
-        }
-        return {
-            "env": lambda name: variables.get(name, ""),
-            "secret": lambda target: self._payload_text(secrets.get(target)),
-            "config": lambda target: self._payload_text(configs.get(target)),
-        }
-
-    def _payload_text(self, ident: str | None) -> str | None:
-        return _decode_for_template(self._data[ident]) if ident in self._data else None
 
     def _write(self, path: Path, file: ContainerFile, data: bytes) -> None:
         """Write a file atomically; it is never readable by the wrong user."""
@@ -236,11 +211,6 @@ def _only_file_in(archive: bytes) -> bytes:
             top = read_archive(archive)[0]
             return top.data if len(top.data) <= _LARGEST_MASKED else b""
     return b""
-
-
-def _decode_for_template(data: bytes) -> str:
-    """Decode data for a template; invalid UTF-8 survives the round trip."""
-    return data.decode(errors="surrogateescape")
 
 
 # A directory whose files are only in memory. A tmpfs is mounted unless it is already on one.

@@ -1,6 +1,6 @@
 """``/secrets`` and ``/configs``: shared handlers, with different size limits and output.
 
-Data arrives as base64 and is stored as bytes. The API never returns the data of a secret, and no
+Data arrives as base64 and is stored as bytes. These routes never return a secret's data, and no
 error message quotes it.
 """
 

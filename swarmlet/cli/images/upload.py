@@ -284,18 +284,29 @@ class ImageUpload:
         headers: Mapping[str, object] = {},
         body: Iterable[bytes] = (),
     ) -> _Response:
-        lines = [f"{method} /v2/{self.reference.repository}/{path} HTTP/1.1"]
-        lines += [f"{name}: {value}" for name, value in headers.items()]
-        with suppress(ConnectionError):  # the answer says why the store takes no more
-            stream.sendall("\r\n".join([*lines, "", ""]).encode())
-            for piece in body:
-                stream.sendall(piece)
-        response = http.client.HTTPResponse(stream, method=method)  # type: ignore[arg-type]
-        response.begin()
-        data = response.read()
-        if response.status >= 400 and method != "HEAD":
-            raise _store_error(response.status, json.loads(data)["errors"][0])
-        return _Response(response.status, response.headers, data)
+        response = ask_store(stream, method, f"{self.reference.repository}/{path}", headers, body)
+        return _Response(response.status, response.headers, response.read())
+
+
+def ask_store(
+    stream: DuplexStream,
+    method: str,
+    path: str,
+    headers: Mapping[str, object] = {},
+    body: Iterable[bytes] = (),
+) -> http.client.HTTPResponse:
+    """Send a request to the image store, and return the unread response. Raises RemoteError."""
+    lines = [f"{method} /v2/{path} HTTP/1.1"]
+    lines += [f"{name}: {value}" for name, value in headers.items()]
+    with suppress(ConnectionError):  # the answer says why the store takes no more
+        stream.sendall("\r\n".join([*lines, "", ""]).encode())
+        for piece in body:
+            stream.sendall(piece)
+    response = http.client.HTTPResponse(stream, method=method)  # type: ignore[arg-type]
+    response.begin()
+    if response.status >= 400 and method != "HEAD":
+        raise _store_error(response.status, json.loads(response.read())["errors"][0])
+    return response
 
 
 def _store_error(status: int, error: Json) -> RemoteError:

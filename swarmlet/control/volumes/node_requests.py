@@ -54,7 +54,7 @@ def requests(
         target=op.target,
         addr=addrs.get(op.target, ""),
         final=op.phase is Phase.SNAPSHOT,
-        max_pause=0 if is_move else _max_pause(view, group),
+        max_pause=0 if is_move else max_pause_of(view, group),
         database=_database(view, group, op),
     )
     return [(op.target, receive), (group.primary, send)]
@@ -110,7 +110,7 @@ def _copies_on(group: VolumeGroup, node_id: str) -> tuple[int, ...]:
     return tuple(copy.snapshot for copy in group.copies if copy.node_id == node_id)
 
 
-def _max_pause(view: StoreView, group: VolumeGroup) -> float:
+def max_pause_of(view: StoreView, group: VolumeGroup) -> float:
     return labels.MAX_PAUSE.get(group_labels(view, group), labels.DEFAULT_MAX_PAUSE) / SECOND
 
 
@@ -216,7 +216,7 @@ def _backup_request(
         backup=backup,
         secret=secret_of(view, backup),
         container=container,
-        max_pause=_max_pause(view, group),
+        max_pause=max_pause_of(view, group),
         last=last,
         repository_id=repository_id,
         inherits=not view.supports(capabilities.BACKUP_RECORDS),

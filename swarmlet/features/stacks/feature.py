@@ -12,9 +12,11 @@ from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import admission, service_history
 from swarmlet.api.routing import routes, typed_reply, typed_route
+from swarmlet.control.access.verdict import judge_stored
 from swarmlet.control.https.route_notes import earlier_passwords, write_warnings
 from swarmlet.control.loosening import loosened_in
 from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks.export import stack_export
 from swarmlet.control.stacks.files import needed_files
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_order import RollbackOrder
@@ -44,6 +46,7 @@ from swarmlet.model.api.stacks import (
     RollbackBody,
     RollbackPlan,
     ServiceStep,
+    StackExport,
 )
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
@@ -148,6 +151,18 @@ async def list_needed_files(call: ApiCall, _: Nothing) -> list[str]:
     view = await fresh_view(call)
     specs = await run_steps(earlier_specs(view, call.params["name"]))
     return sorted(needed_files(view, specs))
+
+
+async def export_stack(call: ApiCall, _: Nothing) -> StackExport:
+    """The services of a stack, with the data of the secrets and configs that they mount."""
+    services = list(stack_services(await fresh_view(call), call.params["name"]))
+    view = call.unfiltered.view()
+    if not call.caller.is_admin:
+        # The check of exec and run: nobody gets a secret here that those would not show.
+        for service in services:
+            action = f"export service {service.spec.name}, which exceeds the grants of its stack"
+            policy.refuse(call, action, judge_stored(view, service))
+    return stack_export(view, services)
 
 
 async def delete_deployments(call: ApiCall, _: Nothing) -> Nothing:
@@ -391,6 +406,7 @@ ROUTES: Final = routes(
     typed_route(declared.SHOW_DEPLOYMENT, inspect_deployment),
     typed_reply(declared.REPORT_PROGRESS, report_progress),
     typed_route(declared.NEEDED_FILES, list_needed_files),
+    typed_route(declared.EXPORT_STACK, export_stack),
     typed_route(declared.ROLL_BACK, roll_back),
     typed_route(declared.CHECK_PATHS, check_paths),
 )

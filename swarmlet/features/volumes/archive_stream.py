@@ -9,6 +9,7 @@ import trio
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.messages import RepositoryDamaged
 from swarmlet.model.volumes.checks import Damage
+from swarmlet.model.volumes.databases import DatabaseAccess
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.requests import VolumeName
 from swarmlet.rpc.calls import ErrorResponse, refusal
@@ -45,6 +46,15 @@ class ExportVolume(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     stamp: int
 
 
+class ExportTogether(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Send volumes as they were at one instant. Tasks may be paused for ``max_pause`` seconds."""
+
+    #: The version stamp that each volume must have, by its name.
+    stamps: dict[VolumeName, int]
+    max_pause: float
+    database: DatabaseAccess | None = None
+
+
 class TakeUpload(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Unpack an archive into the new volume ``temporary``, from which ``name`` will be restored.
 
@@ -74,6 +84,7 @@ class DamageReport(msgspec.Struct, frozen=True, tag=True):
 
 READ_FILES: Final = NodeMethod[ReadFiles, None]("volume-archive", ReadFiles)
 EXPORT_VOLUME: Final = NodeMethod[ExportVolume, None]("volume-export", ExportVolume)
+EXPORT_TOGETHER: Final = NodeMethod[ExportTogether, None]("volume-export", ExportTogether)
 TAKE_UPLOAD: Final = NodeMethod[TakeUpload, None]("volume-archive", TakeUpload)
 
 _Message = bytes | UploadReport | DamageReport | ErrorResponse

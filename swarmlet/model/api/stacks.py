@@ -7,8 +7,10 @@ import msgspec
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.service_history import AuthorReport
 from swarmlet.model.api_routes import ApiBody, Audit, Nothing, Recording, TypedRoute
+from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.origins import Origin
 from swarmlet.model.spec_diff import FieldDiff
+from swarmlet.model.specs import ContainerSpec, ServiceSpec
 
 
 class ServiceStep(ApiBody, frozen=True):
@@ -120,6 +122,28 @@ class MissingPaths(ApiBody, frozen=True):
     missing: list[str]
 
 
+class ExportedReplica(ApiBody, frozen=True, kw_only=True):
+    """What the container of one replica gets, with all templates filled in."""
+
+    container: ContainerSpec
+    #: The data of its secrets and configs, by their paths in the container.
+    files: dict[str, bytes]
+
+
+class ExportedService(ApiBody, frozen=True, kw_only=True):
+    spec: ServiceSpec
+    #: One for each replica if templates make them differ; else one for all.
+    replicas: tuple[ExportedReplica, ...]
+    #: The CPU architecture of a node that has run it; "" if none has.
+    architecture: str = ""
+
+
+class StackExport(ApiBody, frozen=True, kw_only=True):
+    services: tuple[ExportedService, ...]
+    #: The overlay networks, by the targets of the services' attachments.
+    networks: dict[str, NetworkSpec]
+
+
 _VIEW: Final = Permission.VIEW
 _DEPLOY: Final = Permission.DEPLOY
 _STACK: Final = "/swarmlet/stacks/{name}"
@@ -166,4 +190,7 @@ CHECK_PATHS: Final = TypedRoute(
     MissingPaths,
     "0.5",
     audit=Audit(keeps=Recording.REFUSALS),
+)
+EXPORT_STACK: Final = TypedRoute(
+    "GET", f"{_STACK}/export", Permission.OPERATE, Nothing, StackExport, "0.6"
 )

@@ -106,6 +106,9 @@ class BackupFilesQuery(RepositoryQuery, frozen=True, kw_only=True):
 class VolumeExportQuery(ApiQuery, frozen=True):
     #: An entry of the volume's top folder; "" for all.
     entry: str = ""
+    #: In place of ``entry``: this volume and others of its node, separated by commas. They are
+    #: sent as they were at one instant, each as ``NAME/_data``. Tasks may be paused for that.
+    together: str = ""
 
 
 class VolumeUploadQuery(UploadQuery, frozen=True):

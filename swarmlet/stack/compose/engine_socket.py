@@ -17,11 +17,11 @@ from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
 
 _VOLUME: Final = "socket-peers"
-_TARGET: Final = "/run/swarmlet-socket-peers"
+PEERS_TARGET: Final = "/run/swarmlet-socket-peers"
 _MOUNT: Final[NodeValue] = {
     "type": "volume",
     "source": _VOLUME,
-    "target": _TARGET,
+    "target": PEERS_TARGET,
     "read_only": True,  # or no update could be start-first
     "volume": {"nocopy": True},
 }
@@ -54,7 +54,7 @@ def gather_at_socket(root: YamlNode, rewriting: Rewriting) -> YamlNode:
             return service
         if constraints:
             service = with_key(service, _CONSTRAINTS, constraints)
-        if any(mount.target == _TARGET for mount in mounts_of(service)):
+        if any(mount.target == PEERS_TARGET for mount in mounts_of(service)):
             return service
         return with_key(service, ["volumes"], [*node_at(service, "volumes").items, _MOUNT])
 
@@ -86,7 +86,9 @@ def _is_sidecar(service: YamlNode) -> bool:
 
 def _was_gathered(rewriting: Rewriting) -> bool:
     containers = (spec.task_template.container for spec in rewriting.facts.deployed.values())
-    return any(mount.target == _TARGET for container in containers for mount in container.mounts)
+    return any(
+        mount.target == PEERS_TARGET for container in containers for mount in container.mounts
+    )
 
 
 def _with_compose_labels(root: YamlNode, stack: str) -> YamlNode:

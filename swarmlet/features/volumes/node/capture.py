@@ -25,13 +25,15 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.files import FileScan
 from swarmlet.features.volumes.node.postgres.backup_mode import BackupMode, BackupModes
+from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.postgres.log_repository import backup_tags
 from swarmlet.features.volumes.node.quiesce import WITHOUT_COPY, QuiescedFiles, VolumeQuiescer
 from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository
 from swarmlet.features.volumes.node.stage import SavedFile, Stage
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.quantities import format_bytes
-from swarmlet.model.volumes.databases import volume_of
+from swarmlet.model.volumes import postgres_settings
+from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
 from swarmlet.model.volumes.requests import BackUpVolumes
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -175,7 +177,7 @@ class VolumeCapture:
             tags = await backup_tags(request.database, top)
         save = partial(repository.save, after=after, own_tags=tags)
         if request.backup.pause:
-            async with self._cloned(request, "backup") as clones:
+            async with self._cloned(names, request.max_pause, "backup") as clones:
                 if clones:
                     ident = await save("unchecked", clones.folders.values(), parent="")
                     return Captured(ident, pause=clones.pause)
@@ -225,7 +227,7 @@ class VolumeCapture:
         if not request.backup.pause:
             await tar.write(volumes.values(), [_TAR_CHANGED])
             return 0
-        async with self._cloned(request, "archive") as clones:
+        async with self._cloned(names, seconds, "archive") as clones:
             if clones:
                 await tar.write(clones.folders.values(), ())
                 return clones.pause
@@ -270,13 +272,52 @@ class VolumeCapture:
             await tar.append(work, [str(Path(name, os.fsdecode(path))) for path in paths])
 
     @asynccontextmanager
+    async def at_one_instant(
+        self, names: Sequence[str], seconds: float, database: DatabaseAccess | None
+    ) -> AsyncGenerator[Mapping[str, Path]]:
+        """Yield a folder with consistent files for each volume. No task is paused in the block."""
+        if not (database and database.is_live):
+            await self._quiescer.refuse_futile_pause(names, seconds, "export")
+            async with self._cloned(names, seconds, "export") as clones:
+                if clones:
+                    await _make_ordinary(clones.folders, database)
+                    yield clones.folders
+                    return
+
+        volumes = {name: await self._storage.folder(name) for name in names}
+        before = await _scan_and_flush(volumes)
+        size = sum(scan.changed_size for scan in before.values())
+        if lack := await _lack_of_room(volumes[names[0]], size, _count_entries(before.values())):
+            if await self._storage.writers(names) or await _waits_for_copy(volumes, database):
+                raise FailedPrecondition(
+                    f"volume {names[0]} is copied on its node first, but the disk there {lack}",
+                    advice="make room, or stop the services that write to it",
+                )
+            yield volumes
+            for name, folder in volumes.items():  # a task may have started meanwhile
+                await files.require_unchanged(folder, before[name])
+            return
+
+        async with self._stages(volumes) as stages:
+            copies = {name: stage.target for name, stage in stages.items()}
+            async with self._modes.entered(database) as mode:
+                if mode:
+                    for name, stage in stages.items():
+                        ignores = mode.ignores if name == mode.volume else None
+                        await files.in_own_thread(partial(stage.mirror_saved, {}, ignores))
+                    await mode.close(copies[mode.volume])
+                else:
+                    await self._quiescer.fill(stages, seconds, "export")
+                    await _make_ordinary(copies, database)
+            yield copies
+
+    @asynccontextmanager
     async def _cloned(
-        self, request: BackUpVolumes, purpose: str
+        self, names: Sequence[str], seconds: float, purpose: str
     ) -> AsyncGenerator[QuiescedFiles | None]:
         """Yield clones of the volumes, or None if there can be none. No task is paused then."""
-        names = request.names
         if await self._quiescer.can_clone(names):
-            pause = self._quiescer.quiesce(names, request.max_pause, purpose=purpose, clone=True)
+            pause = self._quiescer.quiesce(names, seconds, purpose=purpose, clone=True)
             async with pause as quiesced:
                 if quiesced.is_clone:
                     yield quiesced
@@ -305,6 +346,21 @@ class VolumeCapture:
                     await files.renew_ctimes(folder, paths)
             await trio.sleep(files.SETTLE_TIME / SECOND)  # else they count as changing
         return parent.id
+
+
+async def _make_ordinary(copies: Mapping[str, Path], database: DatabaseAccess | None) -> None:
+    """Take swarmlet's settings out of a copied database, or its commits would wait for ever."""
+    if database:
+        folder = DataFolder(copies[volume_of(database.path)], database.path)
+        await trio.to_thread.run_sync(folder.make_ordinary)
+
+
+async def _waits_for_copy(volumes: Mapping[str, Path], database: DatabaseAccess | None) -> bool:
+    if database is None:
+        return False
+    folder = DataFolder(volumes[volume_of(database.path)], database.path)
+    settings = await trio.to_thread.run_sync(folder.read_settings)
+    return bool(postgres_settings.required_terms(settings))
 
 
 async def _save_live(

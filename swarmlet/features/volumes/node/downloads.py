@@ -1,5 +1,7 @@
 """Sends a manager files of a backup or of a volume, as a tar archive."""
 
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
@@ -9,12 +11,13 @@ from swarmlet.errors import NotFound
 from swarmlet.features.volumes.archive_stream import (
     ArchiveStream,
     DamageReport,
+    ExportTogether,
     ExportVolume,
     ReadFiles,
 )
 from swarmlet.features.volumes.messages import RepositoryDamaged
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.capture import TAR
+from swarmlet.features.volumes.node.capture import TAR, VolumeCapture
 from swarmlet.features.volumes.node.reading import BackupReader, explaining_lost_key
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
@@ -29,23 +32,44 @@ async def send_files(storage: VolumeStorage, request: ReadFiles, stream: Archive
 
     ``restic dump`` would need no room, but it cannot send a link, and fails only halfway through.
     """
+    async with _while_wanted(stream), storage.work_folder() as work:
+        try:
+            await _restore(storage, request, work)
+        except RepositoryDamaged as exc:
+            if not request.takes_damage_report:
+                raise
+            await stream.send(DamageReport(exc.message, exc.damage))
+            return
+        path = await _restored_path(request, work)
+        folder, name = (path, ".") if request.contents else (path.parent, path.name)
+        await _send_archive(folder, name, stream)
+
+
+@asynccontextmanager
+async def _while_wanted(stream: ArchiveStream) -> AsyncGenerator[None]:
+    """Cancel the block when the manager closes the stream."""
 
     async def end_with_the_request() -> None:
         await stream.wait_closed()
         wanted.cancel()
 
     with trio.CancelScope() as wanted:
-        async with files.in_background(end_with_the_request), storage.work_folder() as work:
-            try:
-                await _restore(storage, request, work)
-            except RepositoryDamaged as exc:
-                if not request.takes_damage_report:
-                    raise
-                await stream.send(DamageReport(exc.message, exc.damage))
-                return
-            path = await _restored_path(request, work)
-            folder, name = (path, ".") if request.contents else (path.parent, path.name)
-            await _send_archive(folder, name, stream)
+        async with files.in_background(end_with_the_request):
+            yield
+
+
+async def send_together(
+    storage: VolumeStorage, capture: VolumeCapture, request: ExportTogether, stream: ArchiveStream
+) -> None:
+    """Send volumes as they were at one instant. Raises SwarmletError or OSError."""
+    for name, stamp in request.stamps.items():
+        await storage.require_stamp([name], stamp)
+    names = list(request.stamps)
+    async with _while_wanted(stream):
+        async with capture.at_one_instant(names, request.max_pause, request.database) as folders:
+            top = folders[names[0]].parents[1]
+            await _send_pieces(top, files.relative_folders(folders.values()), stream)
+        await stream.send(b"")  # only now is it known that nothing has written to the files
 
 
 async def send_volume(storage: VolumeStorage, request: ExportVolume, stream: ArchiveStream) -> None:
@@ -60,11 +84,15 @@ async def send_volume(storage: VolumeStorage, request: ExportVolume, stream: Arc
 
 
 async def _send_archive(folder: Path, name: str, stream: ArchiveStream) -> None:
-    argv = ("tar", "--create", "--numeric-owner", "--no-unquote", "--file=-", "--", name)
+    await _send_pieces(folder, [name], stream)
+    await stream.send(b"")
+
+
+async def _send_pieces(folder: Path, names: Iterable[str], stream: ArchiveStream) -> None:
+    argv = ("tar", "--create", "--numeric-owner", "--no-unquote", "--file=-", "--", *names)
     async with files.piped(*argv, end="stdout", cwd=folder) as pipe:
         while piece := await pipe.receive_some(_PIECE):
             await stream.send(bytes(piece))
-    await stream.send(b"")
 
 
 async def _restore(storage: VolumeStorage, request: ReadFiles, work: Path) -> None:

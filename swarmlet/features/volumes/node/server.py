@@ -16,10 +16,12 @@ from swarmlet.engine.core.volumes import container_name
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.volumes.archive_stream import (
+    EXPORT_TOGETHER,
     EXPORT_VOLUME,
     READ_FILES,
     TAKE_UPLOAD,
     ArchiveStream,
+    ExportTogether,
     ExportVolume,
     ReadFiles,
     TakeUpload,
@@ -35,7 +37,8 @@ from swarmlet.features.volumes.messages import (
     error_reply,
 )
 from swarmlet.features.volumes.node.backups import VolumeBackups
-from swarmlet.features.volumes.node.downloads import send_files, send_volume
+from swarmlet.features.volumes.node.capture import VolumeCapture
+from swarmlet.features.volumes.node.downloads import send_files, send_together, send_volume
 from swarmlet.features.volumes.node.postgres.backup_mode import BackupModes
 from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
@@ -83,6 +86,7 @@ class VolumeServer(NodePart):
         modes = BackupModes(engine, self._storage)
         self._sender = VolumeSender(self._storage, quiescer, modes, context.nodes)
         self._backups = VolumeBackups(engine, self._storage, agent.pauser, quiescer)
+        self._capture = VolumeCapture(self._storage, agent.pauser, quiescer, modes)
         verifier = VerificationRunner(engine, agent.puller, agent.payloads)
         self._programs = ProgramRunner(engine)
         self._restores = VolumeRestores(self._storage, self._programs, verifier.run)
@@ -102,6 +106,7 @@ class VolumeServer(NodePart):
         context.nodes.handle_stream(STREAM_LOG, self._logs.serve)
         context.nodes.handle_stream(READ_FILES, self._serve_archive)
         context.nodes.handle_stream(EXPORT_VOLUME, self._serve_archive)
+        context.nodes.handle_stream(EXPORT_TOGETHER, self._serve_archive)
         context.nodes.handle_stream(TAKE_UPLOAD, self._serve_archive)
 
     async def run(self) -> None:
@@ -149,7 +154,7 @@ class VolumeServer(NodePart):
 
     async def _serve_archive(
         self,
-        request: ReadFiles | ExportVolume | TakeUpload,
+        request: ReadFiles | ExportVolume | ExportTogether | TakeUpload,
         caller: RemoteNode,
         connection: TlsStream,
     ) -> None:
@@ -164,12 +169,24 @@ class VolumeServer(NodePart):
             await self._ledger.save()
             if isinstance(request, ReadFiles):
                 await send_files(self._storage, request, stream)
+            elif isinstance(request, ExportTogether):
+                await self._export(request, stream)
             else:
                 await take_upload(self._storage, request, stream)
         except (SwarmletError, OSError, msgspec.DecodeError) as exc:
             error = exc if isinstance(exc, SwarmletError) else FailedPrecondition(str(exc))
             await stream.send_error(error)
             await stream.wait_closed()  # else the manager's next send would fail, and hide it
+
+    async def _export(self, request: ExportTogether, stream: ArchiveStream) -> None:
+        with trio.CancelScope() as scope:
+            self._running[scope] = _background_fences(list(request.stamps), "export")
+            try:
+                await send_together(self._storage, self._capture, request, stream)
+            finally:
+                del self._running[scope]
+        if scope.cancelled_caught:
+            raise FailedPrecondition("a volume was moved, restored or removed during its export")
 
     def _cancel(self, fences: Collection[str]) -> None:
         for scope, held in self._running.items():
@@ -300,6 +317,7 @@ class VolumeServer(NodePart):
         # A backup has a lock of its own. It would go on, and save half of the files as complete.
         replaced = request.volumes if isinstance(request, rpc.CleanVolumes) else request.names
         self._cancel(_background_fences(replaced, "backup"))
+        self._cancel(_background_fences(replaced, "export"))
         reply = VolumeReply()
         asides: list[str] = []
         if isinstance(request, rpc.InstallVolumes):

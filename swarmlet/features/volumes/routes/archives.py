@@ -7,12 +7,16 @@ import msgspec
 import trio
 
 from swarmlet.api.handler import ApiCall, ApiResponse
+from swarmlet.control.volumes import databases
+from swarmlet.control.volumes.node_requests import max_pause_of
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.archive_stream import (
+    EXPORT_TOGETHER,
     EXPORT_VOLUME,
     READ_FILES,
     TAKE_UPLOAD,
     ArchiveStream,
+    ExportTogether,
     ExportVolume,
     InnerPath,
     ReadFiles,
@@ -34,6 +38,7 @@ from swarmlet.model.api.volume_operations import (
     VolumeUploadQuery,
 )
 from swarmlet.model.quantities import quote_input
+from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
 from swarmlet.rpc.channel import ConnectionLost, OlderPeer
 from swarmlet.rpc.nodes import NodeMethod, closed_on_error
 from swarmlet.rpc.tls_stream import TlsStream
@@ -72,15 +77,48 @@ async def read_files(call: ApiCall, query: BackupFilesQuery) -> ApiResponse:
 
 
 async def export(call: ApiCall, query: VolumeExportQuery) -> ApiResponse:
-    """The present files, or one ``entry`` of the top."""
+    """The present files, one ``entry`` of the top, or several volumes ``together``."""
+    if query.together:
+        return await _export_together(call, query.together.split(","))
     group = await volume_to_read(call)
     entry = _inner_path(query.entry)
     if "/" in entry:
         raise InvalidInput(f"{quote_input(entry)} is no entry of a volume's top folder")
     request = ExportVolume(name=call.params["name"], entry=entry, stamp=group.stamp)
+    return await _exported(call, group.primary, EXPORT_VOLUME, request)
+
+
+async def _export_together(call: ApiCall, names: list[str]) -> ApiResponse:
+    if call.params["name"] not in names or not all(names):
+        raise InvalidInput("together: a list of volumes is wanted, with the one in the path")
+    groups = {name: await volume_to_read(call, name) for name in names}
+    group = groups[call.params["name"]]
+    for name, other in groups.items():
+        has_other_database = other.database is not None and name not in group.names
+        if other.primary != group.primary or has_other_database:
+            raise FailedPrecondition(
+                f"volume {name} is not kept together with {call.params['name']}",
+                advice="if one of them has just moved, try again",
+            )
+    view = call.backend.view()
+    database = None
+    if group.database and volume_of(group.database.path) in names:
+        live = databases.access(view, group) if set(names) <= set(group.names) else None
+        database = live or DatabaseAccess(path=group.database.path, is_live=False)
+    request = ExportTogether(
+        stamps={name: other.stamp for name, other in groups.items()},
+        max_pause=max_pause_of(view, group),
+        database=database,
+    )
+    return await _exported(call, group.primary, EXPORT_TOGETHER, request)
+
+
+async def _exported(
+    call: ApiCall, node_id: str, method: NodeMethod[_Request, None], request: _Request
+) -> ApiResponse:
     way = "take a backup's files with swarmlet cp --backup"
-    connection = await _open(call, group.primary, EXPORT_VOLUME, request, other_way=way)
-    stream = ArchiveStream(connection, _title(call, group.primary))
+    connection = await _open(call, node_id, method, request, other_way=way)
+    stream = ArchiveStream(connection, _title(call, node_id))
     async with closed_on_error(connection), in_background(call.exchange.watch_client):
         first = await stream.receive_piece()
     return _relayed(call, connection, stream, first)

@@ -336,9 +336,9 @@ async def backup_to_read(
     return name, spec, reader
 
 
-async def volume_to_read(call: ApiCall) -> VolumeGroup:
+async def volume_to_read(call: ApiCall, name: str = "") -> VolumeGroup:
     """The group of a GET request's volume, whose primary has the present data."""
-    name = await volume_name(call)
+    name = await volume_name(call, name)
     view = await fresh_view(call)
     _require_allowed(call, name)
     group = view.volumes.get(name) or await _locate(call, name)

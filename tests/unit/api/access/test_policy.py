@@ -194,6 +194,13 @@ async def test_a_service_beyond_the_grants_cannot_be_changed(shop, method, path,
     assert "exceeds the grants of its stack: TaskTemplate.ContainerSpec.Mounts[0]" in message
 
 
+async def test_a_deployer_cannot_export_the_secrets_of_a_service_beyond_the_grants(shop):
+    await shop.write(shop_json())
+    await shop.ok("GET", "/swarmlet/stacks/shop/export")
+    await shop.write(shop_json(container=BIND), as_admin=True)
+    assert "exceeds the grants" in await shop.refused("GET", "/swarmlet/stacks/shop/export")
+
+
 async def test_a_withdrawn_grant_leaves_the_service_running_but_refuses_a_task_restart(shop):
     shop.grant("--port 8080")
     await shop.write(shop_json(**PORT))

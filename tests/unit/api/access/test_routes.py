@@ -76,7 +76,7 @@ VERDICTS = {
         POST /swarmlet/services/{id}/run, POST /swarmlet/services/{id}/forward,
         POST /swarmlet/tasks/{id}/exec, DELETE /swarmlet/stacks/{name}/volumes/{volume},
         GET /swarmlet/volumes/{name}/archive, GET /swarmlet/volumes/{name}/export,
-        GET /swarmlet/stacks/{name}/volumes,
+        GET /swarmlet/stacks/{name}/volumes, GET /swarmlet/stacks/{name}/export,
     """,
 }
 

@@ -18,7 +18,9 @@ from swarmlet.engine.core.convert import parse_container
 from swarmlet.engine.core.volumes import mask_passwords
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.node import files, restic, server, storage
+from swarmlet.model.volumes import postgres_settings
 from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.databases import DatabaseAccess
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.runtime.clock import SECOND, wall_clock
 
@@ -112,6 +114,15 @@ async def test_a_copy_of_a_database_is_listed_with_the_time_of_the_log_that_it_h
     os.utime(log / "segment", ns=(later, later))
     (listed,) = (await pair.receiver.handle(rpc.ListVolumes())).volumes
     assert (listed.snapshots, listed.has_log) == ({1: later}, True)
+
+
+async def test_an_exported_copy_of_a_databases_files_waits_for_no_other_node(pair):
+    settings = postgres_settings.with_settings("work_mem = '8MB'\n", [3], keeps_log=True)
+    put(pair.data / postgres_settings.FILE, settings)
+    database = DatabaseAccess(path="data", is_live=False)
+    async with pair.sender._capture.at_one_instant(NAMES, 5, database) as folders:
+        assert (folders["data"] / postgres_settings.FILE).read_text() == "work_mem = '8MB'\n"
+    assert (pair.data / postgres_settings.FILE).read_text() == settings
 
 
 @pytest.fixture

@@ -17,6 +17,11 @@ def passwd_ids(archive: bytes, name: str) -> tuple[int, int] | None:
         member = tar.next()
         if member and member.isreg() and (file := tar.extractfile(member)):
             text = file.read().decode(errors="replace")
+    return ids_in_passwd(text, name)
+
+
+def ids_in_passwd(text: str, name: str) -> tuple[int, int] | None:
+    """A user's ID and group, from the text of ``/etc/passwd``; None if it has no such user."""
     for line in text.splitlines():
         fields = line.split(":")
         if len(fields) > 3 and fields[0] == name:

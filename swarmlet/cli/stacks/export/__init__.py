@@ -1,0 +1,1 @@
+"""``export``: writes a stack as a project for Docker Compose (docs/leaving.md)."""

@@ -1,0 +1,107 @@
+"""The command ``export``."""
+
+import os
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import FOLDER, STACK
+from swarmlet.cli.errors import BadValue, CliError
+from swarmlet.cli.stacks.commands import require_stack_services
+from swarmlet.cli.stacks.export.core.contents import COMPOSE_FILE, IMAGES_FILE, Contents, Remarks
+from swarmlet.cli.stacks.export.core.mounts import volumes_to_save
+from swarmlet.cli.stacks.export.core.project import ExportedProject, translate
+from swarmlet.cli.stacks.export.core.unpacking import SCRIPT_FILE
+from swarmlet.cli.stacks.export.folder import drafting, require_empty, write_entries
+from swarmlet.cli.stacks.export.images import save_images
+from swarmlet.cli.stacks.export.volumes import save_volumes
+from swarmlet.client.api import if_route_is_unknown
+from swarmlet.client.typed import ask
+from swarmlet.model.api.stacks import EXPORT_STACK
+from swarmlet.model.specs import ContainerSpec
+
+_README: Final = "README.md"
+
+
+@click.command(epilog=example("swarmlet export shop ./shop-export"))
+@click.argument("stack", type=STACK)
+@click.argument("folder", type=FOLDER)
+@pass_app
+def export(app: App, stack: str, folder: str) -> None:
+    """Write STACK as a project for Docker Compose, with its files, secrets, images and data.
+
+    FOLDER must be new or empty. The stack keeps running; as for a backup, its tasks may be paused
+    for a moment. If the folder lacks data or an image, the command names it and exits with 1.
+    """
+    if not folder:
+        raise BadValue("FOLDER is empty", advice="name a new folder")
+    require_empty(Path(folder))
+    before = _containers(app, stack)
+    too_old = CliError("this manager's release cannot export a stack", advice="upgrade it first")
+    with if_route_is_unknown(too_old):
+        exported = ask(app.client, EXPORT_STACK, name=stack)
+    with drafting(Path(folder)) as draft:
+        images, missing_images = save_images(app, exported, draft)
+        volumes, missing_volumes = save_volumes(app, volumes_to_save(exported), draft)
+        # A migration may have changed the data, which the saved images would not understand.
+        if _containers(app, stack) != before:
+            raise CliError(f"stack {stack} has changed during the export", advice="export it again")
+        contents = Contents(images, missing_images, volumes, missing_volumes)
+        try:
+            project = translate(stack, exported, contents)
+        except ValueError as exc:
+            raise CliError(
+                f"a secret or config of {stack} cannot be unpacked", why=str(exc)
+            ) from exc
+        steps = [f"docker load -i {IMAGES_FILE}"] if images else []
+        steps.append("docker compose up -d")
+        _write_project(draft, project, _readme(stack, steps, project.remarks))
+    for line in project.remarks.differences:
+        app.warn(line)
+    for line in project.remarks.missing:
+        app.warn(f"not exported: {line}")
+    if project.remarks.missing:
+        raise CliError(
+            f"the export in {folder} is incomplete",
+            advice=f"all else is there; its {_README} lists what you must bring yourself",
+        )
+    app.out(f"Exported {stack}. The folder holds its secrets. To run it with Docker:")
+    app.out("  " + " && ".join([f"cd {shlex.quote(folder)}", *steps]))
+
+
+def _containers(app: App, stack: str) -> dict[str, ContainerSpec]:
+    """What the services of a stack run. Raises NoSuchObject."""
+    services = require_stack_services(app, stack)
+    return {each.spec.name: each.spec.task_template.container for each in services}
+
+
+def _write_project(folder: Path, project: ExportedProject, readme: str) -> None:
+    write_entries(folder, project.files)
+    if project.script:
+        (folder / SCRIPT_FILE).write_bytes(os.fsencode(project.script))
+    (folder / ".gitignore").write_text("# This folder holds secrets and data.\n*\n")
+    (folder / _README).write_text(readme, encoding="utf-8")
+    (folder / COMPOSE_FILE).write_text(project.compose_file, encoding="utf-8")
+
+
+def _readme(stack: str, steps: Sequence[str], remarks: Remarks) -> str:
+    parts = [f"# {stack}, exported from swarmlet"]
+    if remarks.missing:
+        parts += ["## This export is incomplete", "It lacks:", _as_list(remarks.missing)]
+    parts += [
+        "## Start it",
+        "\n".join(f"    {step}" for step in steps),
+        "The first start unpacks `archives/` into `volumes/`, where the services keep their data.",
+        "Keep this folder private: it holds secrets.",
+        "## What differs from the cluster",
+        _as_list(["Nothing backs up the data, and updates stop a service.", *remarks.differences]),
+    ]
+    return "\n\n".join(parts) + "\n"
+
+
+def _as_list(lines: Sequence[str]) -> str:
+    return "\n".join(f"- {line}" for line in lines)

@@ -1,0 +1,1 @@
+"""Translates the specs of a stack into a Compose project. Pure."""

@@ -1,0 +1,53 @@
+"""Writes the volumes of a stack into tar archives, which keep owners and modes without root."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.limited_access import is_limited
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.stacks.export.core.contents import ARCHIVES
+from swarmlet.client.typed import ask, download, find
+from swarmlet.model.api.volume_operations import EXPORT, VolumeExportQuery
+from swarmlet.model.api.volumes import LIST_VOLUMES, SHOW_VOLUME, VolumeDetails, VolumeListQuery
+
+#: Seconds to wait for an archive's first byte. Its node copies all files before it sends any.
+_PATIENCE: Final = 24 * 3600.0
+
+
+def save_volumes(
+    app: App, names: Iterable[str], folder: Path
+) -> tuple[frozenset[str], dict[str, str]]:
+    """Return the saved volumes, and why others are missing. The rest has no data yet."""
+    batches = defaultdict[tuple[str, ...], list[str]](list)
+    missing = {}
+    with closing(app.client_with_timeout(timeout=_PATIENCE)) as client:
+        unasked_nodes = ask(client, LIST_VOLUMES, VolumeListQuery()).warnings
+        for name in names:
+            volume = find(client, SHOW_VOLUME, name=name) or VolumeDetails(name=name)
+            places = volume.locations
+            if volume.node:
+                batches[volume.node, *volume.group].append(name)
+            elif unasked := volume.warnings or unasked_nodes:
+                raise CliError(
+                    f"it is not known where volume {name} is",
+                    why=unasked[0],
+                    advice="try again when that node is back",
+                )
+            elif [place.role for place in places] == ["local"]:
+                batches[places[0].node,].append(name)
+            elif places:
+                where = ", ".join(f"{place.node} ({place.role})" for place in places)
+                missing[name] = f"it is not a plain volume of one node, but is on {where}"
+            elif is_limited(app):  # another stack's volume looks like none
+                missing[name] = "it does not exist yet, or only an admin may read it"
+        for batch in batches.values():
+            app.note(f"saving the data of {', '.join(batch)}")
+            (folder / ARCHIVES).mkdir(exist_ok=True)
+            query = VolumeExportQuery(together=",".join(batch))
+            with (folder / ARCHIVES / f"{batch[0]}.tar").open("xb") as file:
+                file.writelines(download(client, EXPORT, query, name=batch[0]))
+    return frozenset(name for batch in batches.values() for name in batch), missing

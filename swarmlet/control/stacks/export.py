@@ -1,0 +1,93 @@
+"""Collects what the containers of a stack get, so that they can run without the cluster."""
+
+from collections.abc import Sequence
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.api.stacks import ExportedReplica, ExportedService, StackExport
+from swarmlet.model.constraints import normalize_architecture
+from swarmlet.model.objects import Config, Node, Secret, Service
+from swarmlet.model.secret_files import files_of
+from swarmlet.model.specs import Platform
+from swarmlet.model.template_expansion import (
+    TemplateContext,
+    expand_spec,
+    has_templates,
+    render_file,
+)
+from swarmlet.model.templates import BadTemplate
+from swarmlet.state.sidecars import main_of
+from swarmlet.state.store import StoreView
+
+
+def stack_export(view: StoreView, services: Sequence[Service]) -> StackExport:
+    """These services with their files and networks. Raises FailedPrecondition."""
+    targets = {each.target for service in services for each in service.spec.effective_networks}
+    found = {target: view.network(target) or view.network_by_name(target) for target in targets}
+    ordered = sorted(services, key=lambda service: service.spec.name)
+    return StackExport(
+        services=tuple(_exported(view, service) for service in ordered),
+        networks={target: network.spec for target, network in found.items() if network},
+    )
+
+
+def _exported(view: StoreView, service: Service) -> ExportedService:
+    container = service.spec.template.container
+    stored: dict[str, Secret | Config] = {}
+    for file in files_of(container):
+        payload = view.secrets.get(file.ident) or view.configs.get(file.ident)
+        if payload is None:
+            raise FailedPrecondition(f"{file.kind} {file.name} of {service.spec.name} is missing")
+        stored[file.ident] = payload
+    payloads = {ident: payload.data for ident, payload in stored.items()}
+    templated = {ident for ident, payload in stored.items() if payload.spec.templating}
+
+    def replica(context: TemplateContext) -> ExportedReplica:
+        expanded = expand_spec(container, context)
+        data = payloads | {i: render_file(i, payloads, expanded, context) for i in templated}
+        files = {file.path: data[file.ident] for file in files_of(container)}
+        return ExportedReplica(container=expanded, files=files)
+
+    contexts = _contexts(view, service)
+    may_differ = templated or has_templates(container)
+    try:
+        replicas = tuple(map(replica, contexts if may_differ else contexts[:1]))
+    except BadTemplate as exc:
+        raise FailedPrecondition(f"a template of {service.spec.name} fails: {exc}") from exc
+    are_equal = all(each == replicas[0] for each in replicas)
+    return ExportedService(
+        spec=service.spec,
+        replicas=replicas[:1] if are_equal else replicas,
+        architecture=normalize_architecture(contexts[0].platform.architecture),
+    )
+
+
+def _contexts(view: StoreView, service: Service) -> list[TemplateContext]:
+    """The values for the templates of each replica; at least one, even if none is wanted."""
+    main = main_of(view, service) or service
+    tasks = sorted(view.tasks_of_service(main.id), key=lambda t: (t.is_active, t.created_at))
+    placed = [task for task in tasks if task.node_id]
+    if main.spec.is_global and placed:
+        node_ids = sorted({task.node_id for task in placed})
+        return [_context(service, 0, view.node(node_id)) for node_id in node_ids]
+    latest = {task.slot: task.node_id for task in placed}
+    # After scaling down, the slots that run need not be the first ones, and volumes follow them.
+    running = sorted({task.slot for task in tasks if task.is_active})
+    count = max(main.spec.replicas, 1)
+    slots = list(dict.fromkeys([*running, *range(1, count + 1)]))[:count]
+    return [_context(service, slot, view.node(latest.get(slot, ""))) for slot in sorted(slots)]
+
+
+def _context(service: Service, slot: int, node: Node | None) -> TemplateContext:
+    node_id = node.id if node else ""
+    return TemplateContext(
+        service_id=service.id,
+        service_name=service.spec.name,
+        labels=service.spec.labels,
+        node_id=node_id,
+        hostname=node.hostname if node else "",
+        platform=node.description.platform if node and node.description else Platform(),
+        task_id=f"{service.id}{slot or node_id}",
+        task_name=f"{service.spec.name}.{slot or node_id}",
+        slot=slot,
+        job=service.spec.is_job,
+    )

@@ -1,0 +1,123 @@
+"""``export`` writes a whole project, or says that it has not."""
+
+import tarfile
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+import yaml
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.node import capture, files
+from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
+
+IMAGE = f"app:1@sha256:{'a' * 64}"
+OUT = Path("out")
+
+
+@pytest.fixture
+def deploy(shop):
+    shop.cluster.add_images(IMAGE)
+
+    def deploy_service(sections=None, **keys):
+        shop.deploy({"services": {"db": {"image": IMAGE, **keys}}, **(sections or {})})
+
+    return deploy_service
+
+
+@pytest.fixture
+def data(shop, deploy):
+    """The folder of the stack's volume, with one file."""
+    deploy({"volumes": {"data": {}}}, volumes=["data:/data"])
+    folder = Path(shop.engine.volumes["shop_data"]["Mountpoint"])
+    (folder / "rows").write_text("one")
+    return folder
+
+
+def test_each_replica_gets_its_own_volume_and_rendered_config(shop, deploy):
+    Path("key").write_text("sesame")
+    Path("conf").write_text('{{.Task.Slot}} {{secret "key"}}')
+    sections = {
+        "volumes": {"data": {"name": "shop_data{{.Task.Slot}}"}},
+        "secrets": {"key": {"file": "key"}, "unused": {"file": "conf"}},
+        "configs": {"conf": {"file": "conf", "template_driver": "golang"}},
+    }
+    deploy(
+        sections, volumes=["data:/data"], secrets=["key"], configs=["conf"], deploy={"replicas": 2}
+    )
+    shop.run("export shop out")
+    services = yaml.safe_load((OUT / "compose.yaml").read_text())["services"]
+    for number in (1, 2):
+        service = services[f"db-{number}"]
+        assert service["volumes"][0]["source"] == f"./volumes/shop_data{number}"
+        assert "db" in service["networks"]["default"]["aliases"]
+        written = {path.name: path.read_text() for path in OUT.glob(f"files/db-{number}/*")}
+        assert written == {"key": "sesame", "conf": f"{number} sesame"}
+
+
+def test_a_folder_with_files_and_an_unknown_stack_are_refused(shop, deploy):
+    assert "there is no stack shop" in shop.run("export shop out", 3).err
+    OUT.mkdir()
+    (OUT / "compose.yaml").write_text("mine")
+    deploy()
+    assert "not an empty folder" in shop.run("export shop out", 2).err
+    assert [path.read_text() for path in OUT.iterdir()] == ["mine"]
+
+
+def test_an_export_without_a_folder_of_the_node_fails_and_says_so_in_its_readme(shop, deploy):
+    deploy(volumes=[f"{Path.cwd()}:/data"])
+    result = shop.run("export shop out", 1)
+    assert f"not exported: db: {Path.cwd()}" in " ".join(result.err.split())
+    assert not result.out
+    assert "This export is incomplete" in (OUT / "README.md").read_text()
+
+
+def test_a_node_without_room_for_a_copy_exports_only_a_stopped_service(shop, data, monkeypatch):
+    fill_disk(monkeypatch)
+    assert "stop the services" in shop.run("export shop out", 1).err
+    assert not OUT.exists()
+    shop.run("stop shop_db")
+    shop.run("export shop out")
+    with tarfile.open(OUT / "archives/shop_data.tar") as archive:
+        assert archive.extractfile("shop_data/_data/rows").read() == (data / "rows").read_bytes()
+    assert "profiles" not in (OUT / "compose.yaml").read_text()
+
+
+@pytest.mark.usefixtures("data")
+def test_a_failure_after_the_last_byte_of_an_archive_leaves_no_folder(shop, monkeypatch):
+    checked = []
+
+    async def changed(folder, _before):
+        checked.append(folder)
+        raise FailedPrecondition("files changed")
+
+    shop.run("stop shop_db")
+    fill_disk(monkeypatch)
+    monkeypatch.setattr(files, "require_unchanged", changed)
+    assert shop.cluster.run("export", "shop", "out").status
+    assert checked
+    assert not OUT.exists()
+
+
+@pytest.mark.usefixtures("data")
+def test_an_export_under_way_is_no_project_and_fails_if_the_stack_changes(shop):
+    held = []
+
+    def hold(command, request):
+        if not held and "volumes/shop_data/export" in request.path:
+            held.append(request)
+            command.suspend()
+
+    first = shop.cluster.start("export", "shop", "out", on_request=hold)
+    shop.cluster.until(lambda: held)
+    assert [path.name for path in OUT.iterdir()] == ["unfinished-export"]
+    assert "has not finished" in shop.run("export shop out", 2).err
+    shop.run("service update --no-resolve-image --env-add VERSION=2 shop_db")
+    first.resume()
+    shop.cluster.until(lambda: first.has_ended)
+    assert "has changed during the export" in first.err
+    assert not OUT.exists()
+
+
+def fill_disk(monkeypatch):
+    monkeypatch.setattr(VolumeQuiescer, "can_clone", AsyncMock(return_value=False))
+    monkeypatch.setattr(capture, "_lack_of_room", AsyncMock(return_value="is full"))
