@@ -19,6 +19,11 @@ _PAGES: Final = {
 }
 
 
+def is_generated(path: Path) -> bool:
+    """Whether this script wrote a file. The reference also has pages that are written by hand."""
+    return path.suffix == ".json" or path.read_text().startswith(_HEADER)
+
+
 def render() -> dict[Path, str]:
     """The text of each page. Raises Undescribed."""
     pages = {FOLDER / name: "\n\n".join([_HEADER, *page()]) + "\n" for name, page in _PAGES.items()}

@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 import pytest
+from scripts.reference_pages import is_generated
 from swarmlet import config
 from swarmlet.cli.errors import UsageError
 from swarmlet.cli.main import cli as root
@@ -19,8 +20,8 @@ from swarmlet.model.https.routes import unnumbered
 
 HERE: Final = Path(__file__).parents[2]
 PAGES: Final = [HERE / "README.md", HERE / "CHANGELOG.md", *sorted((HERE / "docs").rglob("*.md"))]
-#: The reference is generated from the code, so the names in it exist.
-WRITTEN_PAGES: Final = [path for path in PAGES if path.parent.name != "reference"]
+#: The other pages are generated from the code, so the names in them exist.
+WRITTEN_PAGES: Final = [path for path in PAGES if not is_generated(path)]
 SOURCES: Final = "\n".join(path.read_text() for path in (HERE / "swarmlet").rglob("*.py"))
 
 FENCED: Final = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
@@ -158,7 +159,7 @@ def test_the_stack_files_in_the_docs_are_valid(path, tmp_path, capsys, monkeypat
     for example in YAML.findall(path.read_text()):
         (tmp_path / "stack.yml").write_text(whole_stack(example))
         build = ["--build"] if "build:" in example else []
-        meaning = ["--as-compose"] if path.name == "compose.md" else []
+        meaning = ["--as-compose"] if path.name.startswith("compose") else []
         status = run(["stack", "validate", *build, *meaning, str(tmp_path / "stack.yml")])
         assert status == 0, example + capsys.readouterr().err
 

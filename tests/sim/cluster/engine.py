@@ -119,7 +119,7 @@ class MachineEngine(FakeEngine):
         self.shutdown_seconds = (0, 3)
         #: Called before a container is created.
         self.on_create = None
-        #: By ``name:tag``: what an image's new containers do, in place of what its name says.
+        #: By ``name:tag`` or digest: what an image's new containers do, whatever its name says.
         self.programs: dict[str, str] = {}
         #: Each start and stop that it was asked for, as in ``("start", "web")``.
         self.journal: list[tuple[str, str]] = []
@@ -273,7 +273,8 @@ class MachineEngine(FakeEngine):
             for m in mounts
         ]
         container["Image"], container["CreatedAt"] = body["Image"], trio.current_time()
-        container["Program"] = self.programs.get(body["Image"].partition("@")[0])
+        tagged, _, digest = body["Image"].partition("@")
+        container["Program"] = self.programs.get(tagged) or self.programs.get(digest)
         self.machine.world.defaults.on_container_create(container)
         return answer
 

@@ -11,7 +11,8 @@ from swarmlet.model.node_faults import Fault
 
 def test_reference_is_current():
     pages = reference_pages.render()
-    written = {path: path.read_text() for path in reference_pages.FOLDER.iterdir()}
+    generated = filter(reference_pages.is_generated, reference_pages.FOLDER.iterdir())
+    written = {path: path.read_text() for path in generated}
     outdated = sorted(path.name for path in pages | written if pages.get(path) != written.get(path))
     assert not outdated, "docs/reference is out of date: run scripts/reference"
 

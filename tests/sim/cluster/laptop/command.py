@@ -70,6 +70,7 @@ class Command:
         env: dict[str, str] | None = None,
         stdin: str | bytes = "",
         terminal: bool = False,
+        one_stream: bool = False,
         caller=None,
         on_request=lambda _command, _request: None,
     ) -> None:
@@ -98,6 +99,8 @@ class Command:
             name: io.TextIOWrapper(file, encoding="utf-8", write_through=True)
             for name, file in files.items()
         }
+        if one_stream:  # as after 2>&1
+            self._streams["stderr"] = self._streams["stdout"]
         self._click_state = SimpleNamespace()
         self._life = trio.CancelScope()
         self._interruption = trio.CancelScope()
