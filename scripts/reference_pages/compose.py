@@ -16,7 +16,7 @@ from swarmlet.stack.compose.networks import REFUSED_KEYS
 #: What depends on a value or on the cluster's state, so that no option or key declares it.
 _DIFFERENCES: Final = {
     "the output of `ps`, `logs`, `config` and `version`": "It has Compose's names, columns and "
-    "long syntax only under [`as-docker`](../compose.md#scripts).",
+    "long syntax only under [`as-docker`](../compose.md#run-an-install-script-that-calls-docker).",
     "`config`": "It keeps the file's order of sections and its commands, "
     "and always indents YAML by two.",
     "`cp`": "It needs a running container. Outside `as-docker`, one replica gets the copy.",
@@ -36,7 +36,8 @@ _DIFFERENCES: Final = {
     "It runs no hooks. While a service runs, a second copy of its program "
     "gets its data [read-only](../one-offs.md#volumes).",
     "`run -t`, `exec -t`": "On a pipe they run without a terminal, where Compose's `run` fails.",
-    "`run -v`": "A local path is [copied there and back](../compose.md#one-offs-with-local-files).",
+    "`run -v`": "A local path is "
+    "[copied there and back](../compose.md#run-a-one-off-command-with-local-files).",
     "`top`": "Only an admin sees the processes. Others get one line for each container.",
     "`up` without `-d`": "Both streams of the logs go to stdout. It fails if a service has failed.",
     "`up --abort-on-container-exit`": "The success of a service whose completion others wait "
@@ -51,9 +52,10 @@ _DIFFERENCES: Final = {
     "`stop` add Compose's `Container NAME Started` and `Stopped`. Elsewhere, a failure has one of "
     "swarmlet's [exit statuses](commands.md#exit-status), and not always 1.",
     "`up --wait-timeout`": "It also counts the time to pull images and create containers.",
-    "`post_start`, `pre_stop`": "[The node runs them](../compose.md#hooks), and shows their output "
-    "only after a failure. A failed `post_start` counts as a crash, and a failed `pre_stop` "
-    "prevents no stop. `privileged` is refused.",
+    "`post_start`, `pre_stop`": "[The node runs them]"
+    "(../compose.md#hooks-post_start-and-pre_stop), "
+    "and shows their output only after a failure. A failed `post_start` counts as a crash, "
+    "and a failed `pre_stop` prevents no stop. `privileged` is refused.",
     "an edited file": "A program sees it only after `up` or `restart`.",
     "a changed network or volume": "It keeps its settings until it is removed.",
     "an anonymous volume": "It outlasts `down`, and `run` gets the service's own.",

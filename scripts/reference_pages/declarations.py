@@ -20,7 +20,7 @@ _HOW_TO_SET: Final = {
     Place.SERVICE: (
         "Set them with the option of `swarmlet service create` and `service update`, with "
         "`--label`, or in a stack file below `deploy.labels` or "
-        "[`deploy.x-swarmlet`](../stack-files.md#swarmlets-labels)."
+        "[`deploy.x-swarmlet`](../stack-files.md#the-x-swarmlet-settings)."
     ),
     Place.CONTAINER: (
         "Set them with the option, with `--container-label`, or in a stack file below a service's "

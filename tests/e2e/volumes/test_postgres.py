@@ -19,7 +19,7 @@ pytestmark = [*database.MARKS, *needs("jq")]
 #: The only manager has neither the database nor its copy, so the copy may take over.
 HOSTS = (1, 2)
 
-MANUAL = Path(__file__).parents[3] / "docs" / "postgres.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "postgres.md"
 PASSWORD = "open sesame"
 DATA = "/var/lib/postgresql/data"
 
