@@ -6,7 +6,6 @@ extra_css: [manual.css]
 theme:
   font: false  # the default fonts would come from an outside server
   features:
-    - content.code.copy
     - navigation.footer
     - navigation.sections
     - navigation.tabs
