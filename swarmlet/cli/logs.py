@@ -37,7 +37,6 @@ from swarmlet.errors import NotSupported
 from swarmlet.model import older_texts
 from swarmlet.model.api.docker.tasks import TASKS
 from swarmlet.model.api.merged_logs import READ_LOGS, READ_REQUESTS, LogNotice, LogQuery, TaskOfLog
-from swarmlet.model.api_routes import parameters_of
 from swarmlet.model.dashboard import task_label
 from swarmlet.model.logs.lines import REQUESTS, STDERR
 from swarmlet.runtime import console
@@ -243,7 +242,8 @@ def _show(
     except RemoteError as error:
         if not is_unknown_route(error):
             raise _with_advice(error, targets) from None
-        if newer := [name for name in ("until", "grep", "last") if name in parameters_of(query)]:
+        given = {"until": query.until, "grep": query.grep, "last": query.last != "all"}
+        if newer := [name for name, value in given.items() if value]:
             raise NotSupported(
                 f"--{newer[0]} needs swarmlet 0.3.0 on the manager",
                 advice="upgrade the manager, or leave the option out",

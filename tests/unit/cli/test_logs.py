@@ -65,6 +65,11 @@ def test_a_search_is_refused_if_the_manager_is_older(cli, shop):
     assert (result.out, "--grep needs swarmlet 0.3.0" in result.err) == ("", True)
 
 
+def test_an_older_manager_can_be_asked_for_all_last_lines_but_not_for_a_number(cli, shop):
+    assert cli("service", "logs", "--raw", "--last=all", "shop_web") == (0, "first\n", "oops\n")
+    assert "--last needs swarmlet 0.3.0" in cli("service", "logs", "--last=1", "shop_web").err
+
+
 def test_raw_logs_have_no_prefix(cli, shop):
     assert cli("service", "logs", "--raw", "shop_web") == (0, "first\n", "oops\n")
 
