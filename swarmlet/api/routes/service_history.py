@@ -4,12 +4,11 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import unquote
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api import streaming
 from swarmlet.api.core import shapes
-from swarmlet.api.core.json_stream import Fragments, json_array, json_object
+from swarmlet.api.core.json_stream import Fragments, json_array, json_struct
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.local_user import identify_local_user
 from swarmlet.errors import NotFound
@@ -50,10 +49,8 @@ def _encode_change(change: SpecChange, view: StoreView) -> Fragments:
         author=report_author(revision.author, view),
         differences=None,
     )
-    fields = msgspec.to_builtins(entry)
-    if (differences := _differences(change)) is not None:
-        fields["Differences"] = json_array(differences)
-    return json_object(fields)
+    differences = _differences(change)
+    return json_struct(entry, differences=None if differences is None else json_array(differences))
 
 
 def report_author(author: Author, view: StoreView) -> AuthorReport | None:
