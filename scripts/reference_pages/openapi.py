@@ -118,6 +118,8 @@ def _operation(
         str(declared.status): _success(declared, schemas),
         "default": {"description": "Failure.", **_content(schemas[Error])},
     }
+    if declared.may_be_empty:
+        operation["responses"]["204"] = {"description": "Success, with nothing to report."}
     return operation
 
 

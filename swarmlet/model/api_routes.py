@@ -98,6 +98,8 @@ class TypedRoute(NamedTuple, Generic[Request, Reply]):
     #: The parameters of the URL, for a route that takes them beside a request in JSON.
     query: type[ApiQuery] = Nothing
     audit: Audit = Audit()
+    #: A success with nothing to report has the status 204, and no body.
+    may_be_empty: bool = False
 
     def on_node(self, node_id: str) -> "TypedRoute[Request, Reply]":
         """The variant of this route that a manager forwards to a node; see ``OF_NODES``."""

@@ -75,3 +75,8 @@ def test_a_reply_that_violates_the_openapi_document_is_detected(line, status, bo
     method, target = line.split()
     with pytest.raises(AssertionError, match=complaint):
         require_documented(method, target.encode(), status, f"{body}\n".encode())
+
+
+@pytest.mark.parametrize(("status", "body"), [(204, b""), (200, b'{"KeptFor":["web"]}\n')])
+def test_both_answers_to_the_removal_of_an_image_are_documented(status, body):
+    require_documented("DELETE", b"/swarmlet/images/app", status, body)

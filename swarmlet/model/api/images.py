@@ -108,7 +108,7 @@ _VIEW: Final = Permission.VIEW
 
 LIST_IMAGES: Final = TypedRoute("GET", _IMAGES, _VIEW, Nothing, list[ListedImage], "0.2")
 REMOVE_IMAGE: Final = TypedRoute(
-    "DELETE", _IMAGES + "/{name}", _ADMIN, Nothing, ImageRemoval, "0.2"
+    "DELETE", _IMAGES + "/{name}", _ADMIN, Nothing, ImageRemoval, "0.2", may_be_empty=True
 )
 PRUNE_STORE: Final = TypedRoute(
     "POST", f"{_IMAGES}/prune", _ADMIN, StorePruneQuery, PrunedImages, "0.2"
