@@ -418,7 +418,7 @@ COMMAND_HEADINGS: Final = {
 
 
 def entry_at(path: str) -> CommandEntry | GroupEntry | None:
-    """Return the entry of a path such as ``service ls``, if there is one."""
+    """Look up a command such as ``service ls`` in the tree of commands; None if unknown."""
     noun, _, verb = path.partition(" ")
     entry = ROOT.get(noun)
     if not verb:

@@ -175,7 +175,7 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
         return reduce(add, self.sample.nodes.values(), NOTHING)
 
     def answer(self, read: ApiRead[Reply]) -> Reply | None:
-        """The last answer to a read; None if there is none yet."""
+        """The last reply to one of the dashboard's API requests; None if there is none yet."""
         reply: Reply | None = self.results.get(read.path, ReadResult()).value
         return reply
 

@@ -32,7 +32,7 @@ AnyRead = ApiRead[Any]
 
 
 class ReadResult(msgspec.Struct, frozen=True):
-    """The last answer to a read, or None; and why the last attempt has failed, or ""."""
+    """The last reply to a repeated API request, if any, and the error of its last attempt."""
 
     value: Any = None
     error: str = ""

@@ -1,4 +1,4 @@
-"""What managers and nodes can do only since some release, unless a label or a route says it.
+"""The features that need a minimum release, apart from labels and routes.
 
 A rule names the capability that it relies on, and no release. It falls back with
 ``view.supports(...)``, or refuses with ``view.require(...)``.
@@ -10,7 +10,10 @@ from swarmlet.model.since import SwarmletRelease
 
 
 class Capability(NamedTuple):
-    """``lack`` ends the sentence "a manager with an older release of swarmlet ..."."""
+    """A feature that managers or nodes have only since some release.
+
+    ``lack`` ends the sentence "a manager with an older release of swarmlet ...".
+    """
 
     since: SwarmletRelease
     lack: str

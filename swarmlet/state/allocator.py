@@ -133,7 +133,7 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
 
 
 def _first_user(store: Store, network_id: str) -> tuple[About, int] | None:
-    """A network's first service, else task, else container, and how many of that kind it has."""
+    """One service, task or container that uses a network, and how many of its kind do."""
     services = {service.spec.name for service in store.services_in(network_id)}
     for spec in planned_specs(store):
         if any(network.target == network_id for network in spec.effective_networks):

@@ -570,7 +570,7 @@ class NoteBackupPassword(Command, frozen=True, kw_only=True):
 
 
 class RequestVolumeBackups(Command, frozen=True, kw_only=True):
-    """Mark a backup as due for each volume that has a place for backups.
+    """Mark a backup as due for each volume that has a backup repository.
 
     Since format 10. A late or repeated one only causes another backup.
     """

@@ -198,7 +198,7 @@ def describe_error(error: SwarmletError) -> str:
 async def repeat_read(
     subscription: BoardSubscription, read: AnyRead, send: trio.abc.SendChannel[DashboardMessage]
 ) -> None:
-    """Repeat a read until cancelled, always at the manager that sends the board."""
+    """Repeat an API request until cancelled, at the manager that streams the dashboard."""
     while True:
         address = subscription.address
         # One client for all repetitions, since each new one would start an ssh.

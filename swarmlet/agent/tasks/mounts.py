@@ -1,4 +1,4 @@
-"""Provides the mounts that an engine cannot: unpacked archives, and what older engines lack."""
+"""Prepares the mounts that the engine cannot: archives, and subpaths on older engines."""
 
 import hashlib
 import os
@@ -214,7 +214,7 @@ class TaskMounts:
         return user if gid is None else user._replace(gid=gid)
 
     async def _look_up(self, task: Assignment, image: str, name: str) -> Owner | None:
-        """Read an image's users through a container that never starts.
+        """Look up a user in an image, through a temporary container that never starts.
 
         The task's own would not do: the engine reads none of its files until all its mounts exist.
         """

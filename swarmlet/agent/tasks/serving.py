@@ -48,7 +48,7 @@ _INTERIM: Final = re.compile(rb"\A(?:HTTP/1\.[01] (?!101)1\d\d.*?\n\r?\n)+", re.
 
 
 class _CheckResult(NamedTuple):
-    """``failure`` says why a readiness check has failed; "" if it has passed."""
+    """The result of a readiness check: ``failure`` says why it failed, or is ""."""
 
     failure: str = ""
     timed_out: bool = False
@@ -90,7 +90,7 @@ class ServingWatcher:
             nursery.start_soon(self._follow, handle, container)
 
     async def _follow(self, handle: TaskHandle, container: Container) -> None:
-        """Watch one process, until it ends or its task is to stop."""
+        """Track whether a container's process is ready, until it ends or must stop."""
         check = readiness_check(handle.task.spec.container.labels)
         judge = ServingJudge(container, handle.observed.status, has_check=check is not None)
         began = trio.current_time()
@@ -266,7 +266,7 @@ async def http_problem(address: str, port: int, path: str, seconds: float) -> st
 
 
 def _status_code(http: h11.Connection, answer: bytes) -> int | None:
-    """The status of an HTTP answer, also of one that is incomplete; None if it is no HTTP."""
+    """The status code of an HTTP response, even an incomplete one; None if it is not HTTP."""
     # Only the version and the status count. A check is often answered by a line of shell, with no
     # valid head, and such a task would never be ready.
     status_line = answer[: len(b"HTTP/1.1 200")]

@@ -119,7 +119,7 @@ class FileObjectRoutes(Generic[_F]):
 
 
 def require_unneeded(view: StoreView, stored: Secret | Config) -> None:
-    """Refuse to remove a secret or config for the uses that no service's spec shows."""
+    """Refuse to remove a secret or config that ACME or a remaining task still needs."""
     if isinstance(stored, Secret):
         require_unused_by_acme(view, stored)
     _require_no_kept_task(view, stored)

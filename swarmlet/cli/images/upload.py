@@ -132,7 +132,7 @@ class ImageUpload:
         self._present: dict[str, int] = {}
 
     def size_in_store(self, digest: str) -> int | None:
-        """The size of a blob, if the store has it. It then keeps the blob for this push."""
+        """A blob's size in the store, or None. Asking makes the store keep it for this push."""
         if digest not in self._present:
             with self._connect() as stream:
                 response = self._request(stream, "HEAD", f"blobs/{digest}")
@@ -257,7 +257,7 @@ class ImageUpload:
 
     @contextmanager
     def _connect(self) -> Generator[DuplexStream]:
-        """Yield a connection to the store. Unless the block fails, the next one gets it too."""
+        """Yield a connection to the image store, which is reused unless the block fails."""
         client = self._app.client
         stream, closer, _ = self._idle_connection() or self._open()
         with closer, client.connection_errors():

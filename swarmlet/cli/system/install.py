@@ -92,7 +92,7 @@ class InstallPaths(NamedTuple):
 
     @property
     def podman_order(self) -> Path:
-        """The drop-in for the units of all Podman containers."""
+        """The path of the systemd drop-in that applies to all Podman containers."""
         return self.unit.parent / "libpod-.scope.d" / "swarmlet.conf"
 
     def existing(self) -> Iterator[Path]:

@@ -1,4 +1,4 @@
-"""The dashboard's table of long work. Pure."""
+"""The dashboard's table of long-running operations. Pure."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -40,9 +40,9 @@ def cancel_refusal(_: ClusterModel, row: WorkRow) -> str:
 
 
 def cancel_effect(work: Work) -> str:
-    """A sentence on what cancelling this work does.
+    """A sentence on what cancelling this operation does.
 
-    Raises FailedPrecondition if the work cannot be cancelled.
+    Raises FailedPrecondition if it cannot be cancelled.
     """
     return f"This ends {work.title}: {work.require_cancellation().effect}."
 

@@ -137,7 +137,10 @@ class RemoteRepository:
         self._authorizations: dict[str, str] = {}
 
     async def read(self, digest: str, kind: str = "manifests") -> bytes:
-        """A manifest, or from "blobs" a configuration. Raises ConnectionLost or DigestMismatch."""
+        """Fetch a manifest, or with the ``kind`` "blobs" an image's configuration.
+
+        Raises ConnectionLost or DigestMismatch.
+        """
         async with self.open(f"{kind}/{digest}") as response:
             await response.read_body(MAX_MANIFEST_BYTES)
         data = bytes(response.body[:MAX_MANIFEST_BYTES])

@@ -103,7 +103,7 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
 
 
 class LegoFacts(_Facts, frozen=True, kw_only=True):
-    """The result of trying one domain of the DNS challenge with this manager's lego."""
+    """The result of testing one domain's DNS challenge with lego, the ACME client."""
 
     summary: str = ""
     is_checked: bool = True

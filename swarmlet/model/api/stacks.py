@@ -22,7 +22,7 @@ class ServiceStep(ApiBody, frozen=True):
 
 
 class DeploymentReport(ApiBody, frozen=True, kw_only=True):
-    """A :class:`..stacks.Deployment`. ``version`` is its number in the stack's history."""
+    """One deployment of a stack. ``version`` is its number in the stack's history."""
 
     id: str = ""
     version: int = 0
@@ -45,9 +45,9 @@ class HistoryEntry(DeploymentReport, frozen=True, kw_only=True):
 
 
 class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
-    """A deployment with what it waits for.
+    """A deployment of a stack, and what it is waiting for.
 
-    ``in_release`` means that it waits only for the steps of a release.
+    ``in_release`` means that it waits only for the steps of a canary release.
     """
 
     waits_for: str = ""
@@ -59,7 +59,7 @@ class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
 
 
 class DroppedGuard(ApiBody, frozen=True):
-    """A guard that a rollback loosens, and the plan's warning that says so."""
+    """An access restriction that a rollback would loosen, with the warning about it."""
 
     #: What it guards: a route, a port or a service.
     route: str
@@ -68,7 +68,10 @@ class DroppedGuard(ApiBody, frozen=True):
 
 
 class RollbackPlan(ApiBody, frozen=True, kw_only=True):
-    """The steps of a rollback. ``id`` names its deployment; "" if none has begun."""
+    """The steps of a stack's rollback.
+
+    ``id`` is that of the deployment which carries it out, or "" if none has begun.
+    """
 
     id: str = ""
     returns_to: int
@@ -88,7 +91,7 @@ ReportedState = Literal["applying", "converging", "succeeded", "failed"]
 
 
 class DeploymentBody(ApiBody, frozen=True, kw_only=True):
-    """A new deployment: the names of the services that must run, and a timeout in nanoseconds."""
+    """A request to begin a deployment: the services that must run, and a timeout in nanoseconds."""
 
     services: tuple[str, ...] = ()
     obsolete: tuple[str, ...] = ()

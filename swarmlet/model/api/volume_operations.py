@@ -1,4 +1,4 @@
-"""The routes that move, back up and restore a volume, and that carry its files."""
+"""The API routes that move, back up and restore a volume, and transfer its files."""
 
 from typing import Final
 
@@ -60,7 +60,7 @@ class RequestProgress(ApiBody, frozen=True):
 
 
 class RepositoryQuery(ApiQuery, frozen=True, kw_only=True):
-    """Where a volume's backups are, which of them is meant, and which node reads it."""
+    """Selects a volume's backup: its repository, secret and ID, and the node that reads it."""
 
     repository: str = ""
     secret: str = ""
@@ -82,7 +82,7 @@ class VolumeBackup(ApiBody, frozen=True, kw_only=True):
 
 
 class RestorableSpan(ApiBody, frozen=True):
-    """A time in which a database can be restored to any second."""
+    """A period within which a database can be restored to any second."""
 
     from_: str
     to: str
@@ -118,7 +118,10 @@ class VolumeUploadQuery(UploadQuery, frozen=True):
 
 
 class UploadedVolumes(ApiBody, frozen=True):
-    """The temporary volumes with the files of an upload. A restore names the first."""
+    """The temporary volumes that hold uploaded files.
+
+    A request to restore from the upload names the first of them.
+    """
 
     node_id: str
     volumes: tuple[str, ...]

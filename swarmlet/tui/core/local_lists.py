@@ -12,7 +12,7 @@ from swarmlet.model.dashboard import BoardRow
 
 
 class ContextRow(BoardRow, frozen=True):
-    """A context; ``id`` is its name."""
+    """A row in the dashboard's list of saved contexts; ``id`` is the context's name."""
 
     hosts: tuple[str, ...]
     description: str = ""

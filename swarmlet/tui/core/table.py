@@ -115,7 +115,7 @@ def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> 
 
 
 def _with_longest_notes(content: TableContent, height: int) -> TableContent:
-    """Let the notes use as many lines as possible while the important rows stay visible."""
+    """Give the explanations below rows as many lines as leave the important rows visible."""
     count = _rows_to_see(content, height)
     if count < height:
         for lines in range(MAX_NOTE_LINES, 1, -1):
@@ -186,7 +186,7 @@ def _fit_cell(text: str, width: int, column: AnyColumn) -> str:
 
 
 def _draw_note(content: TableContent, number: int) -> list[Line]:
-    """Draw the note below a row."""
+    """Draw the explanation below a table row, such as the reason of a failure."""
     row = content.rows[number]
     selected = number == content.viewport.cursor
     note = one_line(content.table.note(content.cluster, row))

@@ -95,7 +95,7 @@ RESULT_MARK: Final = "@swarmlet-result@"
 
 
 class ScriptResult(NamedTuple):
-    """What functions of ``packages.sh`` have done. ``printed`` is their output for people."""
+    """The result of running functions of ``packages.sh``; ``printed`` is their readable output."""
 
     installed: list[str]
     warnings: list[str]
@@ -141,7 +141,7 @@ class Build(NamedTuple):
 
 
 def build_of_folder(name: str) -> Build:
-    """What the name of a version's folder says of its build."""
+    """Parse the version and the digest of a build from the name of its installed folder."""
     parts = re.fullmatch(r"(.+)-(\w+)-py[\d.]+", name)
     return Build(parts[1], parts[2]) if parts else Build()
 

@@ -104,9 +104,10 @@ class VolumeCapture:
         *,
         rereads: bool = False,
     ) -> Captured:
-        """Make an unchecked snapshot. ``earlier`` are the backups that have these volumes.
+        """Save volumes as a restic snapshot, without checking it yet.
 
-        With ``rereads``, restic reads every file, so that it saves again what the store has lost.
+        ``earlier`` are the existing backups of these volumes. With ``rereads``, restic reads every
+        file, so that it saves again what the store has lost.
         """
         async with self._modes.entered(request.database) as mode:
             if mode:
@@ -315,7 +316,7 @@ class VolumeCapture:
     async def _cloned(
         self, names: Sequence[str], seconds: float, purpose: str
     ) -> AsyncGenerator[QuiescedFiles | None]:
-        """Yield clones of the volumes, or None if there can be none. No task is paused then."""
+        """Yield clones of the volumes; or None, with no task paused, if cloning is impossible."""
         if await self._quiescer.can_clone(names):
             pause = self._quiescer.quiesce(names, seconds, purpose=purpose, clone=True)
             async with pause as quiesced:

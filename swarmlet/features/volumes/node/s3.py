@@ -61,7 +61,10 @@ class _Answer(NamedTuple):
 
 
 class S3Folder:
-    """A place of the form ``s3:…``. Methods raise FailedPrecondition unless the answer is clear."""
+    """A backup location of the form ``s3:…``.
+
+    Methods raise FailedPrecondition unless the server's answer is unambiguous.
+    """
 
     def __init__(self, location: str, credentials: Mapping[str, str]) -> None:
         address = location.removeprefix("s3:")

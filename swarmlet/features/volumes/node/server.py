@@ -110,7 +110,7 @@ class VolumeServer(NodePart):
         context.nodes.handle_stream(TAKE_UPLOAD, self._serve_archive)
 
     async def run(self) -> None:
-        """Guard databases, and remove the previous daemon's unfinished work, if there is any."""
+        """Run the replication of databases, and clean up what the previous daemon left undone."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._guards.run)  # at once: commits may be waiting
             await self._agent.wait_started()

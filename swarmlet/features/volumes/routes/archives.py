@@ -51,7 +51,7 @@ _PIECE_TIMEOUT: Final = 120.0
 
 
 async def read_files(call: ApiCall, query: BackupFilesQuery) -> ApiResponse:
-    """The file or folder ``path`` of a backup."""
+    """Download the file or folder ``path`` from a volume's backup, as a tar archive."""
     name, backup, node_id = await backup_to_read(call, query, unpacks=True)
     path = _inner_path(query.path)
     group = call.backend.view().volumes.get(name)

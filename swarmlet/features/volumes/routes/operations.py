@@ -173,7 +173,7 @@ def _require_allowed(
 
 
 async def _check_backup_request(call: ApiCall, body: VolumeBackupRequest) -> None:
-    """Refuse a command, a place or a secret that the caller may not use, and a mistaken place."""
+    """Refuse a command, location or secret that the caller may not use, or a mistyped location."""
     if body.command:  # it runs in a task, or with the data of a backup
         require_permission(call.caller, OPERATE)
     name = await volume_name(call)
@@ -183,7 +183,7 @@ async def _check_backup_request(call: ApiCall, body: VolumeBackupRequest) -> Non
 
 
 async def _require_right_place(call: ApiCall, name: str, body: VolumeBackupRequest) -> None:
-    """Refuse a place that looks like a mistake, unless it has a repository."""
+    """Refuse a backup location that looks mistyped, unless it has a repository."""
     flaw = _flaw_of(_named_place(body))
     if not flaw:
         return
@@ -196,7 +196,7 @@ async def _require_right_place(call: ApiCall, name: str, body: VolumeBackupReque
 
 
 def _named_place(body: VolumeBackupRequest) -> str:
-    """The place that a request names; "" if none. Raises InvalidInput."""
+    """The backup location that a request names; "" if none. Raises InvalidInput."""
     if not body.repository:
         return ""
     try:
@@ -260,7 +260,7 @@ async def back_up_volume(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRe
 
 
 async def verify_backup(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRequest:
-    """Request a trial start on a backup."""
+    """Request the verification of a backup, which tries to start on its restored data."""
     await _check_backup_request(call, body)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
@@ -275,7 +275,7 @@ async def verify_backup(call: ApiCall, body: VolumeBackupRequest) -> AcceptedReq
 
 
 async def cancel_request(call: ApiCall, _: Nothing) -> AcceptedRequest:
-    """Cancel the request that is under way."""
+    """Cancel the requested operation that is in progress on a volume."""
     name = await volume_name(call)
     now = call.backend.now()
     return await _submit(call, name, lambda _v, g, _i: user_requests.cancel(g, now))
@@ -321,7 +321,7 @@ def _restore_spec(call: ApiCall, group: VolumeGroup, body: VolumeBackupRequest) 
 async def backup_to_read(
     call: ApiCall, query: RepositoryQuery, *, unpacks: bool
 ) -> tuple[str, BackupSpec, str]:
-    """The volume of a GET request, the backups that its query means, and the node to read them."""
+    """Resolve a request to read backups: the volume, the backup settings and the node."""
     name = await volume_name(call)
     view = await fresh_view(call)
     body = VolumeBackupRequest(
@@ -353,7 +353,7 @@ async def volume_to_read(call: ApiCall, name: str = "") -> VolumeGroup:
 
 
 async def list_backups(call: ApiCall, query: RepositoryQuery) -> VolumeBackupListing:
-    """The complete backups, the oldest first."""
+    """List the complete backups of a volume, the oldest first."""
     name, backup, reader = await backup_to_read(call, query, unpacks=False)
     group = call.backend.view().volumes.get(name) or VolumeGroup(names=(name,))
     reply = await _read_backups(call, reader, name, backup, _LIST_TIMEOUT, with_spans=True)
@@ -429,7 +429,10 @@ def _spare_node(call: ApiCall, group: VolumeGroup) -> str:
 
 
 def secret_for_node(call: ApiCall, backup: BackupSpec) -> bytes:
-    """What a node needs to read a backup, once the request is allowed. No reply may contain it."""
+    """The secret with which a node reads a backup.
+
+    It must never appear in a reply. Call this only after the request was allowed.
+    """
     # A deployer's view lacks the cluster's key. Any other secret must be one that it may use.
     is_clusters = backup.secret_id == CLUSTER_KEY
     backend = call.unfiltered if is_clusters else call.backend

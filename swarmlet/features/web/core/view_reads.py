@@ -1,4 +1,4 @@
-"""What each view reads from the API beyond the board. Its template gets that as ``data``."""
+"""The extra API requests of each web page, whose replies its template gets as ``data``."""
 
 import json
 from typing import Final, NamedTuple, get_args, get_origin
@@ -23,7 +23,10 @@ AUDIT_ENTRIES: Final = 100
 
 
 class ViewRead(NamedTuple):
-    """An API request of a view. With ``follows_rows``, a change of the board repeats it early."""
+    """An API request that a web page repeats.
+
+    With ``follows_rows``, any change in the dashboard's stream repeats it early.
+    """
 
     request: AnyRead
     follows_rows: bool = False

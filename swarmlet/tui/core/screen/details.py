@@ -100,7 +100,7 @@ def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Li
 
 
 def _plain_facts(cluster: ClusterModel, scope: ListScope) -> Iterable[Detail]:
-    """The facts of an object that has no charts; none if it does not exist."""
+    """The lines of details for an object without charts; none if it does not exist."""
     kind, ident, _ = scope
     if kind == "task" and (task := cluster.tasks.get(ident)):
         return _task_facts(cluster, task)

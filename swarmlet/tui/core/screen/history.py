@@ -104,14 +104,14 @@ def _own_series(scope: ListScope, cluster: ClusterModel, history: PeakHistory) -
 
 
 def _window_time(cluster: ClusterModel, history: PeakHistory, number: int) -> str:
-    """When a window began, to the minute."""
+    """Format the start of a measuring interval in local time, to the minute."""
     return local_time(cluster, history.start + number * history.step).rpartition(":")[0]
 
 
 def _chart(
     cluster: ClusterModel, history: PeakHistory, series: PeakSeries, field: str, cells: int
 ) -> Iterator[Span]:
-    """A line of the peaks of ``cpu`` or ``memory``, then the highest of them with its time."""
+    """Draw a sparkline of ``cpu`` or ``memory``, followed by its peak and that peak's time."""
     values: list[int | None] = getattr(series, field)
     peak = max(filter(None, values), default=0)
     top = getattr(series, f"total_{field}") or peak
@@ -138,7 +138,7 @@ def _highest_by_cell(values: Sequence[int | None], cells: int) -> list[int]:
 
 
 def disk_facts(cluster: ClusterModel, node_id: str) -> Iterator[Detail]:
-    """The free space of each of a node's disks and, for an admin, its largest owners."""
+    """The free space of each of a node's disks and, for an admin, what fills it most."""
     space_read, owners_read = _space_read(node_id), _owners_read(node_id)
     spaces = cluster.answer(space_read) or DiskReport()
     if not spaces.nodes:
