@@ -287,7 +287,7 @@ def test_the_last_commits_of_a_removed_service_are_saved(db):
     eventually(lambda: end_of_log() > moment, "the rest is saved", within=database.WITHIN)
 
 
-def test_plain_restic_and_postgres_reach_a_moment_as_the_manual_says(db, tmp_path):
+def test_the_manuals_point_in_time_restore_works_with_plain_restic_and_postgres(db, tmp_path):
     with_backups(db)
     db.sql("insert into t values (1)", "select pg_switch_wal()", "insert into t values (2)")
     moment = db.moment()

@@ -11,7 +11,7 @@ from swarmlet.model.dashboard import ServiceRow
 
 @pytest.mark.parametrize(("noun", "users"), [("secret", ("db",)), ("config", ())])
 @pytest.mark.parametrize("reference", ["restic", "id-restic"])
-def test_the_secret_of_backups_is_used_by_their_service(noun, users, reference):
+def test_a_service_is_listed_as_a_user_of_its_backup_secret(noun, users, reference):
     fields = {"mode": "replicated", "wanted": 1, "image": "db", "version": 1, "created": 1}
     db = msgspec.convert(fields | {"id": "s", "name": "db", "backup_secret": reference}, ServiceRow)
     listed = {"ID": "id-restic", "CreatedAt": "", "Spec": {"Name": "restic"}}

@@ -159,7 +159,9 @@ async def cause_after_a_minute(nursery, labels, **options):
     return handle.observed.serving.cause
 
 
-async def test_a_timeout_is_known_also_if_the_output_of_checks_is_withheld(nursery, autojump_clock):
+async def test_a_readiness_timeout_is_reported_as_such_even_if_the_checks_output_is_hidden(
+    nursery, autojump_clock
+):
     """As it is when the file of a secret cannot be read."""
     options = {
         "engine": HangingEngine(),

@@ -445,7 +445,7 @@ async def test_a_backup_cannot_bring_a_foreign_volume_into_a_restore(shop, volum
     ],
     ids=["target", "source", "saved-with-it"],
 )
-async def test_a_restore_into_another_volume_touches_no_foreign_one(
+async def test_a_deployers_restore_into_another_volume_cannot_involve_another_stacks_volume(
     shop, volumes, source, into, saved
 ):
     add_group(shop, "blog_data")
@@ -465,7 +465,7 @@ async def test_a_deployer_exports_no_volume_of_a_service_beyond_its_grants(shop,
     assert "Mounts[0]" in await shop.refused("GET", "/swarmlet/volumes/shop_data/export")
 
 
-async def test_a_deployer_has_no_manager_unpack_files_of_a_backup(shop, volumes):
+async def test_a_deployer_cannot_make_a_manager_unpack_the_files_of_a_backup(shop, volumes):
     shop.backend.apply(PutNode(node=current_node("w9"), expect=0))
     group = replace(shop.store.volumes.get("shop_data"), primary="w9")
     shop.backend.apply(operations.write(group))

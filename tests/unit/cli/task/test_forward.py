@@ -17,17 +17,17 @@ from tests.fakes.api_server import Upgraded
     ("text", "ports"),
     [("5432", (None, 5432)), ("8080:80", (8080, 80)), (":80", (0, 80)), ("80/tcp", (None, 80))],
 )
-def test_the_local_port_is_optional(text, ports):
+def test_the_port_argument_of_forward_may_omit_the_local_port(text, ports):
     assert forward.parse_ports(text) == ports
 
 
 @pytest.mark.parametrize("text", ["", "0", "70000", "53/udp", "0.0.0.0:80:80", "80:", "²"])
-def test_anything_but_tcp_ports_is_refused(cli, api, text):
+def test_forward_refuses_an_argument_that_is_not_a_tcp_port(cli, api, text):
     assert cli("forward", "db", text).status == 2
     assert api.requests == []
 
 
-def test_only_loopback_is_bound():
+def test_forward_listens_only_on_loopback_addresses():
     for listener in forward._listen(0, 80):
         with listener:
             assert listener.getsockname()[0] in {"127.0.0.1", "::1"}
@@ -41,7 +41,7 @@ def test_a_local_server_is_found_also_where_the_system_would_share_its_port(cli,
     assert (done.status, "is in use on this machine" in done.err) == (4, True)
 
 
-def test_a_local_server_at_the_port_is_an_error(cli, api):
+def test_forward_fails_if_the_local_port_is_already_in_use(cli, api):
     with socket.create_server(("127.0.0.1", 0)) as local:
         done = cli("forward", "db", str(local.getsockname()[1]))
     assert (done.status, "is in use on this machine" in done.err) == (4, True)

@@ -81,7 +81,7 @@ def test_only_a_manager_of_a_cluster_with_the_dns_challenge_needs_lego():
     }
 
 
-def test_lego_is_judged_by_its_trial_and_not_by_being_installed():
+def test_doctor_judges_lego_by_a_test_run_and_not_by_whether_it_is_installed():
     facts = replace(WELL, member=replace(MANAGER, needs_lego=True))
     by_image = {"a.test": LegoFacts(summary="orders use an image")}
     assert failures_of(replace(facts, missing=("lego",), lego=by_image)) == {}
