@@ -79,7 +79,7 @@ def test_enable_refuses_an_ambiguously_quoted_password_for_a_location_without_ba
     assert b"=s3$cret # mine\n" in base64.b64decode(request.body["EarlierSecret"])
 
 
-def test_enable_takes_no_keys_from_the_environment(cli, cluster):
+def test_backup_enable_does_not_read_s3_keys_from_the_environment(cli, cluster):
     env = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "for something else"}
     assert "--env-file" in cli("backup", "enable", PLACE, env=env).err
     assert cluster.sent(f"POST {PATH}/enable")[0].body["Secret"] == ""
@@ -246,7 +246,7 @@ def test_enable_refuses_a_location_that_is_itself_one_of_the_clusters_repositori
     assert settings(cluster).place == PLACE
 
 
-def test_a_place_without_a_bucket_is_refused_before_a_node_gets_the_secret(cli, cluster):
+def test_a_backup_location_without_a_bucket_is_refused_before_a_node_gets_the_secret(cli, cluster):
     wait(cluster.world.keeper.create_password)
     add_volume(cluster, "data", BACKUPS)
     result = cli("volume", "backups", "--from", "s3:https://s3.test", "data")
@@ -340,7 +340,7 @@ def test_reading_a_repository_that_has_lost_its_key_advises_backup_enable(cli, c
             assert f"run swarmlet backup enable {PLACE}" in cli(*line.split()).err
 
 
-def test_a_wrong_password_for_the_place_of_a_service_is_blamed_on_its_secret(cli, cluster):
+def test_a_wrong_password_for_a_services_own_repository_is_blamed_on_its_secret(cli, cluster):
     wait(cluster.world.keeper.create_password)
     add_volume(cluster, "data", BACKUPS)
     cluster.ok("volume", "backup", "data")
@@ -366,7 +366,9 @@ def test_backups_in_a_repository_with_an_unknown_id_are_attributed_to_another_vo
     assert "1 earlier backups of another volume" in cluster.ok(*ENABLE).err
 
 
-def test_backup_now_only_warns_of_a_given_up_backup_and_of_a_check_without_result(cluster, store):
+def test_backup_now_only_warns_of_a_backup_accepted_as_lost_and_of_an_inconclusive_check(
+    cluster, store
+):
     lose_backup_of_unused_volume(cluster, store)
     give_up_damaged(cluster)
     with refusing_passwords(cluster):
@@ -409,7 +411,9 @@ def test_a_backup_lost_by_restoring_an_older_repository_is_a_problem_until_the_n
 
 
 @pytest.mark.parametrize("place", [PLACE, f"{PLACE}-found"])
-def test_reading_an_older_repository_names_the_place_with_the_latest_backup(make_cluster, place):
+def test_reading_an_older_repository_says_which_repository_has_the_latest_backup(
+    make_cluster, place
+):
     cluster = make_cluster(workers=1)
     cluster.machines["n2"].engine.create_volume("data", {})
     add_volume(cluster, "data")
@@ -430,7 +434,7 @@ def test_reading_an_older_repository_names_the_place_with_the_latest_backup(make
         assert f"is in {PLACE}-new/volumes" in result.out + result.err
 
 
-def test_check_names_a_volume_whose_latest_backup_is_in_a_former_place(cluster, store):
+def test_check_names_a_volume_whose_latest_backup_is_in_a_former_repository(cluster, store):
     opt_out(cluster)
     begin_anew(cluster, store, f"{PLACE}-new")
     assert "volume data: not checked, because" in cluster.ok("backup", "check").err
@@ -440,7 +444,7 @@ def opt_out(cluster):
     cluster.ok("service", "update", "--label-add", "swarmlet.backup.to=none", "db-data")
 
 
-def test_the_lost_backups_of_an_opted_out_volume_are_a_problem_until_they_are_given_up(
+def test_lost_backups_of_a_volume_that_opted_out_are_a_problem_until_forget_damaged(
     cli, cluster, store
 ):
     opt_out(cluster)
@@ -473,7 +477,9 @@ def test_a_check_finds_the_lost_backup_of_a_volume_on_an_older_worker(make_clust
     assert lost in cluster.run("backup", "check").err
 
 
-def test_check_advises_an_upgrade_if_only_an_older_worker_uses_a_services_own_place(make_cluster):
+def test_check_advises_an_upgrade_if_only_an_older_worker_uses_a_services_own_repository(
+    make_cluster,
+):
     cluster = make_cluster(workers=1)
     wait(cluster.world.keeper.create_password)
     back_up_on_a_worker_of_0_5(cluster, BACKUPS)

@@ -36,7 +36,7 @@ def test_add_takes_the_url_from_an_argument_a_file_or_stdin(cluster, tmp_path):
     assert ["plain JSON" in result.err for result in results] == [True, False, False]
 
 
-def test_add_suggests_a_heartbeat_until_there_is_one(cluster):
+def test_notify_add_suggests_a_heartbeat_until_one_is_configured(cluster):
     assert "swarmlet notify add --heartbeat" in cluster.ok("notify", "add", f"{URL}1").err
     cluster.ok("notify", "add", "--heartbeat", f"{URL}2")
     assert "--heartbeat" not in cluster.ok("notify", "add", "--form=ntfy", f"{URL}3").err

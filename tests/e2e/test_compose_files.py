@@ -66,7 +66,9 @@ def make_laptop(laptop: Path) -> None:
     (laptop / "large/noise").write_bytes(random.Random(1).randbytes(600_000))
 
 
-def test_local_files_are_sent_and_data_is_kept_whichever_checkout_deploys(cluster, tmp_path, defer):
+def test_config_files_are_uploaded_and_data_is_kept_whichever_checkout_deploys(
+    cluster, tmp_path, defer
+):
     for host in cluster.hosts:
         script = "mkdir -m 777 /rows"
         cluster.engine(host, "run", "--network=none", "--name=draft", IMAGE, "sh", "-c", script)

@@ -61,7 +61,7 @@ def fill_place(cluster: Cluster, program: tuple[str, ...], release: str, folder:
     cluster.playground.run("m1", *program, "backup", "enable", *words)
 
 
-def test_the_backups_of_each_release_come_back_on_a_new_machine(
+def test_the_backups_of_each_release_can_be_restored_on_a_new_machine(
     make_playground, make_laptop, tmp_path
 ):
     if not all(map(shutil.which, ("restic", "curl"))):

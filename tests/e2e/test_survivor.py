@@ -59,9 +59,7 @@ def test_a_surviving_machine_keeps_the_data_that_was_written_after_the_last_back
     assert visit(laptop, "b") == visit(laptop, "c") == ["saved", "unsaved"]
 
 
-def test_the_survivor_with_a_databases_copy_keeps_the_commits_that_no_backup_has(
-    make_laptop, tmp_path
-):
+def test_a_surviving_copy_of_a_database_keeps_the_commits_that_no_backup_has(make_laptop, tmp_path):
     if not (postgres.HOME.exists() and shutil.which("restic")):
         pytest.skip("needs PostgreSQL and restic")
     laptop = make_laptop(2)

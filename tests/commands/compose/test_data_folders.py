@@ -135,7 +135,9 @@ def test_old_local_files_of_a_project_deployed_by_0_5_do_not_block_a_start(
     compose("fetch", 1)
 
 
-def test_a_read_only_checkout_with_old_files_deploys(shop, compose, install, monkeypatch):
+def test_a_read_only_checkout_with_old_files_in_a_data_folder_deploys_with_a_warning(
+    shop, compose, install, monkeypatch
+):
     install()
     shutil.rmtree(DATA_MARKS)
     put("data", MONDAY)
@@ -331,7 +333,9 @@ def test_a_fetch_that_fails_halfway_leaves_the_earlier_copy(shop, compose, insta
         assert files_of("data") == TUESDAY
 
 
-def test_a_fetch_replaces_no_file_of_the_user(compose, install, monkeypatch):
+def test_fetch_overwrites_neither_an_existing_archive_nor_files_written_meanwhile(
+    compose, install, monkeypatch
+):
     install()
     put(".", {"old.tar": "an earlier backup"})
     compose("fetch ./data --to old.tar", 2)

@@ -45,7 +45,7 @@ def write(shop, **commands):
     shop.write({"services": {"web": web}, "secrets": {"key": {"file": "./key"}}})
 
 
-def test_hooks_run_in_order_around_each_process(shop, compose, journal):
+def test_post_start_and_pre_stop_hooks_run_in_order_at_each_start_and_stop(shop, compose, journal):
     shop.write("""
 services:
   web:
@@ -98,7 +98,7 @@ def test_post_start_runs_again_after_a_boot_but_not_for_a_new_daemon(shop, compo
     shop.cluster.until(lambda: "hook warm" in journal())
 
 
-def test_an_older_manager_is_not_given_hooks(shop, compose):
+def test_hooks_are_refused_if_an_older_manager_would_ignore_them(shop, compose):
     write(shop, pre_stop=["save"])
     shop.claim_version("0.5.0")
     assert "would ignore swarmlet.hooks.pre-stop" in error_of(compose("up -d", 1))

@@ -86,7 +86,7 @@ def test_an_image_that_was_pushed_to_the_cluster_needs_no_pull(compose, shop):
         ("{build: ., image: 'db:17', pull_policy: never}", "up -d", True),
     ],
 )
-def test_up_builds_what_it_cannot_pull(compose, shop, builder, service, line, is_built):
+def test_up_builds_an_image_that_it_cannot_pull(compose, shop, builder, service, line, is_built):
     shop.cluster.add_images("own:1")
     shop.write(f"services: {{web: {service}}}")
     assert "has no effect" not in compose(line).err

@@ -119,7 +119,7 @@ def test_outside_as_docker_replicas_lack_compose_names_and_docker_compose_gets_a
     assert "not the cluster's" in warning
 
 
-def test_the_real_compose_is_refused_in_a_script(script, monkeypatch):
+def test_a_script_under_as_docker_cannot_use_the_real_docker_compose(script, monkeypatch):
     """Its stop would find no container, and report success before a backup."""
     header = HttpRequest.header
 

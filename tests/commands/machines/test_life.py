@@ -194,7 +194,7 @@ def test_a_lost_node_is_not_removed_if_its_replacement_fails_the_traffic_check(
 
 
 @pytest.mark.parametrize("name", ["n2", "root@n2"])
-def test_uninstall_goes_on_although_each_step_is_interrupted(make_logins, name):
+def test_a_repeated_uninstall_continues_after_an_interruption_at_each_step(make_logins, name):
     cluster, logins = make_logins(managers=2)
     steps = ["drain n2", "worker n2", "uninstall n2", "delete n2"]
     for step in steps:

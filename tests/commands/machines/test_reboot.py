@@ -249,7 +249,9 @@ def serve_site(cluster, *addresses):
     cluster.ok("service", "create", *route, "--constraint=node.hostname==n1", "serves:1")
 
 
-def test_a_site_whose_name_points_to_the_node_is_named_in_the_plan_and_after_the_drain(make_logins):
+def test_reboot_warns_of_a_site_whose_dns_points_to_the_node_before_and_after_the_drain(
+    make_logins,
+):
     cluster, logins = make_logins(workers=1)
     serve_site(cluster, "192.0.2.12")
     result = logins.run(*WORKERS)

@@ -35,7 +35,7 @@ def activated(logins):
     return [step.split()[1] for step in logins.steps if step.startswith("activate")]
 
 
-def test_a_node_that_is_down_must_be_skipped(make_outdated):
+def test_upgrade_is_refused_while_a_node_is_down_unless_that_node_is_skipped(make_outdated):
     cluster, logins = make_outdated(workers=1)
     take_down(cluster, "n2")
     result = logins.run("upgrade")

@@ -135,7 +135,7 @@ def test_removing_an_unknown_stack_fails_with_its_name(cluster):
     assert cluster.ok("--format=json", "stack", "ls").out == ""
 
 
-def test_a_changed_config_is_rolled_out_and_back_and_goes_with_its_stack(cluster):
+def test_a_changed_config_is_deployed_rolled_back_and_removed_with_its_stack(cluster):
     cluster.ok("secret", "create", "key", "-", stdin="external")
     cluster.ok("config", "create", "conf", "-", stdin="external")
     Path("own.txt").write_text("its own")

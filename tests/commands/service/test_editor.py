@@ -67,7 +67,7 @@ def test_an_invalid_edit_reopens_the_editor_and_fails_the_command_if_it_is_not_c
     assert reason in seen.read_text().partition("# Not saved")[2]
 
 
-def test_a_corrected_mistake_loses_no_other_change(cluster, editor):
+def test_an_edit_is_saved_after_its_mistake_is_corrected_in_the_editor(cluster, editor):
     editor("s/Replicas: 1/Replica: 3/", "s/Replica:/Replicas:/")
     cluster.ok("service", "edit", "-d", "web")
     assert spec(cluster)["Mode"] == {"Replicated": {"Replicas": 3}}

@@ -106,7 +106,9 @@ def platform_options(builder):
         ("aarch64", "node.role==worker", []),
     ],
 )
-def test_an_image_is_built_for_the_nodes_processors(builder, deploy, laptop, constraint, options):
+def test_an_image_is_built_for_the_architecture_of_the_nodes(
+    builder, deploy, laptop, constraint, options
+):
     builder.architecture = laptop
     web = inline("FROM b") | {"deploy": {"placement": {"constraints": [constraint]}}}
     assert "will not run it" not in deploy({"web": web}).err

@@ -50,7 +50,7 @@ def needs_db(condition, more="", name="web"):
         ("completed_successfully", "failing", "shop_web depends on it and was not changed"),
     ],
 )
-def test_a_service_starts_when_its_condition_holds(shop, up, condition, db, error):
+def test_a_service_starts_only_when_its_depends_on_condition_is_met(shop, up, condition, db, error):
     said = up(db, needs_db(condition), status=9 if error else 0).err
     assert error in said
     assert ("error: shop_db" in said) == bool(error)

@@ -73,7 +73,7 @@ def test_deploy_waits_for_an_unschedulable_replica_only_with_an_explicit_timeout
 
 
 @pytest.mark.usefixtures("crowded")
-def test_a_timeout_is_explicit_even_if_it_equals_the_default(shop):
+def test_an_explicit_timeout_waits_for_all_replicas_even_if_it_equals_the_default(shop):
     assert "no suitable node" in shop.deploy(CROWDED % "", "--timeout=10m", status=9).err
 
 
@@ -219,7 +219,7 @@ def test_a_service_that_somebody_else_has_just_removed_counts_as_pruned(shop):
     assert shop.services() == ["db", "web"]
 
 
-def test_with_older_managers_a_service_that_goes_just_before_its_pruning_is_no_error(shop):
+def test_with_older_managers_pruning_a_service_that_was_just_removed_is_no_error(shop):
     def remove_first(request):
         shop.cluster.delete(request.path)
 

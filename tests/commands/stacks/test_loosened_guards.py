@@ -61,7 +61,7 @@ def test_service_rm_warns_of_a_path_that_loses_its_protection_although_another_n
 
 
 @pytest.mark.parametrize("line", ["service rm shop_admin shop_web", "stack rm --yes shop"])
-def test_removing_a_whole_site_gives_no_warning_about_its_guards(shop, line):
+def test_removing_a_whole_site_does_not_warn_of_lost_access_restrictions(shop, line):
     assert "guarded" not in run(shop, line)
 
 
@@ -82,7 +82,7 @@ def test_a_protected_service_that_left_the_file_causes_a_warning_only_if_it_is_p
 
 
 @pytest.mark.parametrize(("route", "count"), [(ADMIN, 0), (OPEN_ADMIN, 1)])
-def test_a_path_that_moves_to_another_service_gets_a_warning_only_if_it_loses_its_guard(
+def test_a_path_that_moves_to_another_service_warns_only_if_it_loses_its_access_restriction(
     shop, route, count
 ):
     write_file(shop, web={"http": SITE}, admin={}, panel={"http": route})
@@ -116,14 +116,16 @@ def test_a_failed_update_warns_that_its_rollback_removes_a_network_policy(shop):
 
 
 @pytest.mark.parametrize("flag", ["--http-trusted-proxies", "--http-proxy-protocol"])
-def test_a_change_of_the_trusted_proxies_names_the_routes_whose_guards_it_weakens(shop, flag):
+def test_a_change_of_the_trusted_proxies_names_the_routes_whose_address_checks_it_weakens(
+    shop, flag
+):
     assert "limits of a.test/admin\n" in run(shop, f"update {flag}=192.0.2.7,2001:db8::/32")
     assert "warning" not in run(shop, f"update {flag}=192.0.2.7")
     assert "may enter a.test/admin\n" in run(shop, f"update {flag}=")
 
 
 @pytest.mark.parametrize("guard", ["--policy-from=192.0.2.7", "--http-rate-limit=3/m"])
-def test_trusting_a_proxy_warns_only_if_a_routes_guard_depends_on_client_addresses(shop, guard):
+def test_trusting_a_proxy_warns_only_if_a_route_restricts_or_limits_by_client_address(shop, guard):
     run(shop, "service rm shop_admin")
     assert "warning" not in run(shop, "update --http-trusted-proxies=192.0.2.1")
     run(shop, f"service update -d {guard} shop_web")
@@ -157,7 +159,7 @@ def test_a_restart_says_that_a_route_keeps_its_earlier_passwords(shop):
     assert "its earlier swarmlet.http.password" in run(shop, "compose -p blog restart")
 
 
-def test_a_new_guard_warns_of_down_nodes_whose_proxies_cannot_apply_it(make_cluster):
+def test_a_new_access_restriction_warns_of_down_nodes_whose_proxies_cannot_apply_it(make_cluster):
     shop = guarded_shop(make_cluster(workers=1))
     assert "are down" not in run(shop, "service update -d --http-allow ::1 shop_web")
     shop.cluster.machines["n2"].power_off()

@@ -17,7 +17,7 @@ def shop(make_cluster):
 
 
 @pytest.mark.parametrize("option", ["--send", "--no-send"])
-def test_a_writable_folder_is_sent_only_on_request_while_a_silent_node_may_have_its_data(
+def test_a_writable_folder_needs_send_or_no_send_while_a_silent_node_may_have_its_data(
     shop, option
 ):
     silence(shop.cluster, "n2")

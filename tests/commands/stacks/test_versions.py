@@ -75,7 +75,7 @@ def test_an_atomic_rollback_warns_that_a_routes_allow_list_stays(shop):
 
 
 @pytest.mark.parametrize("is_older", [False, True])
-def test_a_failed_deployment_reports_a_guard_that_stays_also_with_an_older_manager(
+def test_a_failed_deployment_says_that_its_allow_list_stays_also_with_an_older_manager(
     shop, monkeypatch, is_older
 ):
     real_request = rollback.request

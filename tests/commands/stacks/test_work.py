@@ -69,7 +69,9 @@ def test_work_follows_a_deployment_and_status_says_that_its_service_is_stopped_f
 
 
 @pytest.mark.parametrize("cure", ["deploy", "stack rollback shop", "stack rm --yes shop"])
-def test_a_cancelled_deployment_is_a_problem_until_it_is_mended(shop, cure):
+def test_a_cancelled_deployment_is_listed_as_a_problem_until_a_later_command_resolves_it(
+    shop, cure
+):
     leave_in_migration(shop)
     assert "but not shop_web" in shop.run("work cancel shop").err
     end_migration(shop)

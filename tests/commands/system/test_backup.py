@@ -55,7 +55,7 @@ def test_restore_brings_the_state_back_and_prints_the_join_command(cluster, file
     assert "precious" in cluster.ok("secret", "ls", on="n2").out
 
 
-def test_restore_on_a_survivor_keeps_the_volumes_that_it_still_has(make_cluster):
+def test_a_restore_on_a_surviving_worker_keeps_the_volumes_that_it_still_has(make_cluster):
     cluster = make_cluster(workers=1)
     engine = cluster.machines["n2"].engine
     for name in ("data", "other"):
@@ -93,7 +93,7 @@ def test_nothing_is_written_or_sent_without_a_passphrase(cli, cluster, file, tmp
     assert not cluster.sent("POST /swarmlet/restore")
 
 
-def test_a_restore_beside_the_old_cluster_needs_force_and_a_confirmation(cli, cluster):
+def test_a_restore_while_the_old_cluster_still_runs_needs_force_and_a_confirmation(cli, cluster):
     cluster.ok(*BACKUP)
     assert "--force" in cli(*RESTORE, on="n2").err
     unconfirmed = cluster.start(*RESTORE, "--force", on="n2")

@@ -20,7 +20,7 @@ pytestmark = [
 SEED, FAULTS = 299, 6
 
 
-def test_random_faults_lose_no_acknowledged_commit_and_no_replaced_server_takes_one(
+def test_random_faults_lose_no_acknowledged_commit_and_no_replaced_server_commits(
     make_playground,
 ):
     planned = faults.plan(SEED, FAULTS)

@@ -174,7 +174,7 @@ async def test_the_next_backup_saves_again_what_the_store_has_lost(world, n1):
 
 
 @story(uses="backups", breaks={"damage-not-healed": 26, "damage-not-traced": 26})
-async def test_damage_stays_a_problem_until_its_backups_are_given_up(world, n1):
+async def test_damaged_backups_stay_a_problem_until_an_admin_has_them_forgotten(world, n1):
     admin, restic = world.archivist, world.volumes.restic
     await protect(world, n1)
     state, states = progress_of(world.view).backup_id, world.volumes.state_restic

@@ -52,7 +52,7 @@ async def test_a_recreated_volume_stays_outdated_when_another_volume_joins_its_g
 
 
 @story()
-async def test_a_group_is_outdated_as_a_whole_if_one_of_its_volumes_was_made_anew(world, n1):
+async def test_all_volumes_of_a_service_count_as_outdated_if_one_of_them_was_recreated(world, n1):
     account = await start_database(world, n1, STAY)
     await world.keeper.deploy("writes:2", "data", "logs")
     await world.until(lambda: "logs" in account.group.names and account.group.stamp)

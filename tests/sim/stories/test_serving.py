@@ -132,7 +132,7 @@ async def test_a_service_with_a_standby_is_created_and_updated_while_the_roles_c
 
 
 @story()
-async def test_a_replica_that_has_listened_beside_another_never_becomes_a_standby(world):
+async def test_a_replica_that_stops_listening_is_no_standby_if_both_have_listened_at_once(world):
     start = trio.current_time()
 
     def open_ports(ident: str) -> OpenPorts:

@@ -466,7 +466,7 @@ async def test_a_volume_that_a_user_has_reset_is_no_problem_but_its_restore_need
 
 
 @story()
-async def test_a_service_that_starts_empty_beside_its_backups_is_a_problem_at_once(world, n1):
+async def test_a_service_that_starts_empty_although_it_has_backups_is_a_problem_at_once(world, n1):
     earlier = await start_empty_beside_a_backup(world, n1, is_own=False)
     assert f"volume restore data --backup {earlier.backup_id[:8]}" in await volume_problem(world)
     assert await world.keeper.request("backup", {})

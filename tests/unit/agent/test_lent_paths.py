@@ -8,7 +8,7 @@ from swarmlet.model.one_offs import LentPath
 
 
 @pytest.mark.parametrize(("volume", "mode"), [("a" * 64, 0o777), ("shop_data", 0o700), ("", 0o700)])
-async def test_a_lent_folder_is_made_writable_for_all_users_only_in_an_anonymous_volume(
+async def test_a_folder_copied_into_a_one_off_is_made_world_writable_only_in_an_anonymous_volume(
     tmp_path, volume, mode
 ):
     tmp_path.chmod(0o700)

@@ -44,7 +44,7 @@ def read_only(planned):
 
 
 @pytest.mark.parametrize("cmd", [(), ("db",), ("db", "--repair"), ("--repair",)])
-async def test_a_one_off_with_the_services_own_command_gets_read_only_mounts_beside_a_task(cmd):
+async def test_a_one_off_with_the_services_own_command_gets_read_only_mounts_while_a_task_runs(cmd):
     planned = await plan(cmd=cmd)
     assert (read_only(planned), planned.owns_data) == (["data", "/srv/files"], False)
     [warning] = planned.notes

@@ -319,7 +319,7 @@ def test_a_deployment_begins_to_connect_before_it_is_loaded_but_its_help_does_no
     assert begin.called == begins
 
 
-def test_an_idle_connection_serves_only_its_own_host(lab, ssh, tmp_path):
+def test_an_idle_ssh_connection_is_reused_only_for_its_own_host(lab, ssh, tmp_path):
     with closing(IdleConnections()) as idle:
         Client(SshAddress("lab-1", path=tmp_path / "lab.sock"), idle=idle).get("/services")
         with pytest.raises(DaemonUnreachable, match="lab-2"):

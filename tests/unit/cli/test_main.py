@@ -80,7 +80,7 @@ def test_closed_standard_stream_is_treated_as_empty(command, status):
         ("sys.version_info = (3, 9, 6)", "needs Python 3.11 or later, but this is 3.9;"),
     ],
 )
-def test_a_computer_that_cannot_run_swarmlet_gets_one_line_with_the_way_out(computer, way_out):
+def test_a_computer_that_cannot_run_swarmlet_gets_one_line_of_advice(computer, way_out):
     script = f"import sys; from swarmlet.__main__ import main; {computer}; main()"
     command = [sys.executable, "-c", script, "node", "ls"]
     ran = subprocess.run(command, capture_output=True, text=True, check=False)

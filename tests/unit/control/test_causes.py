@@ -202,7 +202,7 @@ def test_an_update_whose_task_has_no_node_says_so(cluster):
 
 
 @both_formats
-def test_an_update_that_a_budget_holds_says_so(cluster):
+def test_an_update_that_a_disruption_budget_blocks_reports_that_as_its_cause(cluster):
     labels = {MIN_AVAILABLE.name: "3"}
     world = cluster()
     world.deploy(labels=labels)

@@ -164,7 +164,7 @@ def test_the_old_version_joins_the_networks_of_the_update_and_leaves_them_in_a_r
     assert not any(task.attachments for task in world.wanted())
 
 
-def test_a_failed_version_does_not_count_as_old_when_the_next_update_changes_the_networks():
+def test_a_failed_version_is_not_the_fallback_when_the_next_update_changes_the_networks():
     world = Updating().change()
     failed_version = world.found().spec_version
     world.networks(a_network())

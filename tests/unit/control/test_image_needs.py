@@ -146,7 +146,7 @@ def release(world, count, *, cached):
 @pytest.mark.parametrize(
     ("cached", "kept"), [(True, needs.RECENT_IMAGES), (False, history.KEPT + 1)]
 )
-def test_the_store_keeps_a_fixed_number_of_releases(world, cached, kept):
+def test_the_image_store_keeps_a_fixed_number_of_a_services_earlier_images(world, cached, kept):
     release(world, 40, cached=cached)
     assert numbers(used(world)) == list(range(41 - kept, 41))
     replaced = images.superseded(world.store.images.ordered(), used(world))
@@ -271,7 +271,7 @@ def test_an_image_that_a_pipeline_has_pushed_reaches_every_stack(world, number):
     assert taken_by(world, "prod") == number
 
 
-def test_a_stack_that_never_builds_goes_on_taking_the_builds_of_another(world):
+def test_a_stack_that_never_builds_keeps_using_the_images_that_another_stack_builds(world):
     build(world, 1, "staging")
     assert tags.foreign_builder(world.store, deploy(world, pinned(1), "prod").spec) == "staging"
     build(world, 2, "staging")

@@ -200,6 +200,6 @@ def test_a_task_that_has_passed_its_health_check_is_restarted(world, image, test
     assert any(task.is_active for task in world.wanted()) is is_restarted
 
 
-def test_a_task_that_has_run_for_long_is_restarted(started):
+def test_a_task_that_fails_after_running_for_an_hour_is_restarted(started):
     started.pass_time(3600)
     assert comes_back(started)

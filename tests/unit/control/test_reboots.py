@@ -87,7 +87,7 @@ def test_the_reboot_plan_describes_an_interruption_according_to_the_volume_polic
 
 
 @pytest.mark.parametrize(("spare", "kind"), [(0, "until-return"), (1, "while-moving")])
-def test_the_api_gives_each_gap_its_service_and_kind_beside_the_text(spare, kind):
+def test_the_api_gives_each_interruption_by_a_reboot_its_service_kind_and_text(spare, kind):
     answer = msgspec.to_builtins(Cluster(a_service(replicas=1), spare=spare).outlook())
     [text] = answer["Interrupted"]
     assert answer["Gaps"] == [{"Service": "name-web", "Kind": kind, "Text": text}]

@@ -122,7 +122,7 @@ def test_only_the_real_cluster_makes_scheduled_backups(is_rehearsal):
     assert not list(protection.overdue(world.store, group, world.now))
 
 
-def test_a_backup_is_refused_and_one_that_was_under_way_is_not_sent_to_a_node():
+def test_a_rehearsal_refuses_new_backups_and_does_not_continue_a_running_one():
     world = deployed()
     world.ok(rehearse(world.store))
     group = world.group("data")

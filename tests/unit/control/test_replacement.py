@@ -138,7 +138,7 @@ def test_services_can_swap_their_host_ports_in_a_circle(names, nodes, replicas):
         assert [task.ports[0].published_port for task in serving(world, name)] == [port] * nodes
 
 
-def test_two_services_swap_full_nodes():
+def test_two_services_can_swap_nodes_although_each_fills_its_node():
     def on(name, node):
         placement = Placement(constraints=(f"node.id=={node}",))
         return a_service(name, replicas=1, cpus=8, placement=placement)
@@ -171,7 +171,7 @@ def test_no_task_stops_for_a_swap_of_ports_that_one_of_the_services_cannot_compl
     "needs", [{"cpus": 100}, {"placement": Placement(constraints=("node.id==x",))}]
 )
 @pytest.mark.parametrize("image", [OLD, NEW])
-def test_a_version_that_fits_nowhere_stops_nothing(needs, image):
+def test_an_update_that_fits_on_no_node_stops_no_task(needs, image):
     world = cluster(2, replicas=2)
     before = serving(world)
     world.update(a_service(replicas=2, image=image, **needs))

@@ -135,7 +135,9 @@ def test_service_why_promises_no_replacement_for_a_task_that_stays_with_its_volu
 
 @pytest.mark.parametrize("update_is_first", [False, True])
 @pytest.mark.parametrize("outcome", [NodeState.READY, NodeState.DOWN])
-def test_an_update_starts_no_task_beside_one_that_may_still_run(update_is_first, outcome):
+def test_an_update_starts_no_replacement_while_the_old_task_may_run_on_a_stalled_node(
+    update_is_first, outcome
+):
     world, first = start()
     if not update_is_first:
         stall(world, first.node_id)
@@ -181,7 +183,7 @@ def test_a_job_does_not_run_again_while_its_node_may_only_be_stalled():
     assert len(started_in_slot(world, first)) == 1
 
 
-def test_the_mark_for_a_stalled_node_is_not_stored_while_a_manager_is_older():
+def test_a_node_is_not_recorded_as_merely_stalled_while_a_manager_is_older():
     world, first = start()
     change = formats.downgrade(going_down(world, first.node_id), formats.V0_4)
     world.ok(change)

@@ -144,7 +144,7 @@ def test_the_stopped_state_survives_a_snapshot_and_is_deleted_with_its_service(w
     assert not world.store.stopped
 
 
-def test_an_older_format_stores_no_stop(world):
+def test_the_command_to_stop_a_service_is_rejected_in_an_older_log_format(world):
     create(world, a_service())
     data = encode((SetStopped(id="web", is_stopped=True),), world.now, formats.V0_4)
     assert fsm.apply(world.store, decode(data), world.store.index + 1) == [STALE]
@@ -168,7 +168,7 @@ def test_starting_a_stopped_service_revives_a_slot_that_had_used_up_its_restarts
     ],
     ids=["one-shot", "job", "failed-job"],
 )
-def test_a_start_does_not_repeat_work_that_has_ended(world, service):
+def test_starting_a_stopped_service_does_not_rerun_a_task_that_had_ended(world, service):
     create(world, service)
     (task,) = world.store.tasks_of_service("web")
     stop(world)
@@ -274,7 +274,7 @@ def test_an_update_of_a_stopped_service_is_judged_at_its_start(world):
     assert images(world) == ["app:1"] * 3
 
 
-def test_a_paused_update_comes_back_with_the_version_that_worked(world):
+def test_a_service_stopped_during_a_paused_update_starts_with_the_version_that_worked(world):
     restart = RestartPolicy(delay=HOUR * 10**9)
     create(world, a_service(restart=restart))
     world.update(a_service(image="bad", restart=restart))

@@ -288,7 +288,7 @@ def test_a_service_and_its_sidecar_are_rolled_back_together_after_a_late_crash(w
     assert world.images() == {WEB: OLD, LOG: "log:1"}
 
 
-def test_a_sidecar_on_trial_is_not_rolled_back_with_a_later_update_of_its_main_service(world):
+def test_a_just_updated_sidecar_is_not_rolled_back_with_a_later_update_of_its_main_service(world):
     world.deploy(web(update=ROLLS_BACK), log())
     world.deploy(log("log:2"), web(NEW, update=ROLLS_BACK))
     world.deploy(log("log:2"), web("bad", update=ROLLS_BACK))

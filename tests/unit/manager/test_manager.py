@@ -218,7 +218,7 @@ async def test_a_lost_leader_is_marked_down_without_the_doubled_timeout(autojump
         nursery.cancel_scope.cancel()
 
 
-async def test_a_down_node_is_awaited_until_its_silence_is_longer_than_a_stall(autojump_clock):
+async def test_a_down_node_is_treated_as_merely_stalled_only_for_a_limited_time(autojump_clock):
     rig = ManagerRig()
     await rig.init_cluster()
     await rig.node("w1")

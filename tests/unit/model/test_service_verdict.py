@@ -64,7 +64,7 @@ def test_a_task_that_is_not_started_again_is_a_failure_except_on_a_schedule():
         (UpdateState.ROLLBACK_COMPLETED, STEP_FAILED, " in step 1: too slow"),
     ],
 )
-def test_only_a_rollback_by_the_cluster_is_reported(state, fields, rest):
+def test_only_an_automatic_rollback_is_reported_in_a_services_health(state, fields, rest):
     status = update(state, **fields)
     automatic = RUNS._replace(rolled_back_by_itself=True)
     assert verdict_on(automatic, status).rollback == f"the update was rolled back{rest}"

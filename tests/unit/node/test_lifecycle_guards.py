@@ -249,7 +249,7 @@ async def test_a_manager_that_an_older_release_halted_without_state_cannot_force
 
 
 @scenario()
-async def test_an_unlock_that_finds_a_damaged_log_names_a_way_out(manager):
+async def test_an_unlock_that_finds_a_damaged_log_advises_leave_force(manager):
     await update(manager, "/swarm", EncryptionConfig={"AutoLockManagers": True})
     await trio.sleep(SETTLED)
     key = (await manager.call("GET", "/swarm/unlockkey")).body

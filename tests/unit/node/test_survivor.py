@@ -54,7 +54,9 @@ def is_untouched(worker, node_id):
 
 
 @scenario("Worker")
-async def test_a_survivor_becomes_the_manager_and_keeps_its_images_and_volumes(manager, worker):
+async def test_a_surviving_worker_becomes_the_manager_and_keeps_its_images_and_volumes(
+    manager, worker
+):
     state = await with_database(manager, worker)
     [old_task] = worker.engine.running("db")
     await lose(manager)
@@ -81,7 +83,7 @@ async def test_a_survivor_keeps_its_images_if_the_restore_fails_and_only_a_leave
 
 
 @scenario("Worker", "")
-async def test_a_survivor_refuses_a_rehearsal_and_the_backup_of_another_cluster(
+async def test_a_surviving_worker_refuses_a_rehearsal_and_the_backup_of_another_cluster(
     manager, worker, other
 ):
     state, node_id = await with_database(manager, worker), worker.node_id

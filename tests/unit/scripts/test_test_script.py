@@ -120,7 +120,7 @@ def test_the_real_tier_has_the_marked_tests_and_those_on_real_hosts(checkout):
     assert passed(output) == {"unit real", "e2e plain", "e2e real"}
 
 
-def test_the_real_tier_imports_no_module_without_its_mark(checkout):
+def test_the_real_tier_imports_no_module_without_its_pytest_marker(checkout):
     (checkout / "tests/unit/test_other.py").write_text("raise ImportError")
     assert "unit real" in passed(run_script(checkout, "--real", user=0))
 

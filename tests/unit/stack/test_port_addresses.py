@@ -29,7 +29,7 @@ def test_port_addresses_become_publish_labels(ports, labels):
     assert address_labels(bindings(*ports)) == (labels, "")
 
 
-def test_ports_at_all_ipv4_addresses_beside_unlimited_ones_are_warned_of():
+def test_mixing_ipv4_only_ports_with_unrestricted_ones_gets_a_warning():
     labels, warning = address_labels(bindings(("0.0.0.0", 80), ("", 81)))
     assert labels == {}
     assert "serve IPv6 clients too" in warning

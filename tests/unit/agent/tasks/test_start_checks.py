@@ -22,7 +22,7 @@ def mounting(mount):
     )
 
 
-async def test_a_missing_bind_source_is_named_unless_the_engine_would_create_it(tmp_path):
+async def test_a_missing_bind_source_fails_a_task_unless_the_engine_would_create_it(tmp_path):
     mount = Mount(type="bind", source=str(tmp_path / "conf"), target="/conf")
     with pytest.raises(PreparationFailed, match=r"service db needs the bind source .*/conf"):
         await start_checks.require_bind_sources(mounting(mount))

@@ -86,7 +86,7 @@ def test_files_that_a_program_has_changed_created_or_deleted_are_left_as_they_ar
         ("a.db", {"a.db": "1", "a.db-journal": "2"}, ["a.db-journal"]),
     ],
 )
-def test_the_files_of_a_sent_database_are_never_mixed_with_those_that_a_task_has_written(
+def test_the_files_of_an_uploaded_database_are_never_mixed_with_those_written_by_a_task(
     volume, written, then, conflicts
 ):
     place(volume, {"a.db": "1"})

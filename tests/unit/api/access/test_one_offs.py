@@ -96,7 +96,7 @@ async def test_forward_checks_the_deployers_access_to_the_task_for_each_new_conn
     assert len(offered()) == 1
 
 
-async def test_a_deployers_one_off_runs_on_a_manager_only_beside_its_service(
+async def test_a_deployers_one_off_runs_on_a_manager_only_if_its_service_runs_there(
     api, backend, ids, offered
 ):
     [manager] = backend.store.nodes()
@@ -186,7 +186,7 @@ async def test_the_refusal_of_a_one_off_says_that_a_node_or_manager_is_too_old(a
     assert backend.store.attached_containers() == []
 
 
-async def test_only_a_one_off_with_lent_paths_uses_the_rpc_method_that_older_nodes_lack(
+async def test_only_a_one_off_with_local_files_uses_the_rpc_method_that_older_nodes_lack(
     api, ids, offered
 ):
     for body in ({}, {"LentPaths": [{"Target": "/backup"}]}):

@@ -562,7 +562,7 @@ async def test_a_node_gets_the_clusters_key_for_a_deployer_who_never_sees_it(sho
 
 
 @pytest.mark.parametrize("place", ["/place/x/../volumes", "/place/cluster", "/place"])
-async def test_the_clusters_backup_password_is_not_used_for_another_place_that_a_deployer_names(
+async def test_the_clusters_backup_password_is_not_used_for_a_repository_that_a_deployer_names(
     shop, asked, place
 ):
     add_group(shop, "shop_data")
@@ -734,7 +734,7 @@ async def test_a_deployment_warns_that_its_alias_in_a_shared_network_is_dropped(
         assert "shop_web loses its short name web" in reply["Warnings"][0]
 
 
-async def test_the_check_of_a_stack_refuses_a_backup_schedule_without_a_place(shop):
+async def test_the_check_of_a_stack_refuses_a_backup_schedule_without_a_repository(shop):
     spec = shop_json()
     spec["Labels"] |= {"swarmlet.backup.schedule": "@daily"}
     reply = await shop.send("POST", "/swarmlet/stacks/shop/check", {"Services": [spec]})

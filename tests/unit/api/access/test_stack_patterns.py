@@ -95,7 +95,7 @@ async def test_a_pipeline_creates_confined_stacks_and_sees_no_others(previews):
 
 
 @pytest.mark.parametrize("stack", ["prod", "pr", "pr-", "pr-1_x", "pr-A", "pr-*", "xpr-1"])
-async def test_a_stack_outside_the_pattern_is_refused(previews, stack):
+async def test_a_client_is_refused_a_stack_that_its_pattern_does_not_match(previews, stack):
     await previews.send("POST", f"/swarmlet/stacks/{stack}/check", {}, status=403)
 
 

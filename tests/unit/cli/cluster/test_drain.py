@@ -13,7 +13,7 @@ def _node_routes(api: FakeApi, name: str) -> str:
     return f"POST /nodes/{node['ID']}/update"
 
 
-def test_a_node_with_a_one_off_is_not_called_empty(cli, api):
+def test_a_drain_does_not_report_a_node_as_empty_while_a_one_off_runs_there(cli, api):
     _node_routes(api, "wrk-1")
     budgets = {"Waiting": ["the one-off web.run.x keeps the node"], "OneOffs": 1}
     api.on(f"GET /swarmlet/nodes/{swarm.node('wrk-1')['ID']}/budgets", budgets)

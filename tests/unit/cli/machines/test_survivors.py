@@ -50,7 +50,7 @@ def test_a_restore_waits_for_a_just_started_daemon_to_notice_that_its_managers_a
     assert survivors.find(cli.app(), [host], is_rehearsal=False) == [host]
 
 
-def test_a_survivor_of_another_cluster_is_refused():
+def test_a_restore_refuses_a_surviving_machine_of_another_cluster():
     survivors.require_of([Host("b", "old")], "old")
     with pytest.raises(CliError, match="another cluster"):
         survivors.require_of([Host("b", "staging")], "old")

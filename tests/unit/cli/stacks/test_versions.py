@@ -19,7 +19,7 @@ async def cluster(tmp_path, nursery, monkeypatch):
         yield cluster
 
 
-async def test_the_history_names_the_user_at_the_socket(cluster):
+async def test_the_stack_history_names_the_local_user_who_has_deployed(cluster):
     version = json.loads(await run(cluster, "stack history --format=json shop"))
     assert version["Author"]["User"]
 

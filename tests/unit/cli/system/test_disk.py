@@ -104,6 +104,6 @@ def test_the_advice_for_freeing_disk_space_never_removes_a_services_volume(kind)
     assert ("volume rm" in advice) == (kind is OwnerKind.SET_ASIDE)
 
 
-def test_the_advice_for_a_copy_without_a_service_warns_that_the_volume_goes_too():
+def test_the_advice_to_remove_an_unused_copy_warns_that_it_removes_the_volume_too():
     advice = how_to_free(DiskOwner(kind=OwnerKind.COPY, name="data"), "w1")
     assert advice == "swarmlet volume rm data, which also removes the volume itself"

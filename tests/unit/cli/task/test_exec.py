@@ -92,7 +92,7 @@ def test_exec_warns_of_a_pipe_that_it_does_not_read_unless_that_has_ended(comman
         assert (b"add -i" in err) == is_open
 
 
-def test_ctrl_c_says_that_the_command_goes_on(commands, tmp_path):
+def test_ctrl_c_in_exec_warns_that_the_command_keeps_running_in_the_task(commands, tmp_path):
     words = ("web", "sh", "-c", "echo up; exec sleep 60")
     process = _start(tmp_path, *words, stdin=subprocess.DEVNULL)
     assert process.stdout.readline() == b"up\n"

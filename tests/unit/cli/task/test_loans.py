@@ -36,7 +36,7 @@ def contents(folder):
     return {path.name: path.read_text() for path in folder.iterdir()}
 
 
-def test_changes_in_a_lent_folder_are_copied_back_except_those_of_a_mount_inside_it(lent):
+def test_a_one_offs_changes_are_copied_back_except_those_of_a_nested_mount(lent):
     loan, here, there = lent
     assert not (there / "mounted").exists()
     (there / "mounted").write_text("a secret")

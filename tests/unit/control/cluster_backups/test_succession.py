@@ -27,7 +27,7 @@ def cluster(ident, born_at=0, recovered_from=""):
     ("writers", "latest"),
     [("a a", "s2"), ("a b a", "s2"), ("a b a b a", "s4"), ("a a1 a1 a", "s3"), ("a2 b", "s2")],
 )
-def test_a_restore_ignores_states_that_a_replaced_cluster_has_saved_later(writers, latest):
+def test_a_restore_ignores_backups_that_a_replaced_cluster_has_made_later(writers, latest):
     assert succession.latest(states(writers)).id == latest
 
 
@@ -47,7 +47,7 @@ def test_a_restore_ignores_states_that_a_replaced_cluster_has_saved_later(writer
         (cluster("a"), 0, "b", True),
     ],
 )
-def test_only_the_cluster_that_last_began_saving_to_a_place_may_go_on_saving_there(
+def test_only_the_cluster_that_last_began_using_a_backup_location_may_keep_using_it(
     view, generation, writers, is_replaced
 ):
     assert bool(succession.successor(view, generation, states(writers))) == is_replaced

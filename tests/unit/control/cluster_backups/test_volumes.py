@@ -82,7 +82,7 @@ def test_a_service_with_its_own_repository_inherits_none_of_the_clusters_backup_
     assert (request.backup.retention, statuses(world)) == (None, {("data",): "no schedule"})
 
 
-def test_a_service_changes_single_settings_and_keeps_the_clusters_place(world):
+def test_a_service_can_override_single_backup_settings_and_keep_the_clusters_repository(world):
     deploy(world, backup_schedule="@every 1m", backup_keep="3")
     wait(world, 60)
     backup = backup_request(world).backup
@@ -190,7 +190,7 @@ def test_opting_out_of_backups_is_valid_only_with_settings_that_ask_for_no_backu
     assert (not list(service_labels.problems(spec))) == is_valid
 
 
-def test_a_schedule_without_any_place_is_refused_unless_the_service_has_it_already(world):
+def test_a_new_backup_schedule_without_any_repository_is_refused(world):
     spec = with_volumes("web", "data", backup_schedule="@daily").spec
     with_place = with_volumes("web", "data", backup_schedule="@daily", backup_to="/own").spec
     settings.require_backup_place(world.store, spec, None)
@@ -201,7 +201,7 @@ def test_a_schedule_without_any_place_is_refused_unless_the_service_has_it_alrea
             settings.require_backup_place(world.store, spec, old)
 
 
-def test_opting_out_waits_until_all_managers_know_it(world):
+def test_opting_out_of_backups_is_refused_while_a_manager_is_older(world):
     world.store.format = formats.V0_4
     with pytest.raises(FailedPrecondition, match="older release"):
         settings.require_backup_place(world.store, with_volumes("web", backup_to="none").spec, None)
@@ -220,14 +220,14 @@ def test_data_without_backups_is_reported_until_its_service_opts_out_of_them(wor
     assert list(coverage.left_out(world.store)) == []
 
 
-def test_a_cluster_from_before_the_default_policy_is_told_to_turn_it_on(world):
+def test_an_upgraded_cluster_is_advised_to_turn_the_default_volume_policy_on(world):
     world.store.cluster = replace(world.store.cluster, volume_policy="none")
     deploy(world)
     line = next(coverage.left_out(world.store))
     assert line.endswith("swarmlet update --default-volume-policy move")
 
 
-def test_a_group_with_only_an_anchor_volume_gets_no_backups(world):
+def test_the_empty_volume_that_ties_a_service_to_a_host_folder_gets_no_backups(world):
     deploy(world, "web", "srv.anchor", volumes_policy="stay")
     wait(world, HOUR)
     assert world.backups == []

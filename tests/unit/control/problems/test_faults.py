@@ -33,7 +33,7 @@ def waiting(world, service_id="web"):
 
 
 @pytest.mark.parametrize("fault", Fault)
-def test_each_fault_names_its_node_its_cause_and_a_way_out(world, fault):
+def test_the_problem_for_each_node_fault_has_the_node_the_cause_and_advice(world, fault):
     problem = fault_of(world, "a", fault, "a {cause}")
     assert "host-a" in problem.title
     assert problem.reason == "a {cause}"
@@ -134,7 +134,7 @@ def test_a_task_that_hangs_beside_running_replicas_is_listed(world):
 
 
 @pytest.mark.parametrize("state", [TaskState.ASSIGNED, TaskState.PREPARING, TaskState.STARTING])
-def test_a_job_whose_task_never_runs_is_listed(world, state):
+def test_a_job_whose_task_never_runs_is_listed_as_a_problem(world, state):
     world.fates["app:1"] = state
     world.service(a_job())
     world.run()

@@ -80,13 +80,13 @@ def test_each_stack_gets_its_own_advice_and_its_own_acceptance():
     assert advised == {"shop": "name-shop", "pr-7": "name-pr-7"}
 
 
-def test_a_rehearsal_has_no_risks():
+def test_no_risks_are_listed_for_a_cluster_that_rehearses_a_recovery():
     world, _ = with_database()
     change_cluster(world, is_rehearsal=True)
     assert not risks(world)
 
 
-def test_a_deployer_learns_only_of_its_own_data():
+def test_a_deployer_sees_only_the_risks_of_its_own_stacks_data():
     world = cluster()
     folder = Mount(type="bind", source="/srv/vault", target="/v")
     deploy(
@@ -211,7 +211,7 @@ def test_the_single_disk_risk_of_a_postgres_advises_the_database_setting():
     assert risk.advice.endswith("--volume-database postgres --volume-copies 2 name-db")
 
 
-def test_no_copy_is_advised_that_no_node_could_take():
+def test_the_single_disk_risk_advises_no_copy_if_no_node_could_hold_one():
     world, _ = with_database(on="n1")
     advice = risks(world)["one-disk"].advice
     assert advice == "swarmlet service update --constraint-rm node.id==n1 name-db"

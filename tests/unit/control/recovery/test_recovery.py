@@ -42,7 +42,7 @@ def problems(world):
     return {problem.object.removeprefix("name-"): problem for problem in own}
 
 
-def test_the_latest_backup_comes_back_and_its_service_runs_on_it():
+def test_a_recovery_restores_the_latest_backup_and_starts_its_service():
     world = backed_up()
     world.write()
     world.back_up()
@@ -84,7 +84,7 @@ def test_a_service_that_a_user_had_stopped_stays_stopped_but_gets_its_data_back(
     assert (world.runs(), world.chores(), world.data()) == (set(), [], {"x": (0,)})
 
 
-def test_a_completed_job_does_not_run_again():
+def test_a_recovery_does_not_run_a_completed_job_again():
     world = LostCluster()
     world.service(changed(a_job("migrate", total=1), mounts=[Mount("bind", "/srv", "/s")]))
     world.settle()
@@ -203,7 +203,7 @@ def test_the_advised_commands_start_a_service_with_an_empty_volume_after_a_recov
         changed(a_service("db"), mounts=[Mount("volume", "", "/anonymous")]),
     ],
 )
-def test_a_service_that_had_no_data_to_lose_starts(service):
+def test_a_recovery_starts_a_service_that_had_no_data_to_lose(service):
     world = LostCluster()
     world.deploy(service)
     world.recover()
@@ -237,7 +237,7 @@ def test_a_volume_that_was_made_by_hand_on_a_file_server_is_not_made_anew_on_the
     assert "it was made by hand" in world.chores()[0]
 
 
-def test_a_volume_that_was_added_after_the_backup_does_not_start_empty_beside_the_other():
+def test_a_service_stays_stopped_if_one_of_its_volumes_was_added_after_the_backup():
     world = backed_up()
     world.deploy(with_volumes("db", "data", "files"))
     assert world.group().names == ("data", "files")
@@ -268,7 +268,7 @@ def test_a_recovery_skips_the_backup_of_a_volume_that_was_recreated_empty():
     assert world.data() == {"x": (0,)}
 
 
-def test_a_volume_comes_back_although_the_state_was_saved_before_it_had_a_record():
+def test_a_volume_is_restored_even_if_the_saved_state_has_no_record_of_it():
     world = backed_up()
     group = world.group()
     world.ok(commands.ReplaceVolumeGroups(expect={group.id: group.version}, groups=()))
@@ -417,7 +417,7 @@ def test_a_recovery_reports_a_global_service_whose_constraints_no_node_meets():
     assert "no node meets the constraint node.labels.edge==1" in world.chores()[0]
 
 
-def test_a_machine_with_a_lost_nodes_name_takes_its_place():
+def test_a_machine_with_a_lost_nodes_host_name_inherits_its_labels_and_constraints():
     world = LostCluster()
     world.nodes(a_node("n2", labels={"disk": "fast"}))
     world.deploy(changed(with_volumes("db", "data"), constraints=("node.id==n2",)))

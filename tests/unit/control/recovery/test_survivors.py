@@ -74,7 +74,7 @@ def written_since_backup(*services):
 
 
 @pytest.mark.parametrize("new", [(), ("x",)])
-def test_a_survivor_keeps_the_writes_since_the_last_backup(new):
+def test_a_surviving_machine_keeps_the_writes_since_the_last_backup(new):
     world = written_since_backup()
     world.outlive("n1", new=new)
     world.load()
@@ -83,7 +83,7 @@ def test_a_survivor_keeps_the_writes_since_the_last_backup(new):
     assert list(lines) == ["volume data: keeps the data that is on host-n1"]
 
 
-def test_a_volume_without_a_backup_or_a_stamp_is_used_on_the_survivor_that_was_its_primary():
+def test_an_unmarked_volume_without_a_backup_is_taken_from_the_surviving_node_that_had_it():
     world = Outlived()
     world.ok(operations.write(replace(world.group(), stamp=0)))
     world.save_state()
@@ -134,7 +134,7 @@ def copied_since_backup():
     ("is_newer", "is_known", "data"),
     [(True, True, (0, 1)), (False, True, (0,)), (True, False, (0,))],
 )
-def test_only_a_survivors_copy_is_used_and_only_if_it_is_newer_than_the_backup(
+def test_a_copy_is_used_only_if_it_is_on_a_former_node_and_newer_than_the_backup(
     is_newer, is_known, data
 ):
     world, holder = copied_since_backup()
@@ -162,7 +162,7 @@ def test_a_snapshot_left_on_a_survivor_by_an_operation_is_not_used_as_a_copy():
     assert world.data() == {"n2+": (0,)}
 
 
-def test_a_survivors_database_copy_is_used_although_it_is_unrecorded_and_beside_an_old_volume():
+def test_an_unrecorded_database_copy_on_a_surviving_node_wins_over_an_old_volume_there():
     world = written_since_backup()
     world.disks["n2"].snapshots["data", 1] = (0, 1)
     world.disks["n2"].volumes["data"] = ("of long ago",)
@@ -236,7 +236,7 @@ UNMANAGED = {
         ("n2", [], "stays stopped"),
     ],
 )
-def test_a_service_with_unmanaged_data_starts_only_if_it_must_run_on_the_survivor_with_it(
+def test_a_service_with_unmanaged_data_starts_only_if_it_is_bound_to_the_node_that_has_it(
     service, kept, new, chore
 ):
     world = Outlived(service, policy="none")
@@ -258,9 +258,7 @@ def test_a_service_stays_stopped_if_one_of_its_replicas_had_its_data_on_a_lost_m
 
 
 @pytest.mark.parametrize(("later", "primary"), [(1, "n2+"), (0, None)])
-def test_of_two_survivors_the_one_with_the_higher_stamp_wins_and_a_tie_needs_a_person(
-    later, primary
-):
+def test_of_two_surviving_volumes_the_newer_is_used_and_a_tie_is_left_to_the_user(later, primary):
     """It has failed over from n1 to n2 since the state was saved."""
     world = written_since_backup()
     world.disks["n2"].volumes["data"] = (0, 1, "after the failover")
@@ -270,7 +268,7 @@ def test_of_two_survivors_the_one_with_the_higher_stamp_wins_and_a_tie_needs_a_p
     assert [task.node_id for task in world.running("db")] == ([primary] if primary else [])
 
 
-def test_a_person_chooses_if_a_restore_had_begun_to_replace_the_survivors_volume():
+def test_the_user_must_choose_if_a_restore_had_begun_to_replace_a_surviving_volume():
     world = written_since_backup()
     world.ok(operations.write(replace(world.group(), incomplete=True)))
     world.save_state()

@@ -168,7 +168,7 @@ def test_a_lost_backup_of_a_volume_without_a_service_is_a_problem_until_it_has_a
     assert listed_reasons(world) == []
 
 
-def test_nobody_is_advised_to_give_up_backups_before_a_new_one_could_mend_them(world):
+def test_forget_damaged_is_not_advised_before_a_new_backup_could_repair_the_damage(world):
     def advice():
         return next(health.repository_problems(world.store)).advice
 
@@ -264,7 +264,7 @@ def test_a_node_of_an_older_release_leaves_a_check_to_the_node_of_another_volume
     assert checking_nodes(world) == [world.group("pages").primary]
 
 
-def test_a_manager_checks_the_clusters_place_if_all_volumes_are_on_older_nodes(world):
+def test_a_manager_checks_the_clusters_repository_if_all_volumes_are_on_older_nodes(world):
     world.old_nodes = {world.group().primary, world.group("pages").primary}
     [spare] = world.disks.keys() - world.old_nodes
     world.nodes(replace(world.store.node(spare), role=Role.MANAGER))

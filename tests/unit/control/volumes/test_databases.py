@@ -141,7 +141,7 @@ def test_a_copy_for_which_commits_have_ceased_to_wait_is_not_complete():
     assert not copy(world).is_complete
 
 
-def test_a_new_snapshot_keeps_a_copy_complete():
+def test_a_database_copy_still_counts_as_having_all_commits_after_a_new_snapshot():
     world = protected()
     before = copy(world)
     wait(world, 600)

@@ -180,7 +180,7 @@ def test_a_service_waits_for_its_lost_node_and_the_problem_lists_the_remedies():
         protection.require_dispensable(world.store, home)
 
 
-def test_a_cache_starts_elsewhere_when_it_opts_out_and_is_not_sent_back_later():
+def test_a_service_set_to_volume_policy_none_leaves_its_lost_node_and_does_not_return():
     world, home = with_database()
     lose(world, home)
     deploy(world, service("db", volumes_policy="none"))
@@ -278,7 +278,7 @@ def test_a_move_that_fails_leaves_the_task_running_on_the_drained_node():
     assert "refused" in problems(world)
 
 
-def test_the_default_policy_does_not_stamp_a_volume_before_it_has_to_move():
+def test_the_default_policy_does_not_mark_a_volume_as_managed_before_it_has_to_move():
     world, home = with_database()
     assert not world.group().protected
     assert not world.disks[home].stamps
@@ -481,7 +481,7 @@ def test_volumes_on_two_nodes_are_brought_together_for_a_service_that_reads_both
     assert nodes_of(world, "db") == nodes_of(world, "web") == nodes_of(world, "backup")
 
 
-def test_a_service_that_reads_two_volumes_pinned_to_different_nodes_runs_beside_one_of_them():
+def test_a_service_that_reads_volumes_pinned_to_two_nodes_runs_on_one_of_them_with_a_warning():
     world = cluster()
     deploy(world, service("db", on="n1"), service("web", "files", on="n2"))
     deploy(world, service("backup", "data", "files", reads=True))
@@ -537,7 +537,7 @@ def test_a_sidecar_keeps_its_main_service_with_its_volume():
     assert data_of(world, "side") == (0,)
 
 
-def test_a_job_runs_beside_the_volume_of_a_service():
+def test_a_job_runs_on_the_node_of_the_volume_that_it_shares_with_a_service():
     world, home = with_database()
     job = service("dump")
     mode = ServiceMode(replicated_job=ReplicatedJob(max_concurrent=2, total_completions=2))

@@ -64,7 +64,7 @@ def sent_as_new(world):
     return {name for name, since in request.new_since.items() if since}
 
 
-def test_an_empty_start_beside_old_backups_stays_a_problem_and_names_both_remedies():
+def test_an_empty_start_despite_older_backups_stays_a_problem_and_names_both_remedies():
     world = started_empty()
     wait(world, 86_400)
     (problem,) = result_of(find_problems(world.store, world.now))

@@ -18,7 +18,7 @@ COPY = replace(YEARLY, place="/new")
 EMPTY = replace(COPY, cluster_repository_id="c2", volumes_repository_id="v2")
 
 
-def test_advice_for_a_volume_without_a_service_covers_the_old_and_the_new_backup_place(world):
+def test_the_advice_for_an_unused_volume_covers_the_old_and_the_new_backup_location(world):
     world.ok(DeleteService(id="web"))
     world.rest()
     world.ok(SetClusterBackups(settings=EMPTY))

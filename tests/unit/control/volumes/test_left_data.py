@@ -117,7 +117,7 @@ def test_the_advice_names_the_node_with_the_newest_data_that_was_left_behind():
     ],
     ids=["plain", "start-first", "host-port", "one-per-node"],
 )
-def test_an_update_keeps_a_task_with_its_data(settings):
+def test_an_update_keeps_a_task_on_the_node_with_its_data(settings):
     world = crowded(database(**settings))
     change(world, database(image="app:2", **settings))
     [task] = world.running()
@@ -242,7 +242,7 @@ def test_with_an_older_manager_a_task_finds_its_data_from_the_history_of_its_slo
 # Data that was left behind.
 
 
-def test_data_that_a_drain_leaves_behind_is_listed_with_its_cause_and_the_ways_out():
+def test_data_that_a_drain_leaves_behind_is_listed_with_its_cause_and_remedies():
     world = crowded(database())
     drain(world, "n1")
     [problem] = problems(world)

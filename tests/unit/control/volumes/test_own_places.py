@@ -16,7 +16,7 @@ def spec_with(place):
 
 
 @pytest.mark.parametrize("place", ["s3://prod/a", "s3:https://s3.test"])
-def test_a_place_without_a_server_or_a_bucket_is_refused_unless_the_service_has_it(place):
+def test_a_new_backup_location_without_a_server_or_a_bucket_is_refused(place):
     view = deployed().store
     spec = spec_with(place)
     with pytest.raises(InvalidInput, match="write s3:https://"):

@@ -125,7 +125,7 @@ def test_a_surplus_copy_is_kept_while_the_primary_is_down():
     assert {copy.node_id for copy in world.group().copies} == {"n2", "n3"}
 
 
-def test_the_surplus_copy_that_could_not_take_over_goes_first():
+def test_of_too_many_copies_the_one_that_could_not_take_over_is_dropped_first():
     world = deployed(volumes_copies="3")
     older, newer = sorted(world.group().copies, key=lambda copy: copy.snapshot)
     world.availability(newer.node_id, Availability.DRAIN)

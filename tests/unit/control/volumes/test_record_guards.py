@@ -42,7 +42,7 @@ def test_only_a_move_lets_the_old_primary_delete_its_data(kind, moved_as):
     assert after(install(kind)).stale == (StaleData("n1", ("data",), moved_as),)
 
 
-def test_no_copy_has_all_writes_after_a_restore():
+def test_a_volumes_copy_no_longer_counts_as_up_to_date_after_a_restore():
     copy = VolumeCopy("n3", ("data",), 9, START)
     idle = replace(GROUP, copies=(copy,), idle_since=8)
     assert protection.has_all_writes(idle, copy)

@@ -123,7 +123,7 @@ def test_a_backup_to_a_tar_file_does_not_change_the_date_of_the_repositorys_back
     assert f"the latest backup, of {format_time(saved_at)}" in problems(world)
 
 
-def test_a_backup_that_the_record_does_not_know_is_named_in_place_of_an_empty_start():
+def test_an_unrecorded_backup_in_the_repository_is_advised_instead_of_an_empty_start():
     world = backed_up()
     lose(world)
     change_group(world, backups=(), backed_up_at=0)

@@ -68,7 +68,9 @@ async def test_an_images_backup_is_removed_with_the_last_state_backup_that_needs
     assert {s.id for s in await repository.snapshots()} == {both, second, third}
 
 
-async def test_a_cancelled_removal_leaves_no_lock(repository, tmp_path):
+async def test_a_cancelled_removal_of_backups_leaves_no_lock_in_the_repository(
+    repository, tmp_path
+):
     first = await save(repository, b"1")
     locks = tmp_path / "place/cluster/locks"
 

@@ -170,7 +170,9 @@ async def cluster(tmp_path, nursery):
     return cluster
 
 
-async def test_the_admins_password_opens_both_repositories_and_the_nodes_password_only_one(cluster):
+async def test_the_admins_password_opens_both_repositories_and_that_of_nodes_only_the_volumes(
+    cluster,
+):
     assert (await cluster.enable()).password == ""
     settings = cluster.view.cluster_backups
 
@@ -250,7 +252,7 @@ async def test_a_password_that_plain_restic_would_not_get_is_refused(cluster, pa
 @pytest.mark.parametrize(
     ("ending", "doubt", "message"), [(" ", "", "ends in a space"), ("", "line 1 is odd", "line 1")]
 )
-async def test_a_doubtful_place_or_password_opens_an_existing_repository_but_creates_none(
+async def test_a_suspicious_location_or_password_opens_an_existing_repository_but_creates_none(
     cluster, ending, doubt, message
 ):
     cluster.place += ending
@@ -287,7 +289,7 @@ async def test_a_password_that_release_0_5_has_stored_keeps_its_exact_value(clus
     assert (await cluster.enable(b"")).password == "a$b 'c' #d"
 
 
-async def test_a_password_that_an_older_release_read_with_its_comment_still_opens_its_place(
+async def test_a_password_that_an_older_release_read_with_its_comment_still_opens_its_repository(
     cluster,
 ):
     earlier = b"RESTIC_PASSWORD=words # mine\n"
@@ -345,7 +347,9 @@ async def test_a_backup_fails_and_does_not_recreate_a_repository_that_has_vanish
     assert "another repository has replaced" in (await cluster.back_up()).error
 
 
-async def test_a_restored_cluster_goes_on_in_its_place_but_a_new_one_is_refused(cluster):
+async def test_a_restored_cluster_keeps_its_backup_location_but_a_new_cluster_is_refused_there(
+    cluster,
+):
     await cluster.enable()
     cluster.lead()
     await cluster.back_up()
@@ -394,7 +398,7 @@ async def test_managers_left_out_by_force_new_cluster_make_no_backups(cluster):
     assert "has taken over" in (await cluster.back_up()).error
 
 
-async def test_a_place_that_cannot_be_read_stops_only_the_backups_that_go_there(cluster):
+async def test_an_unreadable_backup_location_stops_only_the_backups_to_that_location(cluster):
     await cluster.enable()
     shutil.rmtree(f"{cluster.place}/cluster")
     cluster.lead()
@@ -445,7 +449,7 @@ async def test_an_image_whose_data_the_store_has_lost_is_saved_again_with_the_ne
     assert (cluster.root / "back" / DIGEST).read_bytes() == layer
 
 
-async def test_the_daily_check_finds_a_damaged_state_and_saves_a_whole_one(cluster):
+async def test_the_daily_check_finds_a_damaged_state_backup_and_makes_an_intact_one(cluster):
     await cluster.enable()
     cluster.lead()
     damaged = await cluster.wait(lambda progress: progress.answered)

@@ -60,7 +60,7 @@ def set_counters(bench, task, *, peak, **counters):
     bench.kernel.memory_peak(container.id, peak)
 
 
-async def test_a_spike_between_two_samples_is_seen_once(bench):
+async def test_a_memory_spike_between_two_samples_is_recorded_exactly_once(bench):
     bench.tasks = first, second = running("t1", "web", 1), running("t2", "web", 2)
     set_counters(bench, first, memory=10, peak=10)
     set_counters(bench, second, memory=20, peak=20)
@@ -162,7 +162,7 @@ async def test_peaks_survive_a_daemon_restart_and_intervals_without_samples_stay
     assert await second.memory("web") == {0: 5, 1: 9, 4: 8}
 
 
-async def test_a_sharp_rise_is_on_the_disk_before_its_window_ends(start):
+async def test_a_sharp_rise_in_usage_is_written_to_disk_before_its_interval_ends(start):
     async with start().running() as crashing:
         crashing.add(step(START, db=100 * MIB))
         crashing.add(step(START + PAST_STEP, db=900 * MIB))
@@ -351,5 +351,5 @@ async def test_a_worker_returns_only_its_own_peaks(api, backend, cluster):
 
 
 @pytest.mark.parametrize("query", ["since=yesterday", "since=20&until=10", "since=9999999999"])
-async def test_a_period_that_makes_no_sense_is_refused(api, query):
+async def test_a_request_for_peaks_with_an_invalid_period_is_refused(api, query):
     assert (await ask(api, "GET", f"/swarmlet/peaks?{query}")).status == 400

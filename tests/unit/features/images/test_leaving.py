@@ -74,7 +74,9 @@ async def test_a_node_whose_images_cannot_be_copied_to_others_leaves_only_by_for
 
 
 @pytest.mark.parametrize("answer", [NO_CONNECTION, SILENCE])
-async def test_a_node_that_reaches_no_manager_leaves(leave, answer, mock_clock):
+async def test_a_node_that_reaches_no_manager_leaves_without_handing_over_its_images(
+    leave, answer, mock_clock
+):
     assert "images-not-handed-over" in await leave(answer)
 
 

@@ -245,7 +245,9 @@ class Recovering:
             await poll_until(lambda: self.view.recovery.has_tried_images, period=0.02)
 
 
-async def test_images_come_back_as_they_were_and_their_services_start(api, backend, place, nursery):
+async def test_a_recovery_restores_stored_images_unchanged_and_starts_their_services(
+    api, backend, place, nursery
+):
     await place.save()
     cluster = Recovering(await begin(api, backend, place.body()), place.root, nursery)
     before = place.files()

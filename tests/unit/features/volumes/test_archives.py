@@ -218,7 +218,9 @@ def volumes_of(cluster):
 @pytest.mark.parametrize(
     "compress", [bytes, gzip.compress, pytest.param(lzma.compress, marks=needs("xz"))]
 )
-async def test_an_upload_is_unpacked_beside_the_volume_on_its_node(cluster, compress):
+async def test_an_upload_is_unpacked_into_a_separate_volume_on_the_target_volumes_node(
+    cluster, compress
+):
     cluster.world.ok(operations.write(VolumeGroup(names=("far",), primary="n3")))
     await cluster.create("far", "n3")
     put(cluster.engines["n3"].folder("far") / "present", "kept")
@@ -250,7 +252,7 @@ async def test_a_damaged_or_empty_upload_leaves_nothing(cluster, archive, said):
     assert (volumes_of(cluster), work_folders(cluster)) == (["data"], [])
 
 
-async def test_an_upload_that_breaks_off_leaves_nothing_although_it_looks_whole(cluster):
+async def test_an_upload_that_breaks_off_leaves_nothing_even_if_its_archive_looks_complete(cluster):
     headers = [("Host", "x"), ("Transfer-Encoding", "chunked")]
     head = h11.Request(method="PUT", target="/swarmlet/volumes/data/upload", headers=headers)
     async with connected(cluster.api.http) as client:

@@ -233,7 +233,9 @@ async def test_a_pipe_that_no_shell_of_the_image_can_check_gets_a_warning(node):
         ("echo -c 'a | b'", False),
     ],
 )
-async def test_a_pipe_in_an_inner_shell_gets_a_warning(node, command, is_warned):
+async def test_a_backup_command_with_a_pipe_in_a_nested_shell_gets_a_warning(
+    node, command, is_warned
+):
     assert ("inner shell" in "".join((await node.back_up(command)).warnings)) is is_warned
 
 

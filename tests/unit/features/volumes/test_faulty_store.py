@@ -322,7 +322,7 @@ async def test_a_check_reports_a_backup_whose_snapshot_file_has_vanished(rig):
 
 
 @pytest.mark.parametrize("harm", [lambda pack: pack.unlink(), flip_a_bit], ids=["lost", "altered"])
-async def test_a_restore_that_meets_damage_names_the_newest_whole_backup(rig, harm):
+async def test_a_restore_of_a_damaged_backup_names_the_newest_intact_one(rig, harm):
     whole, _ = await add_backup(rig, "second")
     _, pack = await add_backup(rig, "third")
     await add_backup(rig, "fourth")
@@ -334,7 +334,7 @@ async def test_a_restore_that_meets_damage_names_the_newest_whole_backup(rig, ha
 
 
 @pytest.mark.parametrize("harm", [lambda file: file.unlink(), flip_a_bit], ids=["lost", "altered"])
-async def test_a_restore_that_meets_a_damaged_index_names_the_check_that_mends_it(rig, harm):
+async def test_a_restore_with_a_damaged_index_advises_backup_check_which_repairs_it(rig, harm):
     for file in (rig.folder / "index").iterdir():
         harm(file)
     rig.drop_cache()
@@ -345,7 +345,7 @@ async def test_a_restore_that_meets_a_damaged_index_names_the_check_that_mends_i
 
 
 @pytest.mark.parametrize("has_folders", [False, True], ids=["pack-of-files", "pack-of-folders"])
-async def test_a_restore_names_a_whole_backup_after_the_index_has_dropped_a_lost_pack(
+async def test_a_restore_names_an_intact_backup_after_the_index_has_dropped_a_lost_pack(
     rig, has_folders
 ):
     whole = rig.last.backup_id
@@ -358,7 +358,7 @@ async def test_a_restore_names_a_whole_backup_after_the_index_has_dropped_a_lost
         await rig.fetch()
 
 
-async def test_a_refused_restore_is_not_called_damage(rig):
+async def test_a_read_that_the_storage_server_refuses_is_not_reported_as_damage(rig):
     rig.store.faults.append(Fault(REFUSES, "GET", "data"))
     with pytest.raises(FailedPrecondition, match="the store refuses") as failure:
         await rig.fetch()
@@ -404,7 +404,7 @@ async def test_a_backup_with_a_failed_command_is_restored_only_by_its_id_and_wit
     assert await rig.restores(good)  # the failed one has not taken its place
 
 
-async def test_a_check_notes_a_failed_verification_where_a_new_cluster_sees_it(rig):
+async def test_a_check_records_a_failed_verification_in_the_repository_itself(rig):
     bad, _ = await add_backup(rig, "second")
     with pytest.raises(FailedPrecondition, match="has failed its verification"):
         await rig.fetch(refuted=(bad,))

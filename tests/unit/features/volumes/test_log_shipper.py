@@ -84,7 +84,7 @@ async def rig(tmp_path, nursery):
     return rig
 
 
-async def test_the_saved_pieces_have_the_log_since_the_backup_without_stale_pages_of_reused_files(
+async def test_the_saved_wal_has_all_segments_since_the_backup_without_stale_recycled_pages(
     rig, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(shipper, "_FULL_PIECE", 3 * SIZE)
@@ -100,7 +100,9 @@ async def test_the_saved_pieces_have_the_log_since_the_backup_without_stale_page
     assert (rig.shipper.error, rig.shipper.unreached_backup) == ("", "")
 
 
-async def test_log_that_was_removed_while_the_store_was_away_is_a_gap_until_the_next_backup(rig):
+async def test_wal_deleted_while_the_repository_was_unreachable_leaves_a_gap_until_a_new_backup(
+    rig,
+):
     await rig.shipper.ship_now()
     away = rig.place.rename(rig.place.with_name("away"))
     rig.write(3)
@@ -147,7 +149,9 @@ async def ship_after_a_check(rig, monkeypatch):
         await rig.shipper.ship_now()
 
 
-async def test_a_check_that_finds_no_damage_does_not_start_a_new_piece_of_the_log(rig, monkeypatch):
+async def test_a_check_that_finds_no_damage_does_not_split_the_saved_wal_into_more_parts(
+    rig, monkeypatch
+):
     for _ in range(2):  # the first check also removes what has expired
         await rig.shipper.ship_now()
     for number in (3, 4):

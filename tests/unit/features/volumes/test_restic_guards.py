@@ -90,7 +90,9 @@ async def test_a_repository_that_cannot_be_opened_is_not_created_anew(node, prog
 @pytest.mark.parametrize(
     ("place", "secret"), [("/b ", SECRET), ("/b", b"RESTIC_PASSWORD=$PASSWORD")]
 )
-async def test_a_mistaken_place_or_password_creates_no_repository(program, tmp_path, place, secret):
+async def test_a_mistyped_location_or_password_creates_no_repository(
+    program, tmp_path, place, secret
+):
     absence = "unable to open config file: stat /b/config: no such file or directory"
     program.errors["cat"] = [files.ProgramFailed("", 1, absence)]
     repository = restic.Repository(place, secret, tmp_path)
@@ -100,7 +102,9 @@ async def test_a_mistaken_place_or_password_creates_no_repository(program, tmp_p
     assert await repository.open(create=True)  # one that exists
 
 
-async def test_the_advice_to_begin_the_clusters_backups_anew_names_their_place(program, tmp_path):
+async def test_the_advice_to_restart_the_clusters_backups_includes_their_location(
+    program, tmp_path
+):
     with pytest.raises(FailedPrecondition, match="anew: swarmlet backup enable '/my place'"):
         await restic.Repository("/my place/volumes", SECRET, tmp_path).open_known("another")
 
@@ -197,7 +201,9 @@ async def test_a_backup_whose_command_partly_failed_lets_no_older_backup_expire(
     assert (set(program.snapshots), reply.has_failed_part) == ({"old", "new"}, True)
 
 
-async def test_a_backup_that_restic_has_skipped_is_not_taken_for_whole(repository, monkeypatch):
+async def test_a_backup_that_restic_could_not_read_is_not_reported_as_intact(
+    repository, monkeypatch
+):
     async def skipping_restic(*_, warn, **__):
         warn('Ignoring "aaaaaaaa": failed to load snapshot aaaaaaaa: Access Denied.\n')
         return b""

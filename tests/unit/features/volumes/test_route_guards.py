@@ -327,7 +327,7 @@ async def test_removing_one_volume_of_a_stack_spares_the_others(cluster, engine)
         ("/shop_by_hand", set()),
     ],
 )
-async def test_a_volume_without_the_stacks_label_goes_only_if_it_is_named_and_was_restored(
+async def test_a_volume_without_the_stacks_label_is_removed_only_if_it_is_named_and_was_restored(
     cluster, engine, target, removed
 ):
     async def listed(visit):

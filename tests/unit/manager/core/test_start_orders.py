@@ -41,7 +41,7 @@ class Leader(StackWorld):
         pytest.param({"labels": {STACK_LABEL: "other"}}, id="of another stack"),
     ],
 )
-def test_only_a_dependency_that_is_on_its_way_up_is_awaited(db):
+def test_a_service_waits_only_for_a_dependency_that_is_starting(db):
     assert not Leader(**{"image": "slow"} | db).waits()
 
 

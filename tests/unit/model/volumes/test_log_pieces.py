@@ -29,7 +29,7 @@ def test_a_restore_uses_only_the_latest_of_the_wal_snapshots_that_cover_the_same
     assert times(log_pieces.chain_from(base(3, 10), pieces)) == [30, 50]
 
 
-def test_the_log_has_a_gap_if_a_piece_does_not_overlap_the_last_segment_of_the_one_before():
+def test_the_saved_wal_has_a_gap_if_a_part_does_not_overlap_the_previous_parts_last_segment():
     """The last segment of a piece is not full, so even the very next one is too late."""
     pieces = [piece(3, 4, 20), piece(5, 6, 40), piece(6, 7, 50)]
     first, second = base(3, 10), base(6, 35, "second")
@@ -77,7 +77,7 @@ def daily_pieces(days):
     return [piece(day, day + 1, day * DAY + 2, backup_id=str(day)) for day in range(1, days + 1)]
 
 
-def test_pieces_of_the_log_expire_together_with_the_backup_that_they_follow():
+def test_saved_wal_expires_together_with_the_backup_that_it_follows():
     kept = [base(day, day * DAY, str(day)) for day in (3, 19, 20)]
     pieces = daily_pieces(20)
     expired = log_pieces.expired(kept, pieces, 40 * DAY)

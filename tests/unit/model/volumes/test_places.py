@@ -32,7 +32,7 @@ def complaint(text):
         f"s3:https://{ACCOUNT}.eu.r2.cloudflarestorage.com/prod",
     ],
 )
-def test_a_correctly_written_place_is_accepted_unchanged(place):
+def test_a_correctly_written_backup_location_is_accepted_unchanged(place):
     assert (parse_repository(place), flaw_of(place)) == (place, "")
 
 
@@ -103,13 +103,13 @@ def test_an_address_copied_from_another_tool_is_refused_with_the_form_that_resti
     "place",
     ["s3://minio/prod", "s3:https://s3.test", f"{PROD}?x=1", f"{PROD}//a", "/mnt/b ", "//mnt/b"],
 )
-def test_a_flawed_place_that_an_earlier_release_could_use_is_accepted_unchanged(place):
+def test_a_flawed_backup_location_that_an_earlier_release_could_use_is_accepted_unchanged(place):
     assert flaw_of(place)
     assert parse_place(place) == place
 
 
 @pytest.mark.parametrize("place", ["s3:https://s3.test//prod", "s3:arn:aws:s3:::prod", f"{PROD} "])
-def test_a_place_that_restic_cannot_open_is_refused_by_its_form_alone(place):
+def test_a_backup_location_that_restic_cannot_open_is_refused_by_its_form_alone(place):
     assert not can_have_backups(parse_repository(place))
     with pytest.raises(ValueError, match="write s3:https://"):
         parse_place(place)

@@ -48,7 +48,7 @@ def test_of_several_default_names_the_preferred_one_counts():
     assert found.passed_over == ("/srv/shop/docker-compose.yml",)
 
 
-def test_files_that_are_named_get_no_override():
+def test_the_override_file_is_not_added_to_explicitly_named_compose_files():
     disk = in_shop("compose.yml", "compose.override.yml")
     assert find(disk, ProjectOptions(files=["compose.yml"])).files == ("/srv/shop/compose.yml",)
     assert find(disk, COMPOSE_FILE="compose.yml").files == ("/srv/shop/compose.yml",)

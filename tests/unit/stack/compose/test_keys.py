@@ -109,7 +109,7 @@ def test_each_compose_key_in_the_schema_is_covered_by_a_test_case():
 @pytest.mark.parametrize(
     "key", ["entitlements", "extra_hosts", "isolation", "privileged", "ulimits"]
 )
-def test_a_key_of_a_build_that_has_no_option_is_refused_with_a_way_out(tmp_path, key):
+def test_an_unsupported_build_key_is_refused_with_advice(tmp_path, key):
     file = tmp_path / "compose.yml"
     file.write_text(f"services: {{web: {{build: {{{key}: a}}}}}}")
     project, _ = extract_builds(load_project([str(file)], {}), "shop")
@@ -169,7 +169,7 @@ def test_domainname_is_appended_to_the_hostname(tmp_path):
     assert task["ContainerSpec"]["Hostname"] == "mail.example.com"
 
 
-def test_namespaces_of_the_host_are_a_privilege(tmp_path):
+def test_sharing_the_hosts_pid_and_ipc_namespaces_counts_as_privileged(tmp_path):
     labels = _task(tmp_path, "pid: host, ipc: host")["ContainerSpec"]["Labels"]
     access = parse_host_access(labels)
     assert access.namespaces == ("pid", "ipc")

@@ -97,7 +97,7 @@ def test_a_first_deployment_sends_files_keeps_data_and_says_so(tmp_path):
     assert rewritten(tmp_path, text, **after(result)).decisions == []
 
 
-def test_every_spelling_of_a_path_beside_the_file_is_the_same_volume(tmp_path, monkeypatch):
+def test_every_spelling_of_a_path_in_the_project_gets_the_same_volume(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", "/home/ann")
     write(tmp_path, "part/more.yml")
     (tmp_path / "part/more.yml").write_text(compose(included=["../data:/d"]))
@@ -126,7 +126,7 @@ def test_every_spelling_of_a_path_beside_the_file_is_the_same_volume(tmp_path, m
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-def test_files_that_appear_in_a_data_folder_are_sent_only_on_request(tmp_path, is_down):
+def test_files_that_appear_in_a_data_folder_are_uploaded_only_on_request(tmp_path, is_down):
     text = compose(db=["./data:/data"])
     first = rewritten(tmp_path, text)
     write(tmp_path, "data/rows")
@@ -171,7 +171,7 @@ def test_services_keep_the_files_that_a_fresh_checkout_lacks(tmp_path):
     assert volumes(third, "web") == volumes(first, "web")
 
 
-def test_a_folder_that_was_emptied_is_sent_empty(tmp_path):
+def test_a_read_only_folder_that_was_emptied_is_uploaded_empty(tmp_path):
     write(tmp_path, "conf/a")
     text = compose(web=["./conf:/conf:ro"])
     first = rewritten(tmp_path, text)
@@ -205,7 +205,7 @@ def test_one_warning_names_the_uploaded_files_that_the_current_checkout_lacks(
     assert rewritten(tmp_path / "ci", text, **after(second)).warnings == []
 
 
-def test_removed_files_of_a_data_folder_inside_a_sent_folder_cause_no_warning(tmp_path):
+def test_removed_files_of_a_data_folder_inside_an_uploaded_folder_cause_no_warning(tmp_path):
     write(tmp_path, "app/a")
     text = compose(web=["./app:/app"], db=["./app/db:/db"])
     first = rewritten(tmp_path, text)
@@ -252,7 +252,7 @@ def test_a_parent_folder_that_is_mounted_later_includes_the_volume_of_its_subfol
     assert sent(second, "backup")["/all"]["without"] == ["db/"]
 
 
-def test_a_data_folder_is_not_sent_with_the_folder_that_contains_it(tmp_path):
+def test_a_data_folder_is_not_uploaded_with_the_folder_that_contains_it(tmp_path):
     text = compose(app=[".:/app"], db=["./pgdata:/db"])
     result = rewritten(tmp_path, text)
     assert volumes(result, "app") == {"/app": named("."), "/app/pgdata": named("./pgdata")}
@@ -267,7 +267,7 @@ def test_a_service_of_an_inactive_profile_affects_only_the_paths_that_it_shares(
     assert "./own" not in result.printed
 
 
-def test_nothing_is_sent_into_a_volume_that_was_restored(tmp_path):
+def test_no_local_files_are_uploaded_into_a_volume_that_was_restored(tmp_path):
     write(tmp_path, "data/old.db-wal")
     result = rewritten(tmp_path, compose(db=["./data:/data"]), volumes={named("./data")})
     assert volumes(result, "db") == {"/data": named("./data")}

@@ -30,7 +30,7 @@ def links(result, name):
         ("container_name: pg, deploy: {replicas: 2}", {"pg"}),
     ],
 )
-def test_a_service_has_the_names_of_its_container(tmp_path, keys, names):
+def test_a_service_gets_its_compose_container_names_as_network_aliases(tmp_path, keys, names):
     result = rewritten(tmp_path, f"services:\n  db: {{image: a, {keys}}}")
     assert aliases(result, "db") == {"shop_default": {"db", *names}}
     assert not result.warnings
@@ -68,7 +68,7 @@ services:
     assert not result.warnings
 
 
-def test_a_link_to_no_service_is_refused(tmp_path):
+def test_a_link_to_an_unknown_service_is_refused(tmp_path):
     text = "services:\n  web: {image: a, links: ['dbs:x']}\n  db: {image: a}"
     [error] = refusals(tmp_path, text)
     assert error.startswith("2: services.web.links[0]: there is no service dbs")

@@ -21,7 +21,7 @@ def test_a_service_and_a_network_with_dots_are_renamed_wherever_they_are_named(t
     assert "shop.db is the service shop_shop-db, and answers to both" in result.decisions
 
 
-def test_two_services_cannot_get_one_name(tmp_path):
+def test_two_services_that_would_be_renamed_to_the_same_name_are_refused(tmp_path):
     text = "services:\n  a-b: {image: x}\n  a.b: {image: x}\n"
     assert refusals(tmp_path, text) == [
         "3: services.a.b: a-b and a.b would both be called a-b; rename one"

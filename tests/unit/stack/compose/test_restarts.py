@@ -31,7 +31,9 @@ def init(tmp_path, keys, others="", **facts):
         ("deploy: {restart_policy: {condition: any}}", {"Condition": "any"}, False),
     ],
 )
-def test_restart_has_composes_effect(tmp_path, keys, policy, restarts_later):
+def test_the_restart_key_becomes_a_restart_policy_that_behaves_as_under_compose(
+    tmp_path, keys, policy, restarts_later
+):
     mode, actual, labels, warnings = init(tmp_path, keys)
     assert (mode, actual, LATER in labels, warnings) == ("Replicated", policy, restarts_later, [])
 

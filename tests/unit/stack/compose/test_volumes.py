@@ -89,7 +89,7 @@ def test_services_stay_together_with_a_folder_that_one_of_them_writes(tmp_path):
 
 
 @pytest.mark.parametrize("later", ["/srv/shop:/a:ro", "/srv/shop/part:/a", "/srv:/a"])
-def test_a_service_keeps_its_anchor_when_its_mount_of_a_nodes_folder_changes(tmp_path, later):
+def test_a_service_stays_tied_to_its_node_when_its_mount_of_a_host_folder_changes(tmp_path, later):
     first = rewritten(tmp_path, compose(db=["/srv/shop:/a"]))
     second = rewritten(tmp_path, compose(db=[later]), deployed=deployed(first))
     assert anchors(first, "db") <= anchors(second, "db")

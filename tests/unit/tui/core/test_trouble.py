@@ -57,7 +57,7 @@ def test_the_since_key_cycles_a_log_through_its_periods_and_keeps_the_filter(use
     assert user.effects[-1].text == "timeout"
 
 
-def test_totals_count_only_the_nodes_that_report(user):
+def test_cpu_and_memory_totals_count_only_the_nodes_that_report_usage(user):
     assert "2/3 nodes" in user.lines[0]
     assert "96 %" in user.line("CPU")
     assert "56 %" in user.line("Memory").partition("Memory")[2]
@@ -189,7 +189,7 @@ def test_a_service_shows_when_it_was_killed_and_which_node_is_missing(user):
     assert "without what ran on mgr-c" in text
 
 
-def test_only_an_admin_lets_a_node_measure_its_disk():
+def test_a_viewers_dashboard_does_not_request_the_measurement_of_a_nodes_disk():
     user = User(replace(trouble.board(), role=ClientRole.VIEWER), "nodes")
     user.press("enter")
     assert not any("owners" in read.path for read in render.page_reads(user.state))

@@ -145,7 +145,7 @@ async def failure(**variables):
     return raised.value.problem
 
 
-async def test_missing_lego_is_reported_with_the_way_out(install):
+async def test_a_missing_lego_is_reported_with_the_advice_to_set_an_image(install):
     problem = await failure()
     assert ("--acme-lego-image" in problem.message, problem.is_refusal) == (True, False)
 

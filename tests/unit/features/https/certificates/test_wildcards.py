@@ -75,7 +75,9 @@ async def test_a_name_that_asks_for_the_own_ca_does_not_get_the_wildcard(dns, au
     assert (dns.status(WIKI).state, is_shared(dns)) == ("ready", False)
 
 
-async def test_an_uploaded_wildcard_serves_no_other_route(dns, autojump_clock):
+async def test_a_wildcard_certificate_from_a_secret_is_not_used_for_other_routes(
+    dns, autojump_clock
+):
     leaf = trustme.CA().issue_cert(WILDCARD)
     await dns.secret("own", leaf.private_key_and_cert_chain_pem.bytes())
     await dns.route(WILDCARD, tls="secret:own")

@@ -172,7 +172,7 @@ async def test_hsts_replaces_only_a_weaker_header_of_the_application(rig):
         assert reply.headers[name] == (own if own in stronger else "max-age=31536000")
 
 
-async def test_listed_paths_are_redirected_for_clients_that_pass_the_guards(rig):
+async def test_listed_paths_are_redirected_only_for_clients_on_the_allow_list(rig):
     paths = "/.well-known/carddav=/remote.php/dav/,/=/app,/app=/app/,/ü=https://b.test/ö?a=%20$b#c"
     await rig.add_service("web", rig.route("a.test", redirect_paths=paths, allow="127.0.0.1"))
     await rig.settle()
