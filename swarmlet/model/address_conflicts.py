@@ -29,7 +29,7 @@ _NUMBERS: Final = _NODES.num_addresses // len(NodeAddressKind)
 
 
 class AddressConflict(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A machine relies on the subnet ``used``, and a ``node`` or a ``network`` has ``taken``."""
+    """A subnet that a machine needs (``used``) overlaps a node's or a network's (``taken``)."""
 
     used: str
     taken: str
@@ -38,7 +38,7 @@ class AddressConflict(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"
 
     @property
     def is_harmful(self) -> bool:
-        """Whether a known address or a local network is hidden. A wider range may have gaps."""
+        """Whether the machine's subnet is a LAN or smaller. A wider one may be mostly unused."""
         return ipaddress.IPv4Network(self.used).prefixlen >= LAN_LENGTH
 
     @property

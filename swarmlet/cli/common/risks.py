@@ -37,7 +37,7 @@ def print_risks(app: App) -> None:
 
 
 def _summary(risks: Sequence[Risk]) -> str:
-    """The kinds of these risks, each with its stacks if it concerns nothing else."""
+    """List the kinds of these risks in a line, with the stacks if only stacks are affected."""
     parts = []
     for kind in dict.fromkeys(risk.kind for risk in risks):
         stacks = [risk.stack for risk in risks if risk.kind == kind]
@@ -51,7 +51,7 @@ def undo_command(kind: str, selector: str) -> str:
 
 
 def _without(entries: frozenset[str], kind: str, selector: str) -> frozenset[str]:
-    """The acceptances that remain when a risk is shown again for ``selector``; "" means all."""
+    """The accepted risks that remain after ``--unaccept`` for ``selector`` ("": all stacks)."""
     for wider in accepting_selectors(entries, kind, selector):
         if wider != selector:
             raise FailedPrecondition(

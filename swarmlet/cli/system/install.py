@@ -319,7 +319,10 @@ class Installer:
         self._app.note(f"installed the service {self._paths.unit.stem}, which runs {command}")
 
     def _write_restart_exception(self) -> None:
-        """Write it on every machine: needrestart, autolock or a promotion may come later."""
+        """Write the file that keeps needrestart from restarting the daemon.
+
+        Every machine gets it: needrestart, autolock or a promotion may come later.
+        """
         path = self._paths.restart_exception
         path.parent.mkdir(parents=True, exist_ok=True)
         durable.replace_file(path, _RESTART_EXCEPTION.encode(), mode=0o644)

@@ -16,7 +16,7 @@ from swarmlet.state.store import StoreView
 
 
 def warnings(view: StoreView, client: ApiClient) -> Iterator[str]:
-    """For each stack of a deployer, the command that grants what it uses, and what none can."""
+    """Warn of running services that a deployer could not deploy, with the grants it needs."""
     if client.role is not ClientRole.DEPLOYER:
         return
     by_stack = defaultdict[str, list[Denial]](list)

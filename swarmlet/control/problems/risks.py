@@ -75,7 +75,7 @@ class _StackData:
 def find_risks(
     view: StoreView, caller: Caller, now: Instant, anonymous: Sequence[AnonymousFiles] = ()
 ) -> Iterator[Risk | None]:
-    """The risks that a caller may know of, also the accepted ones, and None after each step.
+    """Yield the risks that a caller may see, even accepted ones, and None to allow a pause.
 
     Each stack has risks of its own, so that neither the advice for a preview nor its acceptance
     stands in for production's. Within a kind, the oldest stack comes first.

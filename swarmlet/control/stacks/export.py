@@ -20,7 +20,10 @@ from swarmlet.state.store import StoreView
 
 
 def stack_export(view: StoreView, services: Sequence[Service]) -> StackExport:
-    """These services with their files and networks. Raises FailedPrecondition."""
+    """Collect these services with their secrets, configs and networks, for an export.
+
+    Raises FailedPrecondition.
+    """
     targets = {each.target for service in services for each in service.spec.effective_networks}
     found = {target: view.network(target) or view.network_by_name(target) for target in targets}
     ordered = sorted(services, key=lambda service: service.spec.name)

@@ -411,7 +411,7 @@ def _is_rebooting(view: StoreView, group: VolumeGroup) -> bool:
 
 
 def _overview_advice(view: StoreView, group: VolumeGroup) -> str:
-    """The ways to a group's data for lists of problems, from which people copy in a hurry.
+    """The remedies for a lost volume in lists of problems, from which people copy in a hurry.
 
     They never include the removal of the volume, nor older data while its node only reboots.
     """

@@ -303,7 +303,7 @@ class ProblemWatch:
 
 
 def _risks_to_show(risks: list[Risk]) -> Iterator[Risk]:
-    """The first unaccepted risks of each kind. With all, a board would grow with each stack."""
+    """The first few unaccepted risks of each kind, so that the dashboard's data stays small."""
     for kind in RiskKind:
         unaccepted = [risk for risk in risks if risk.kind == kind and not risk.is_accepted]
         yield from unaccepted[:_RISKS_PER_KIND]

@@ -74,7 +74,7 @@ def export(app: App, stack: str, folder: str) -> None:
 
 
 def _containers(app: App, stack: str) -> dict[str, ContainerSpec]:
-    """What the services of a stack run. Raises NoSuchObject."""
+    """The container spec of each service of a stack, by name. Raises NoSuchObject."""
     services = require_stack_services(app, stack)
     return {each.spec.name: each.spec.task_template.container for each in services}
 

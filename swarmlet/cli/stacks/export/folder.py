@@ -32,7 +32,7 @@ def require_empty(folder: Path) -> None:
 
 @contextmanager
 def drafting(folder: Path) -> Generator[Path]:
-    """Yield a folder whose files move into ``folder`` if the block succeeds, and else go."""
+    """Yield a temporary folder whose files move into ``folder`` only if the block succeeds."""
     draft = folder / _DRAFT
     is_new = not folder.exists()
     with file_errors("write", folder), interrupted_by_sigterm(), _private_files():
@@ -75,7 +75,7 @@ def _sync_files(top: Path) -> None:
 
 
 def write_entries(top: Path, entries: Iterable[ArchiveEntry]) -> None:
-    """Write files without their owners and modes. None replaces another. Raises OSError."""
+    """Write new files, without their owners and modes. Raises OSError if one exists."""
     for entry in entries:
         path = top.joinpath(*entry.path)
         path.parent.mkdir(parents=True, exist_ok=True)

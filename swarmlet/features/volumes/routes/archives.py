@@ -77,7 +77,7 @@ async def read_files(call: ApiCall, query: BackupFilesQuery) -> ApiResponse:
 
 
 async def export(call: ApiCall, query: VolumeExportQuery) -> ApiResponse:
-    """The present files, one ``entry`` of the top, or several volumes ``together``."""
+    """Download a volume, one top-level ``entry`` of it, or several volumes ``together``, as tar."""
     if query.together:
         return await _export_together(call, query.together.split(","))
     group = await volume_to_read(call)

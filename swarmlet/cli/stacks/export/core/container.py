@@ -21,7 +21,10 @@ _DROPPED_LABELS: Final = ("swarmlet.", "com.docker.stack.", "com.docker.compose.
 
 
 def container_keys(spec: ServiceSpec, container: ContainerSpec) -> Keys:
-    """``container`` is that of ``spec``, with its templates filled in."""
+    """Build the Compose keys for a service's process, limits and privileges.
+
+    ``container`` is that of ``spec``, with its templates filled in.
+    """
     dns = container.dns_config or DnsConfig()
     log = spec.task_template.log_driver
     grace = container.stop_grace_period

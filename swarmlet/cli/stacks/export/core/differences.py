@@ -66,7 +66,10 @@ def differences_of(spec: ServiceSpec) -> Iterator[str]:
 
 
 def _lost_settings(spec: ServiceSpec) -> Iterator[str]:
-    """Lines about swarmlet's labels. One that is added later is named, until it is translated."""
+    """Yield lines about the swarmlet labels that have no effect under Compose.
+
+    A label that swarmlet gains later is listed too, until the export translates it.
+    """
     routes = {name: value for name, value in spec.labels.items() if name.startswith(_ROUTE)}
     if routes:
         hosts = ", ".join(value for name, value in routes.items() if name.endswith(".hosts"))

@@ -53,7 +53,10 @@ class MountTranslator:
         self.volumes: Keys = {}
 
     def keys_for(self, name: str, replica: ExportedReplica) -> Keys:
-        """Raises ValueError if a secret that should be an archive is none."""
+        """Build the Compose keys ``volumes`` and ``tmpfs`` for one replica.
+
+        Raises ValueError if a secret that should be an archive is not one.
+        """
         container = replica.container
         mounts = list(_wanted_mounts(container))
         items = [self._item(name, mount) for mount in mounts if mount.type != "tmpfs"]

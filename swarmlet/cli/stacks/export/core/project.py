@@ -37,7 +37,10 @@ class ExportedProject(NamedTuple):
 
 
 def translate(stack: str, export: StackExport, contents: Contents) -> ExportedProject:
-    """Raises ValueError if a secret that should be an archive is none."""
+    """Translate an exported stack into a Compose project.
+
+    Raises ValueError if a secret that should be an archive is not one.
+    """
     return _Translator(stack, export, contents).project()
 
 
@@ -133,7 +136,7 @@ class _Translator:
         return main.spec if main else spec
 
     def _names_for(self, spec: ServiceSpec) -> list[str]:
-        """One name, or one for each replica if Compose could not tell them apart otherwise."""
+        """The Compose names for a service: one, or one per replica if the replicas differ."""
         main = self._main(spec)
         group = [each for each in self._export.services if self._main(each.spec).name == main.name]
         count = max(len(each.replicas) for each in group)
