@@ -38,7 +38,7 @@ def test_risks_change_neither_stdout_nor_the_exit_status(make_cluster):
     assert "risk" not in done.out
 
 
-def test_status_has_one_line_of_risks_from_which_single_stacks_can_be_taken(cluster, cli):
+def test_status_shows_risks_in_one_line_and_they_can_be_accepted_for_single_stacks(cluster, cli):
     for stack in ("shop", "pr-7"):
         add_database(cluster, stack)
     both = f"risks: no-backup, no-receiver, one-disk (shop, pr-7){DETAILS}"

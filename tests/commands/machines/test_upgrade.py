@@ -94,7 +94,7 @@ def test_interrupted_upgrade_reports_its_progress_and_how_to_continue(make_outda
         logins.installations["n1"]["is_broken"] = True  # it is repaired during the checks
 
 
-def test_upgrade_only_warns_of_an_address_that_the_cluster_has_had_before(make_outdated):
+def test_upgrade_only_warns_of_an_address_conflict_that_already_exists(make_outdated):
     _, logins = make_outdated()
     problem = HostCheckResult("addresses", PROBLEM, "the gateway is hidden", "join again")
     logins.after_activation["n1"]["checks"] = (problem,)

@@ -40,7 +40,7 @@ def refused_join(cluster) -> str:
     return " ".join(error.split())
 
 
-def test_a_machine_with_a_gateway_in_the_nodes_range_joins_later_and_keeps_it(cluster, subnets):
+def test_new_nodes_get_no_address_that_a_joined_machine_uses_as_its_gateway(cluster, subnets):
     subnets["n2"] = ("100.64.0.1/32", "100.64.0.17/32", "100.64.0.19/32")
     join(cluster, "n2")
     join(cluster, "n3")
@@ -58,7 +58,9 @@ def test_a_machine_is_refused_if_the_cluster_already_has_an_address_that_it_need
     assert "network ingress has the subnet 10.76.0.0/24" in refused_join(cluster)
 
 
-def test_such_a_gateway_keeps_a_machine_from_joining_older_managers(cluster, subnets, monkeypatch):
+def test_a_machine_with_a_gateway_in_the_node_address_range_cannot_join_older_managers(
+    cluster, subnets, monkeypatch
+):
     monkeypatch.setattr(join_checks, "knows", lambda *_: False)
     subnets["n2"] = ("100.64.0.1/32",)
     assert "upgrade swarmlet on all managers" in refused_join(cluster)

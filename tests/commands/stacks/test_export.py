@@ -63,7 +63,7 @@ def test_a_folder_with_files_and_an_unknown_stack_are_refused(shop, deploy):
     assert [path.read_text() for path in OUT.iterdir()] == ["mine"]
 
 
-def test_an_export_without_a_folder_of_the_node_fails_and_says_so_in_its_readme(shop, deploy):
+def test_an_export_that_lacks_a_bind_mounts_data_fails_and_says_so_in_its_readme(shop, deploy):
     deploy(volumes=[f"{Path.cwd()}:/data"])
     result = shop.run("export shop out", 1)
     assert f"not exported: db: {Path.cwd()}" in " ".join(result.err.split())
@@ -99,7 +99,7 @@ def test_a_failure_after_the_last_byte_of_an_archive_leaves_no_folder(shop, monk
 
 
 @pytest.mark.usefixtures("data")
-def test_an_export_under_way_is_no_project_and_fails_if_the_stack_changes(shop):
+def test_an_unfinished_export_has_no_compose_file_and_fails_if_the_stack_changes(shop):
     held = []
 
     def hold(command, request):

@@ -109,7 +109,9 @@ def test_a_chosen_subnet_that_a_node_routes_elsewhere_is_warned_of():
         ("100.64.nonsense", 16),
     ],
 )
-def test_a_new_node_avoids_what_a_member_uses_unless_that_is_the_whole_range(used, number):
+def test_a_new_nodes_address_avoids_other_nodes_subnets_unless_they_cover_the_whole_range(
+    used, number
+):
     store = a_cluster(w1=(used,)).store
     assert free_node_number(store, reserved_node_addresses(store, ())) == number
 

@@ -42,7 +42,7 @@ def translated(*services, image=APP, **contents):
     return yaml.safe_load(project.compose_file)["services"], project
 
 
-def test_the_text_of_users_stays_text():
+def test_variables_and_arguments_are_escaped_so_that_compose_reads_them_literally():
     container = {"Env": ["A=${HOME}", "B=no", "C=", "D=a\nb: c", "FROM_SHELL"], "Args": ["$1"]}
     services, _ = translated(service("web", container=container))
     assert services["web"]["environment"] == {"A": "$${HOME}", "B": "no", "C": "", "D": "a\nb: c"}
@@ -57,14 +57,14 @@ def test_the_text_of_users_stays_text():
         ({"swarmlet.publish.allow": "192.0.2.0/24"}, "127.0.0.1:8080:80/tcp"),
     ],
 )
-def test_a_port_has_one_replica_and_is_never_more_open_than_before(labels, port):
+def test_a_service_with_a_port_is_exported_with_one_replica_and_no_wider_access(labels, port):
     services, project = translated(service("web", labels, EndpointSpec=PORT, Mode=TWO))
     assert services["web"]["ports"] == [port]
     assert "scale" not in services["web"]
     assert "1 replica instead of 2" in project.remarks.differences[-1]
 
 
-def test_a_viewers_socket_does_not_become_the_engines():
+def test_a_read_only_viewer_socket_is_not_exported_as_the_real_docker_socket():
     mount = {"Type": "bind", "Source": "/var/run/docker.sock", "Target": "/var/run/docker.sock"}
     container = {"Mounts": [mount], "Labels": {"swarmlet.viewer-socket": "true"}}
     assert "docker.sock" not in translated(service("proxy", container=container))[1].compose_file
@@ -91,7 +91,7 @@ def test_each_replica_has_its_own_sidecar():
     assert modes == ["service:vpn-1", "service:vpn-2"]
 
 
-def test_a_setting_without_an_equivalent_is_named():
+def test_an_export_names_the_settings_that_compose_has_no_equivalent_for():
     _, project = translated(service("web", {"swarmlet.lb.sticky": "client-ip"}))
     assert project.remarks.differences == ["web: these settings are dropped: swarmlet.lb.sticky"]
 
@@ -114,7 +114,7 @@ def test_missing_data_is_named_and_a_missing_volume_does_not_start_empty():
     ("user", "expected"),
     [("", "5:6 600"), ("70", "70:6 600"), ("www", "33:34 600"), ("unknown", "5:6 644")],
 )
-def test_the_containers_user_can_read_a_sent_file(user, expected):
+def test_an_exported_file_is_given_to_the_user_of_its_container(user, expected):
     archive = pack_archive([ArchiveEntry((), EntryKind.FILE, 0o600, 5, 6, b"key")])
     container = {"User": user, "Secrets": [{"File": {"Name": "/key", "Mode": UNPACK}}]}
     _, project = translated(service("web", container=container, files={"/key": archive}))

@@ -116,7 +116,7 @@ async def test_a_copy_of_a_database_is_listed_with_the_time_of_the_log_that_it_h
     assert (listed.snapshots, listed.has_log) == ({1: later}, True)
 
 
-async def test_an_exported_copy_of_a_databases_files_waits_for_no_other_node(pair):
+async def test_an_exported_database_lacks_swarmlets_settings_for_synchronous_copies(pair):
     settings = postgres_settings.with_settings("work_mem = '8MB'\n", [3], keeps_log=True)
     put(pair.data / postgres_settings.FILE, settings)
     database = DatabaseAccess(path="data", is_live=False)
