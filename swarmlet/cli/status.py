@@ -119,7 +119,7 @@ def _accept(
 
 
 def _check_stacks(app: App, kinds: tuple[str, ...], stacks: tuple[str, ...]) -> None:
-    """Refuse a ``--stack`` with which an acceptance would have no effect."""
+    """Refuse ``--stack`` if a risk concerns the whole cluster, or the manager is too old."""
     for selector in stacks:
         stack_patterns.require_selector(selector)
     for kind in kinds:

@@ -107,7 +107,7 @@ def plain_failure(message: str, task_name: Callable[[str], str]) -> str:
 
 
 def update_wait(message: str) -> UpdateWait | None:
-    """What an update of 0.1 to 0.4 waits for; None if its message names nothing."""
+    """Parse what an update waits for from a message of releases 0.1 to 0.4; else None."""
     earlier_message, _, subject = message.partition(_UPDATE_WAITS)
     if not subject:
         return None

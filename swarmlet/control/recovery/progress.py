@@ -261,7 +261,7 @@ def _forced_start(service: Service) -> str:
 
 
 def _empty_start(view: StoreView, service: Service, volume: str) -> str:
-    """The command line that starts a service without the data of a volume that a group keeps."""
+    """The command line that starts a service with an empty volume in place of a lost one."""
     group = view.volumes.get(volume)
     if group and view.recovery and view.recovery.has_lost(group.primary):
         # As long as the group names the lost node, the started service would wait for it.

@@ -190,7 +190,7 @@ class RemoteRepository:
             self._authorizations[server] = await self._log_in(url, response)
 
     def _authorization_for(self, url: str) -> str:
-        """The header that the server of a URL has asked for earlier, or ""."""
+        """The cached ``Authorization`` header for the server of a URL; "" if there is none."""
         if url.startswith(f"{self.url}/") and not url.startswith(f"{self.url}/v2/"):
             return ""  # a storage service under the registry's own name would refuse its token
         return self._authorizations.get(http_client.origin_of(url), "")
