@@ -155,7 +155,7 @@ def test_a_check_that_alternately_fails_and_times_out_does_not_change_the_report
     assert verdicts == {Serving((80,), "it hangs", timed_out=True)}
 
 
-def test_a_new_cause_is_reported_once_even_if_the_text_of_the_reason_is_the_same():
+def test_a_failing_check_that_begins_to_time_out_is_reported_once_despite_the_same_text():
     assignment = replace(task(), state=TaskState.RUNNING)
     status = replace(RUNNING, unready="slow", cause=TaskCause.UNREADY)
     hung = Serving((80,), "slow", timed_out=True)

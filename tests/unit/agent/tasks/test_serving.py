@@ -171,7 +171,7 @@ async def test_a_readiness_timeout_is_reported_as_such_even_if_the_checks_output
     assert cause is TaskCause.CHECK_TIMED_OUT
 
 
-async def test_a_check_that_prints_the_words_of_a_timeout_has_only_failed(
+async def test_a_failed_check_whose_output_mentions_a_timeout_does_not_count_as_timed_out(
     nursery, autojump_clock, monkeypatch
 ):
     output = "readiness check failed: no answer within 5s"

@@ -155,7 +155,9 @@ async def test_a_backup_fails_if_restic_has_read_the_empty_stand_in_for_an_uncha
     assert (await node.listed(), task.leftovers()) == ([], [])
 
 
-async def test_after_a_failed_clone_restic_still_runs_outside_the_pause(node, task, monkeypatch):
+async def test_tasks_are_not_paused_while_restic_runs_even_if_cloning_the_volume_has_failed(
+    node, task, monkeypatch
+):
     monkeypatch.setattr(quiesce, "has_reflinks", lambda _: True)
     monkeypatch.setattr(clones.FolderCloner, "prepare", lambda _: None)
     monkeypatch.setattr(clones.FolderCloner, "finish", mock.Mock(side_effect=OSError))

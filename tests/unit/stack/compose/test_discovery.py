@@ -42,7 +42,7 @@ def test_the_nearest_folder_with_a_compose_file_decides_the_files_and_the_projec
     assert (found.name, found.folder) == ("shop", "/srv/shop")
 
 
-def test_of_several_default_names_the_preferred_one_counts():
+def test_compose_yml_is_preferred_to_docker_compose_yml():
     found = find(in_shop("docker-compose.yml", "compose.yml"))
     assert found.files == ("/srv/shop/compose.yml",)
     assert found.passed_over == ("/srv/shop/docker-compose.yml",)
