@@ -49,9 +49,7 @@ def test_an_unprotected_program_leaves_the_cgroup_of_the_unit(root):
 
 
 @pytest.mark.parametrize("cgroups", [IN_A_PLAYGROUND, IN_THE_UNIT_WITH_CGROUP_V1])
-def test_a_child_program_keeps_its_cgroup_if_the_daemon_runs_outside_its_systemd_unit(
-    root, cgroups
-):
+def test_a_child_program_keeps_its_cgroup_in_a_playground_and_with_cgroup_v1(root, cgroups):
     write(root / "proc/self/cgroup", cgroups)
     assert run("true").returncode == 0
     assert not (root / BULK_WORK).exists()
