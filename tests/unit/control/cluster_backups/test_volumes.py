@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api.access.view import ScopedView
 from swarmlet.control.cluster_backups import coverage
+from swarmlet.control.older_managers import check_service
 from swarmlet.control.volumes import node_requests, operations, protection, settings, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import service_labels
@@ -204,7 +205,7 @@ def test_a_new_backup_schedule_without_any_repository_is_refused(world):
 def test_opting_out_of_backups_is_refused_while_a_manager_is_older(world):
     world.store.format = formats.V0_4
     with pytest.raises(FailedPrecondition, match="older release"):
-        settings.require_backup_place(world.store, with_volumes("web", backup_to="none").spec, None)
+        check_service(world.store, with_volumes("web", backup_to="none").spec)
 
 
 def test_data_without_backups_is_reported_until_its_service_opts_out_of_them(world):

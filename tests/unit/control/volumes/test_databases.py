@@ -2,9 +2,10 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.control.older_managers import check_service
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.volumes import databases, notes, operations, protection, sources
-from swarmlet.control.volumes.settings import has_referee, require_backup_place
+from swarmlet.control.volumes.settings import has_referee
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import NodeState
 from swarmlet.model.problems import ProblemKind
@@ -340,4 +341,4 @@ def test_the_database_label_is_refused_while_an_older_manager_would_ignore_it():
     world.store.format = formats.V0_5
     spec = with_volumes("web", "data", volumes_database="postgres").spec
     with pytest.raises(FailedPrecondition, match="older release"):
-        require_backup_place(world.store, spec, None)
+        check_service(world.store, spec)
