@@ -72,6 +72,7 @@ MORE = {
     "cp": ["nope:/file"],
     "compose cp": ["nope:/file"],
     "compose port": ["nope"],
+    "export": ["nope"],
     "forward": ["nope"],
     "network why": ["nodes"],
     "stack rm": ["--yes"],

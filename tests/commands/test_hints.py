@@ -40,6 +40,7 @@ WRITTEN = {
 
 #: For the other ways: where the help of the command, or of its options, promises the job.
 PROMISED = {
+    "export": "as a project for Docker Compose",
     "client rm": "Revoke the certificates",
     "service ls --watch": "show changes",
     "stack deploy -c": "Each image is the newest of its tag",

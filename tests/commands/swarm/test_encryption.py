@@ -88,7 +88,8 @@ def test_encryption_is_not_called_complete_while_a_node_is_down(cluster):
 
 
 def test_an_older_daemon_is_not_asked_to_encrypt(cli, cluster):
-    cluster.script("GET /swarmlet/host", (200, {}))
+    older = {"Components": [{"Name": "swarmlet", "Version": "0.2.0"}]}
+    cluster.script("GET /version", (200, older))
     for command in ("init", "update"):
         assert "older release" in cli(command, "--encrypt").err
         assert not cluster.sent(f"POST /swarm/{command}")

@@ -15,6 +15,12 @@ from swarmlet.client.script_relay import RefusalReader
 from swarmlet.errors import DataOutOfReach, FailedPrecondition
 
 
+def app_of_empty_cluster(**methods):
+    client = mock.MagicMock(**methods)
+    client.call.return_value = {"Volumes": []}
+    return mock.Mock(App, client=client)
+
+
 def answer_with(error):
     response = error_response(error("the reason"))
     return b"HTTP/1.1 %d \r\n\r\n%s" % (response.status, response.encode_body())
@@ -39,7 +45,7 @@ def test_as_docker_fails_if_a_script_ignores_a_refused_request_for_data_on_anoth
         with near:
             yield DuplexStream(near)
 
-    app = mock.Mock(App, client=mock.MagicMock(connection_after=connection_after))
+    app = app_of_empty_cluster(connection_after=connection_after)
     monkeypatch.setattr(as_docker, "_with_this_cluster", lambda _: {})
     monkeypatch.setattr(as_docker, "_run", script_that_ignores_errors)
     result = CliRunner().invoke(as_docker.as_docker, ["./restore.sh"], obj=app)
@@ -49,7 +55,8 @@ def test_as_docker_fails_if_a_script_ignores_a_refused_request_for_data_on_anoth
 
 def test_a_script_stays_with_its_cluster_when_somebody_switches_the_context(monkeypatch):
     choice = mock.Mock(host="ssh://root@a", context="production")
-    app = mock.Mock(App, client=mock.MagicMock(), connection_flags=mock.Mock(certs=None))
+    app = app_of_empty_cluster()
+    app.connection_flags = mock.Mock(certs=None)
     app.context_selection.return_value = choice
     monkeypatch.setattr(as_docker, "_run", run := mock.Mock(return_value=0))
     assert CliRunner().invoke(as_docker.as_docker, ["./restore.sh"], obj=app).exit_code == 0
@@ -60,7 +67,7 @@ def test_a_script_stays_with_its_cluster_when_somebody_switches_the_context(monk
 
 def test_a_script_cannot_hide_that_compose_has_refused_a_step(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    app = mock.Mock(App, client=mock.MagicMock())
+    app = app_of_empty_cluster()
     monkeypatch.setattr(as_docker, "_with_this_cluster", lambda _: dict(os.environ))
     words = ["sh", "-c", "docker compose pause; true"]
     assert CliRunner().invoke(as_docker.as_docker, words, obj=app).exit_code == 1

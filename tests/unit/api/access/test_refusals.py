@@ -101,6 +101,8 @@ async def test_reads_of_own_or_missing_objects_are_not_audited(api, ids, ended):
     for route in (route for route in finite_routes(DEPLOYER) if route.method == "GET"):
         if title(route).endswith(("/volumes/{name}/archive", "/volumes/{name}/export")):
             continue  # whoever copies data out is audited
+        if title(route).endswith("/stacks/{name}/export"):
+            continue  # and whoever gets secrets
         if title(route) == "GET /volumes/{name}":
             continue  # no volume of an engine is a deployer's own
         own = ["shop"] if route.resource == "stacks" else ["shop_web", "shop_gone"]
