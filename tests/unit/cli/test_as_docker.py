@@ -18,6 +18,7 @@ from swarmlet.errors import DataOutOfReach, FailedPrecondition
 def app_of_empty_cluster(**methods):
     client = mock.MagicMock(**methods)
     client.call.return_value = {"Volumes": []}
+    client.get.side_effect = lambda path, *_: {} if path == "/info" else []
     return mock.Mock(App, client=client)
 
 
