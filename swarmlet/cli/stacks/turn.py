@@ -36,8 +36,9 @@ def read_turns(app: App, stack: str) -> StackTurns | None:
     try:
         return ask_if_supported(app.client, plan_routes.TURNS, Nothing(), name=stack)
     except RemoteError as error:
-        # An older manager refuses a deployer every route that it does not know.
-        if error.status == 403:
+        # An older manager refuses a deployer every route that it does not know. And a foreign
+        # stack is hidden from a deployer, who must be told "not allowed" at the first write.
+        if error.status in {403, 404}:
             return None
         raise
 

@@ -12,6 +12,7 @@ from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
+from swarmlet.state.store import Store
 
 from tests.fakes.nodes import feature_context
 
@@ -129,6 +130,7 @@ async def test_an_older_manager_gets_no_problem_kind_that_it_cannot_decode(
     found = [ClusterProblem.of(kind, "a", "") for kind in kinds]
     monkeypatch.setattr(survey.NodeSurvey, "problems", mock.AsyncMock(return_value=found))
     manager = mock.Mock()
+    manager.replica.view = Store()
     manager.replica.view.format = level
     finder = ProblemFinder(feature_context(nodes=mock.Mock(), manager=lambda: manager))
     assert await finder._measure(None, "m2") == found[:count]
