@@ -77,13 +77,12 @@ class EngineConnection:
         self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_HEADER_BYTES)
         self._call = ""
 
-    async def send(self, event: h11.Event, *further: h11.Event) -> None:
-        """Send h11 events of the request in one write."""
+    async def send(self, event: h11.Event) -> None:
         if isinstance(event, h11.Request):
             path = event.target.partition(b"?")[0]
             self._call = f"{event.method.decode()} {path.decode('latin-1')}"
         with self._errors():
-            data = b"".join(self._http.send(each) or b"" for each in (event, *further))
+            data = self._http.send(event)
             if data:
                 await self._stream.send_all(data)
 

@@ -291,14 +291,16 @@ class EngineHttpClient:
             headers["Content-Length"] = str(len(content))
         if content:
             headers["Content-Type"] = "application/json"
-        body = [h11.Data(data=content)] if content else []
         connection = await self.open()
         try:
             await connection.send(
-                h11.Request(method=request.method, target=target, headers=list(headers.items())),
-                *body,
-                h11.EndOfMessage(),
+                h11.Request(method=request.method, target=target, headers=list(headers.items()))
             )
+            # A write of its own: another node's proxy counts all of the first one as the head, and
+            # would refuse a large body.
+            if content:
+                await connection.send(h11.Data(data=content))
+            await connection.send(h11.EndOfMessage())
             return connection, await connection.read_response(request.read_timeout)
         except BaseException:
             await connection.aclose()
