@@ -574,9 +574,11 @@ class Repository:
     async def _restore_with_holes(self, backup: Backup, file: _File, folder: Path) -> None:
         target = trio.Path(folder, file.path.lstrip("/"))
         await target.parent.mkdir(parents=True, exist_ok=True)
+        # No process waits for dd. With 3>&1 it holds the output's pipe open until it has written
+        # all, and files.run reads that pipe to its end.
         script = (
             'exec restic dump --no-lock "$1" "$2" > '
-            '>(exec dd of="$3" bs=64K iflag=fullblock conv=sparse,excl status=none)'
+            '>(exec dd of="$3" bs=64K iflag=fullblock conv=sparse,excl status=none 3>&1)'
         )
         argv = ("bash", "--norc", "-c", script, "restic", backup.id, file.path, str(target))
         with self._process_options() as shared:

@@ -289,6 +289,29 @@ async def test_sparse_files_stay_sparse_after_a_restore(node, free, monkeypatch)
     assert (restored.stat().st_blocks < 4096, restored.stat().st_mtime_ns) == (True, 1)
 
 
+#: Like the real one, it closes its output first. It then writes only after restic has ended.
+SLOW_DD = """#!/bin/sh
+exec >/dev/null
+cat >"$0.input"
+sleep 0.3
+exec {dd} "$@" <"$0.input"
+"""
+
+
+@needs("restic")
+async def test_a_restore_waits_until_a_sparse_file_is_written(node, tmp_path, monkeypatch):
+    os.truncate(node.file, 32 << 20)
+    await node.back_up(pause=False)
+    put(dd := tmp_path / "bin" / "dd", SLOW_DD.format(dd=shutil.which("dd")))
+    dd.chmod(0o755)
+    monkeypatch.setenv("PATH", str(dd.parent), prepend=os.pathsep)
+    monkeypatch.setattr(restic.Repository, "supports", mock.AsyncMock(return_value=False))
+    monkeypatch.setattr(files, "free_space", mock.AsyncMock(return_value=2 * files.RESERVE))
+    restored = (await node.fetch())[0]["data"] / "file"
+    assert dd.with_suffix(".input").exists()
+    assert restored.read_bytes() == node.file.read_bytes()
+
+
 @needs("restic")
 async def test_a_backup_to_a_store_that_never_answers_times_out(node, monkeypatch):
     monkeypatch.setattr(restic, "FIRST_TIMEOUT", 0.5)
