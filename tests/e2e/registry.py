@@ -14,6 +14,7 @@ from typing import Final
 import pytest
 
 from tests.e2e.cluster import IMAGE, Cluster, eventually
+from tests.ports import free_port
 
 PROGRAM: Final = "docker-registry"
 USER: Final = "reader"
@@ -53,9 +54,7 @@ class Registry:
 @contextmanager
 def running(host: str, folder: Path, *, login: bool = False) -> Iterator[Registry]:
     """Run a registry during the ``with`` block; with ``login`` it requires our test user."""
-    with socket.socket() as probe:  # the usual port may be that of a registry of the machine
-        probe.bind((host, 0))
-        port = probe.getsockname()[1]
+    port = free_port()  # the usual port may be that of a registry of the machine
     config = {
         "version": 0.1,
         "log": {"level": "error"},

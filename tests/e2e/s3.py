@@ -12,6 +12,7 @@ from swarmlet.playground.layout import gateway
 from swarmlet.playground.playground import Playground
 
 from tests.e2e.cluster import eventually
+from tests.ports import free_port
 
 
 class Bucket(NamedTuple):
@@ -42,8 +43,7 @@ def serving(playground: Playground, folder: Path, key: str) -> Iterator[Bucket]:
     """Serve a folder as a bucket, at a new port, to clients that have this access key."""
     (folder / "bucket").mkdir(parents=True, exist_ok=True)
     host = str(gateway(IPv4Network(playground.record.network)))
-    with socket.create_server((host, 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     keys = {"AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": f"{key}-secret"}
     options = (f"--addr={host}:{port}", f"--auth-key={','.join(keys.values())}", "--config=")
     # Without hashes, or it would read each file once more for each request.

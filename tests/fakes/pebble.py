@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import socket
 import subprocess
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from pathlib import Path
 import trustme
 
 from tests.needs import find_program
+from tests.ports import free_port
 
 KNOT = find_program("knotd")
 
@@ -40,11 +40,6 @@ class Pebble:
     @property
     def certificates(self):
         return self.count("Issued certificate serial ")
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 @contextmanager

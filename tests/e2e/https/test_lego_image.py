@@ -14,8 +14,9 @@ from swarmlet.features.https.proxy.haproxy import find_haproxy
 
 from tests.e2e import registry
 from tests.e2e.cluster import IMAGE, eventually
-from tests.fakes.pebble import free_port, run_knot, run_pebble
+from tests.fakes.pebble import run_knot, run_pebble
 from tests.needs import needs
+from tests.ports import free_port
 
 LEGO = shutil.which("lego")
 pytestmark = needs("pebble", "haproxy", "knotd", "lego")

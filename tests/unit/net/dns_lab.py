@@ -34,19 +34,6 @@ def upstream_address(number: int) -> str:
     return f"127.{RUN}.9.{number}"
 
 
-def free_port() -> int:
-    """A port that is free for UDP and TCP on all addresses."""
-    while True:
-        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-            tcp.bind(("0.0.0.0", 0))
-            port: int = tcp.getsockname()[1]
-            try:
-                udp.bind(("0.0.0.0", port))
-            except OSError:
-                continue
-            return port
-
-
 def records(*, backends: int = 2) -> ForwardingTables:
     """The service ``web`` in the network ``front``. Its first task is the client."""
     return tables(

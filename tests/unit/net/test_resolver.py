@@ -31,6 +31,7 @@ from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.runtime import fallback, setbacks
 
 from tests.needs import needs
+from tests.ports import free_port
 from tests.small_disk import FAULTS, small_disk
 from tests.unit.net import dns_lab
 from tests.unit.net.clusters import large_service, replicas
@@ -153,7 +154,7 @@ def test_a_large_table_is_read_back():
 
 
 async def test_the_resolver_reloads_a_large_table(tmp_path):
-    port = dns_lab.free_port()
+    port = free_port()
     write(tmp_path, with_backends(1, port))
     async with process(tmp_path):
         assert await backends(port) == 1
@@ -164,7 +165,7 @@ async def test_the_resolver_reloads_a_large_table(tmp_path):
 
 
 async def test_the_resolver_reloads_its_table_and_keeps_the_last_valid_one(tmp_path):
-    port = dns_lab.free_port()
+    port = free_port()
     write(tmp_path, with_backends(1, port))
     async with process(tmp_path):
         assert await backends(port) == 1
@@ -184,7 +185,7 @@ async def test_the_resolver_reloads_its_table_and_keeps_the_last_valid_one(tmp_p
 
 
 async def test_the_resolver_exits_on_sigterm_and_deletes_its_pid_file(tmp_path):
-    write(tmp_path, with_backends(1, dns_lab.free_port()))
+    write(tmp_path, with_backends(1, free_port()))
     async with process(tmp_path, "--record", str(tmp_path / RECORD)) as running:
         record = process_files.read_record(tmp_path / RECORD)
         assert record is not None
@@ -197,7 +198,7 @@ async def test_the_resolver_exits_on_sigterm_and_deletes_its_pid_file(tmp_path):
 
 
 async def test_a_replaced_resolver_exits_without_losing_a_query(tmp_path):
-    port = dns_lab.free_port()
+    port = free_port()
     write(tmp_path, with_backends(1, port))
     record = ("--record", str(tmp_path / RECORD))
     async with process(tmp_path, *record) as first, process(tmp_path, *record) as second:
@@ -243,7 +244,7 @@ async def supervised(
     directory: Path, port: int = 0, *, version: str = "1", extra: tuple[str, ...] = ()
 ) -> AsyncIterator[ResolverSupervisor]:
     """A running supervisor. Leaving the block cancels it, like the end of the daemon."""
-    port = port or dns_lab.free_port()
+    port = port or free_port()
     supervisor = ResolverSupervisor(directory, version=version, port=port, extra=extra)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(supervisor.run)
@@ -270,7 +271,7 @@ def alive(record: ProcessRecord) -> bool:
 
 
 async def test_first_table_starts_a_resolver(directory):
-    port = dns_lab.free_port()
+    port = free_port()
     async with supervised(directory, port) as supervisor:
         await publish(supervisor, 2)
         record = await running(supervisor)
@@ -281,7 +282,7 @@ async def test_first_table_starts_a_resolver(directory):
 
 
 async def test_the_resolver_outlives_its_supervisor_and_the_next_one_adopts_it(directory):
-    port = dns_lab.free_port()
+    port = free_port()
     async with supervised(directory, port) as supervisor:
         await publish(supervisor, 2)
         first = await running(supervisor)
@@ -293,7 +294,7 @@ async def test_the_resolver_outlives_its_supervisor_and_the_next_one_adopts_it(d
 
 
 async def test_killed_resolver_is_started_again(directory):
-    port = dns_lab.free_port()
+    port = free_port()
     async with supervised(directory, port) as supervisor:
         await publish(supervisor, 2)
         first = await running(supervisor)
@@ -307,7 +308,7 @@ async def test_resolver_that_keeps_dying_is_a_problem_although_it_answers_again(
 ):
     monkeypatch.setattr(setbacks, "LASTS_AFTER", 600.0)  # how long it stays a problem
     monkeypatch.setattr(process_supervisor, "FIRST_PAUSE", 0.01)
-    port = dns_lab.free_port()
+    port = free_port()
     async with supervised(directory, port) as supervisor:
         await publish(supervisor, 2)
         process = await running(supervisor)
@@ -321,7 +322,7 @@ async def test_resolver_that_keeps_dying_is_a_problem_although_it_answers_again(
 
 
 async def test_resolver_killed_while_no_daemon_ran_is_started_by_the_next(directory):
-    port = dns_lab.free_port()
+    port = free_port()
     async with supervised(directory, port) as supervisor:
         await publish(supervisor, 2)
         first = await running(supervisor)
@@ -333,7 +334,7 @@ async def test_resolver_killed_while_no_daemon_ran_is_started_by_the_next(direct
 
 
 async def test_a_resolver_of_another_version_is_replaced_without_losing_a_query(directory):
-    port = dns_lab.free_port()
+    port = free_port()
     async with supervised(directory, port, version="1") as supervisor:
         await publish(supervisor, 2)
         first = await running(supervisor)
@@ -350,7 +351,7 @@ async def test_a_resolver_of_another_version_is_replaced_without_losing_a_query(
 
 
 async def test_a_stopped_resolver_stays_stopped_until_the_next_table(directory):
-    port = dns_lab.free_port()
+    port = free_port()
     async with supervised(directory, port) as supervisor:
         await publish(supervisor, 2)
         first = await running(supervisor)
@@ -391,7 +392,7 @@ async def test_a_resolver_that_hangs_is_noticed_and_replaced(directory, monkeypa
 
 
 async def test_the_health_check_passes_while_the_upstream_servers_do_not_respond(directory):
-    port = dns_lab.free_port()
+    port = free_port()
     (directory / "resolv.conf").write_text(f"nameserver {dns_lab.upstream_address(1)}\n")
     with socket.socket(type=socket.SOCK_DGRAM) as silent:
         silent.bind((dns_lab.upstream_address(1), 0))
@@ -409,7 +410,7 @@ async def is_healthy(supervisor: ResolverSupervisor) -> bool:
 
 async def test_resolver_that_cannot_start_is_tried_again(directory, monkeypatch):
     monkeypatch.setattr(process_supervisor, "FIRST_PAUSE", 0.01)
-    port = dns_lab.free_port()
+    port = free_port()
     with monkeypatch.context() as patch:
         patch.setenv("PATH", str(directory))  # no setsid there
         supervisor = ResolverSupervisor(directory, port=port)
@@ -425,7 +426,7 @@ async def test_resolver_that_cannot_start_is_tried_again(directory, monkeypatch)
 
 async def test_names_are_answered_once_they_are_published(directory, monkeypatch):
     monkeypatch.setattr(process_supervisor, "PUBLISH_TIMEOUT", PATIENCE)  # for a busy machine
-    port = dns_lab.free_port()
+    port = free_port()
     async with supervised(directory, port) as supervisor:
         await trio.testing.wait_all_tasks_blocked()
         await publish(supervisor, 2)
@@ -447,7 +448,7 @@ async def test_publish_times_out_if_the_resolver_cannot_start(
 
 @needs("root")
 async def test_dns_updates_reach_the_resolver_despite_disk_faults(tmp_path):
-    port, counts = dns_lab.free_port(), itertools.count(2)
+    port, counts = free_port(), itertools.count(2)
 
     async def follows() -> None:
         await publish(supervisor, count := next(counts))

@@ -13,14 +13,11 @@ from swarmlet.node.daemon_ports import DaemonPortKeeper, PortSettings
 from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.lazy import load as load_module
 
+from tests.ports import free_port
+
 
 async def serve(_listeners):
     await trio.sleep_forever()
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 def listens(port):

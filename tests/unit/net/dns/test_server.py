@@ -17,6 +17,7 @@ from swarmlet.net.dns import server, upstreams
 from swarmlet.net.dns.server import DnsServer
 from swarmlet.net.dns.upstreams import Upstreams
 
+from tests.ports import free_port
 from tests.unit.net import dns_lab
 from tests.unit.net.dns_lab import (
     CLIENT,
@@ -51,7 +52,7 @@ class Lab:
 
 @contextlib.asynccontextmanager
 async def lab_in(directory: Path) -> AsyncIterator[Lab]:
-    port, upstream_port = dns_lab.free_port(), dns_lab.free_port()
+    port, upstream_port = free_port(), free_port()
     conf = directory / "resolv.conf"
     conf.write_text(f"nameserver {upstream_address(1)}\n")
     rng = random.Random(5)
@@ -180,7 +181,7 @@ async def test_an_address_in_use_is_bound_once_it_becomes_free(lab, monkeypatch)
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
 def test_an_address_can_be_bound_before_the_node_has_it(kind):
     """The bridge comes with the first task of its network, and goes when somebody removes it."""
-    with server._open(("203.0.113.1", dns_lab.free_port()), kind) as sock:
+    with server._open(("203.0.113.1", free_port()), kind) as sock:
         assert sock.getsockname()[0] == "203.0.113.1"
 
 

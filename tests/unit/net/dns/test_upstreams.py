@@ -12,7 +12,7 @@ import trio
 from swarmlet.net.dns import messages
 from swarmlet.net.dns.upstreams import Upstreams, parse_nameservers
 
-from tests.unit.net import dns_lab
+from tests.ports import free_port
 from tests.unit.net.dns_lab import (
     FakeUpstream,
     Responder,
@@ -31,7 +31,7 @@ async def resolvers(
     *answers: Responder | None,
 ) -> AsyncIterator[tuple[Upstreams, list[FakeUpstream]]]:
     """Start an upstream server for each responder; None stands for a closed port."""
-    port = dns_lab.free_port()
+    port = free_port()
     async with trio.open_nursery() as nursery:
         servers = []
         for number, answer in enumerate(answers, start=1):

@@ -1,7 +1,6 @@
 """A real HAProxy under its controller, with small HTTP servers on loopback as its tasks."""
 
 import json
-import socket
 import ssl
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -26,6 +25,7 @@ from swarmlet.model.forwarding import (
 from swarmlet.model.https.routes import RouteRecord
 from swarmlet.net.plan.topology import Topology
 
+from tests.ports import free_port
 from tests.waiting import PATIENCE, eventually
 
 CUT_ANSWER = (
@@ -38,12 +38,6 @@ NETWORK = NetworkRecord(id="n", name="n", subnet="127.31.0.0/16", gateway="127.3
 
 def pem_for(*names):
     return CA.issue_cert(*names).private_key_and_cert_chain_pem.bytes()
-
-
-def free_port():
-    with socket.socket() as sock:
-        sock.bind(("", 0))
-        return sock.getsockname()[1]
 
 
 class Reply(NamedTuple):
