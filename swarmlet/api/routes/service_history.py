@@ -38,12 +38,18 @@ def _history(spec_history: list[SpecChange], view: StoreView) -> Fragments:
     yield b"]"
 
 
+def _action(change: SpecChange) -> str:
+    if change.created:
+        return "create"
+    return "rollback" if change.revision.reason else "update"
+
+
 def _encode_change(change: SpecChange, view: StoreView) -> Fragments:
     revision = change.revision
     entry = ServiceRevision(
         version=RevisionNumber(revision.version),
         at=shapes.rfc3339(revision.at),
-        action="create" if change.created else "rollback" if revision.reason else "update",
+        action=_action(change),
         reason=revision.reason,
         by_hand=revision.by_hand,
         author=report_author(revision.author, view),
