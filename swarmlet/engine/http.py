@@ -296,8 +296,8 @@ class EngineHttpClient:
             await connection.send(
                 h11.Request(method=request.method, target=target, headers=list(headers.items()))
             )
-            # A write of its own: another node's proxy counts all of the first one as the head, and
-            # would refuse a large body.
+            # A write of its own: before 0.6, another node's proxy counts all of the first one as
+            # the head, and would refuse a large body.
             if content:
                 await connection.send(h11.Data(data=content))
             await connection.send(h11.EndOfMessage())

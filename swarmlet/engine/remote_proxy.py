@@ -173,13 +173,11 @@ async def _head(stream: trio.abc.ReceiveStream) -> bytes:
     """Read at least up to the end of a request's head. Raises InvalidInput."""
     head = bytearray()
     with trio.move_on_after(REQUEST_TIMEOUT):
-        while b"\r\n\r\n" not in head:
-            data = await stream.receive_some(CHUNK)
+        while len(head) < HEAD_BYTES and (data := await stream.receive_some(CHUNK)):
             head += data
-            if not data or len(head) > HEAD_BYTES:
-                break
-        else:
-            return bytes(head)
+            # The body may arrive in the same read, and does not count toward the limit.
+            if b"\r\n\r\n" in head[:HEAD_BYTES]:
+                return bytes(head)
     raise InvalidInput("invalid request")
 
 

@@ -126,7 +126,27 @@ async def test_proxy_sends_connection_close_to_the_engine(proxied, engine):
     assert engine.visits[-1].headers[b"connection"] == b"close"
 
 
-@pytest.mark.parametrize("head", [b"\x16\x03\x01" * 10 + b"\r\n\r\n", b"x" * (HEAD_BYTES + 1)])
+async def test_a_large_body_may_arrive_in_one_read_with_its_head(engine, nursery):
+    path = f"/containers/{OURS}/exec"
+    engine.scripts[path] = logs
+    body = b"x" * HEAD_BYTES
+    head = f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
+    near, far = memory_stream_pair()
+    await near.send_all(head.encode() + body)
+    proxy = RemoteEngineProxy(Engine(engine.path), EngineHttpClient(unix_connector(engine.path)))
+    nursery.start_soon(proxy.serve, far)
+    assert (await near.receive_some()).startswith(b"HTTP/1.1 200")
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        b"\x16\x03\x01" * 10 + b"\r\n\r\n",
+        b"x" * (HEAD_BYTES + 1),
+        b"GET /volumes HTTP/1.1\r\nHost: " + b"x" * HEAD_BYTES + b"\r\n\r\n",
+    ],
+    ids=["not HTTP", "endless", "too long"],
+)
 async def test_malformed_request_gets_status_400(engine, head):
     client = Engine(engine.path)
     near, far = memory_stream_pair()
