@@ -8,6 +8,7 @@ from pathlib import Path
 import yaml
 from scripts.manual_site.navigation import read_navigation
 from scripts.manual_site.pages import copy_pages
+from scripts.manual_site.search import index_site
 
 HERE = Path(__file__).parent
 
@@ -17,7 +18,7 @@ def build_site(checkout: Path, workspace: Path) -> Path:
     if workspace.exists():
         shutil.rmtree(workspace)
     copy_pages(checkout, workspace / "docs")
-    shutil.copy(HERE / "manual.css", workspace / "docs")
+    shutil.copytree(HERE / "theme", workspace / "theme")
 
     settings = yaml.safe_load((HERE / "settings.yml").read_text())
     settings["nav"] = read_navigation((workspace / "docs/README.md").read_text())
@@ -26,4 +27,5 @@ def build_site(checkout: Path, workspace: Path) -> Path:
     command = [sys.executable, "-m", "zensical", "build", "--strict"]
     if subprocess.run(command, cwd=workspace, check=False).returncode != 0:
         sys.exit("error: the site was not built. Correct the pages in docs/ that are named above.")
+    index_site(workspace / "site", workspace / "sections")
     return workspace / "site"

@@ -1,13 +1,18 @@
 """The site shows the manual as the repository does, and a broken link fails its build."""
 
+import shutil
 import subprocess
+from urllib.parse import urlsplit
 
 import markdown
 import pytest
+from playwright.sync_api import sync_playwright
 from scripts.manual_site import dialect
 from scripts.manual_site.build import build_site
 from scripts.manual_site.navigation import read_navigation
 from scripts.manual_site.pages import copy_pages
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 
 
 @pytest.fixture
@@ -28,6 +33,29 @@ def test_links_to_githubs_anchors_and_to_examples_work_in_the_site(checkout):
     site = build_site(checkout, checkout / "build")
     assert 'href="../repository/examples/shop.yml/"' in (site / "guide/index.html").read_text()
     assert "teashop" in (site / "repository/examples/shop.yml/index.html").read_text()
+
+
+@pytest.mark.skipif(not CHROMIUM, reason="needs Chromium")
+def test_a_question_in_other_words_finds_the_guide_before_the_design(checkout):
+    index = "# Manual\n\n## Start\n\n[Guide](guide.md)\n\n## Design\n\n[Design](design.md)\n"
+    (checkout / "docs/README.md").write_text(index)
+    (checkout / "docs/design.md").write_text("# Design\n\n## Removing nodes\n\nRemove a node.\n")
+    write_guide(checkout, "It waits.\n\n## Removing nodes\n\nDrain it first.")
+    site = build_site(checkout, checkout / "build")
+
+    def answer_from_disk(route):
+        path = site.parent / urlsplit(route.request.url).path.lstrip("/")
+        route.fulfill(path=path / "index.html" if path.is_dir() else path)
+
+    with sync_playwright() as playwright:
+        page = playwright.chromium.launch(executable_path=CHROMIUM).new_page()
+        page.set_default_timeout(90_000)
+        page.context.route("**", answer_from_disk)
+        page.goto("http://127.0.0.1/site/design/")
+        page.get_by_role("button", name="Search").click()
+        page.get_by_role("searchbox").fill("How do I delete a rented server?")
+        first = page.locator("#search a").first.get_attribute("href")
+    assert first == "http://127.0.0.1/site/guide/#removing-nodes"
 
 
 def test_a_broken_anchor_fails_the_build(checkout, capfd):
