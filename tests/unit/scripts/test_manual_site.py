@@ -1,6 +1,5 @@
 """The site shows the manual as the repository does, and a broken link fails its build."""
 
-import shutil
 import subprocess
 from urllib.parse import urlsplit
 
@@ -12,7 +11,7 @@ from scripts.manual_site.build import build_site
 from scripts.manual_site.navigation import read_navigation
 from scripts.manual_site.pages import copy_pages
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+from tests.needs import find_program, needs
 
 
 @pytest.fixture
@@ -35,7 +34,7 @@ def test_links_to_githubs_anchors_and_to_examples_work_in_the_site(checkout):
     assert "teashop" in (site / "repository/examples/shop.yml/index.html").read_text()
 
 
-@pytest.mark.skipif(not CHROMIUM, reason="needs Chromium")
+@needs("chromium")
 def test_a_question_in_other_words_finds_the_guide_before_the_design(checkout):
     index = "# Manual\n\n## Start\n\n[Guide](guide.md)\n\n## Design\n\n[Design](design.md)\n"
     (checkout / "docs/README.md").write_text(index)
@@ -48,7 +47,7 @@ def test_a_question_in_other_words_finds_the_guide_before_the_design(checkout):
         route.fulfill(path=path / "index.html" if path.is_dir() else path)
 
     with sync_playwright() as playwright:
-        page = playwright.chromium.launch(executable_path=CHROMIUM).new_page()
+        page = playwright.chromium.launch(executable_path=find_program("chromium")).new_page()
         page.set_default_timeout(90_000)
         page.context.route("**", answer_from_disk)
         page.goto("http://127.0.0.1/site/design/")
