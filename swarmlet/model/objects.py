@@ -160,6 +160,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     stopped_by_hand: bool = False
     #: It runs, but gets no clients until it opens a port at which another replica listens.
     stands_by: bool = False
+    #: Its node has inspected its container, and found no anonymous volume. False if not known.
+    no_anonymous_volumes: bool = False
 
     @property
     def other_writer(self) -> str:

@@ -172,6 +172,7 @@ statuses = st.builds(
     message=st.sampled_from(["", "m"]),
     err=st.just(""),
     cause=st.none() | st.sampled_from(TaskCause),
+    no_anonymous_volumes=st.booleans(),
 )
 labels = st.dictionaries(st.sampled_from(["zone", "disk"]), st.sampled_from(["a", "b"]))
 

@@ -352,7 +352,8 @@ def _report(  # noqa: PLR0913 - the fields of a status
 ) -> LifecycleStep:
     """Build a step that runs ``action``, with a new task status if there is a change to report."""
     last_status = observed.status
-    container_status = observed.container.status if observed.container is not None else None
+    container = observed.container
+    container_status = container.status if container is not None else None
     if last_status is not None and last_status.state > state:
         return LifecycleStep(action)
     if (
@@ -371,6 +372,7 @@ def _report(  # noqa: PLR0913 - the fields of a status
         container=container_status,
         findings=_findings(observed),
         failed_check="" if state is TaskState.SHUTDOWN else observed.failed_check,
+        no_anonymous_volumes=container is not None and container.no_anonymous_volumes,
     )
     return LifecycleStep(action, status)
 

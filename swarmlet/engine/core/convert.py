@@ -14,6 +14,7 @@ from swarmlet.engine.core.networks import Endpoint
 from swarmlet.model import generic_resources, host_access
 from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS, normalize_path
 from swarmlet.model.defaults import HEALTH_PERIOD, HEALTH_RETRIES, stop_grace
+from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import ContainerStatus
@@ -417,6 +418,8 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     log_limit: int = 0
     #: The names of the volumes that it mounts.
     volumes: frozenset[str] = frozenset()
+    #: The engine has listed its mounts, with those of its image, and none is an anonymous volume.
+    no_anonymous_volumes: bool = False
     #: Its exposed TCP ports, and whether the host's kernel lists its sockets, and no others.
     exposed: frozenset[int] = frozenset()
     shows_ports: bool = False
@@ -460,6 +463,8 @@ def parse_container(details: JsonObject) -> Container:
     ports = (key.partition("/") for key in config.get("ExposedPorts") or ())
     endpoints = ((details.get("NetworkSettings") or {}).get("Networks") or {}).values()
     addresses = filter(None, (endpoint.get("IPAddress") for endpoint in endpoints))
+    mounts = details.get("Mounts")
+    volumes = frozenset(filter(None, (mount.get("Name") for mount in mounts or ())))
     return Container(
         id=details["Id"],
         task_id=(config.get("Labels") or {}).get(TASK_LABEL, ""),
@@ -485,7 +490,8 @@ def parse_container(details: JsonObject) -> Container:
         exposed=frozenset(int(n) for n, _, kind in ports if n.isdecimal() and kind in {"", "tcp"}),
         shows_ports=not is_on_host and bool(_PLAIN_RUNTIME.search(host.get("Runtime") or "runc")),
         address="127.0.0.1" if is_on_host else next(addresses, ""),
-        volumes=frozenset(filter(None, (m.get("Name") for m in details.get("Mounts") or ()))),
+        volumes=volumes,
+        no_anonymous_volumes=mounts is not None and not any(map(ENGINE_ID.fullmatch, volumes)),
     )
 
 

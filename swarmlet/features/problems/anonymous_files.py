@@ -57,7 +57,8 @@ async def list_anonymous_files(call: ApiCall, query: AnonymousQuery) -> Anonymou
 
     def is_meant(task: Task) -> bool:
         is_named = not services or task.service_name in services
-        return is_named and _is_latest(call.backend.view(), task)
+        may_have_some = not task.status.no_anonymous_volumes
+        return is_named and may_have_some and _is_latest(call.backend.view(), task)
 
     def has_such_tasks(node: Peer) -> bool:
         return any(map(is_meant, call.backend.view().tasks_on_node(node.id)))

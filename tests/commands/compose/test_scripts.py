@@ -14,10 +14,13 @@ from swarmlet.cli.errors import CliError
 from swarmlet.client.api import Client
 from swarmlet.control.volumes.whereabouts import Whereabouts
 from swarmlet.engine.client import Engine
+from swarmlet.engine.core import convert
+from swarmlet.features.problems import anonymous_files
 from swarmlet.features.volumes import locator
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.compose_projects import CREATED_LABEL
+from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.stack.compose.paths import volume_name
 
 from tests.sim.cluster.laptop.blocking import wait
@@ -230,12 +233,69 @@ def test_a_container_that_a_script_stops_stays_stopped_until_the_script_starts_i
     assert "front" in names(script)
 
 
-def test_files_in_an_anonymous_volume_are_reported_and_block_replacing_their_container(
-    script, shop, compose
+@pytest.fixture
+def give_anonymous_volume(api, compose, monkeypatch):
+    """Restarts a service with an anonymous volume at /db, as an image's ``VOLUME`` makes one."""
+
+    def restart(service, engine):
+        volume = "a" * 64
+        engine.create_volume(volume, {})
+        plain_create = engine._create
+
+        def create_with_volume(name, body):
+            answer = plain_create(name, body)
+            mounts = engine.containers[answer["Id"]]["Mounts"]
+            mounts.append({"Name": volume, "Destination": "/db", "RW": True})
+            return answer
+
+        with monkeypatch.context() as patch:
+            patch.setattr(engine, "_create", create_with_volume)
+            compose(f"restart {service}")
+        return volume
+
+    return restart
+
+
+def test_status_asks_only_the_nodes_that_may_have_anonymous_volumes(
+    shop, cluster, give_anonymous_volume, monkeypatch
 ):
+    """Only db runs on the worker n2."""
+    asked = []
+    call = NodeCalls.call
+
+    async def record_call(self, node, method, *args, **kwargs):
+        if method is anonymous_files.FIND:
+            asked.append(node.id)
+        return await call(self, node, method, *args, **kwargs)
+
+    monkeypatch.setattr(NodeCalls, "call", record_call)
+    assert "anonymous-data" not in shop.run("status").err
+    assert asked == []
+
+    engine = cluster.machines["n2"].engine
+    volume = give_anonymous_volume("db", engine)
+    (engine.folder(volume) / "rows").write_text("1")
+    assert "anonymous-data" in shop.run("status").err
+    assert len(asked) == 1
+
+
+def test_a_node_that_has_not_reported_the_volumes_of_its_containers_is_asked(
+    api, shop, compose, monkeypatch
+):
+    parse = convert.parse_container
+    monkeypatch.setattr(convert, "parse_container", lambda c: parse(c | {"Mounts": None}))
+    compose("restart web")
     volume = "a" * 64
     shop.engine.create_volume(volume, {})
+    (shop.engine.folder(volume) / "rows").write_text("1")
     shop.containers("web")[0]["Mounts"].append({"Name": volume, "Destination": "/db", "RW": True})
+    assert "/db of shop_web" in shop.run("doctor --only risks").out
+
+
+def test_files_in_an_anonymous_volume_are_reported_and_block_replacing_their_container(
+    script, shop, compose, give_anonymous_volume
+):
+    volume = give_anonymous_volume("web", shop.engine)
     assert "/db of shop_web" not in shop.run("doctor --only risks").out
     (shop.engine.folder(volume) / "rows").write_text("1")
     assert "/db of shop_web" in shop.run("doctor --only risks").out
@@ -254,14 +314,12 @@ def test_files_in_an_anonymous_volume_are_reported_and_block_replacing_their_con
 
 
 def test_a_restart_waits_for_a_busy_node_to_look_for_anonymous_files_and_never_guesses(
-    api, shop, compose, cluster, monkeypatch
+    shop, compose, cluster, give_anonymous_volume, monkeypatch
 ):
     """Only db runs on the worker n2."""
-    volume = "a" * 64
     engine = cluster.machines["n2"].engine
-    engine.create_volume(volume, {})
+    volume = give_anonymous_volume("db", engine)
     (engine.folder(volume) / "rows").write_text("1")
-    shop.containers("db")[0]["Mounts"].append({"Name": volume, "Destination": "/db", "RW": True})
     look_up = Engine.volume
     delay = 10
 
