@@ -10,7 +10,7 @@ from scripts.booted_machines.folder import Folder
 from swarmlet.cli.machines import bundle
 from swarmlet.cli.machines.core.facts import PythonPlatform
 from swarmlet.cli.machines.remote import unpack
-from swarmlet.cli.system.install import VERSIONS
+from swarmlet.runtime.systemd import VERSIONS
 
 _PLATFORM: Final = PythonPlatform(python="3.13", architecture="x86_64", libc="glibc 2.41")
 

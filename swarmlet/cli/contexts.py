@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmlet.cli.credential import unpack_credential
 from swarmlet.cli.errors import BadValue, CliError, NoSuchObject
 from swarmlet.client.dial import DEFAULT_SOCKET, DaemonAddress, SshAddress, TlsAddress
 from swarmlet.runtime import durable
@@ -259,6 +258,8 @@ def resolve_addresses(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[D
         return context_store.get(choice.context).addresses
     is_remote = choice.source == CREDENTIAL or choice.host.startswith(_TCP)
     if is_remote and env.get(CREDENTIAL):
+        from swarmlet.cli.credential import unpack_credential  # noqa: PLC0415 - loads zipfile
+
         hosts, certs = unpack_credential(env[CREDENTIAL], CERTIFICATES)
         certs = Path(flags.certs).expanduser() if flags.certs else certs
         return tuple(_remote(host, certs) for host in ([choice.host] if choice.host else hosts))

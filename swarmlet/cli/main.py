@@ -9,8 +9,6 @@ import errno
 import importlib
 import os
 import sys
-import tempfile
-import traceback
 from collections.abc import Sequence
 from typing import Any, Final, TypedDict, Unpack
 
@@ -18,7 +16,6 @@ import click
 from click.shell_completion import CompletionItem
 
 from swarmlet import __version__
-from swarmlet.cli import hints, shells
 from swarmlet.cli.app import App, example, wants_color
 from swarmlet.cli.common.options import CONTEXT, FOLDER, OpenChoiceType
 from swarmlet.cli.contexts import ConnectionFlags
@@ -164,7 +161,7 @@ class LazyGroup(click.Group):
         if not name.startswith("-") and self.get_command(ctx, name) is None:
             raise UsageError(
                 f"there is no command {ctx.command_path} {name}",
-                advice=hints.advise(self.prefix.split(), args),
+                advice=_advise(self.prefix.split(), args),
             )
         return super().resolve_command(ctx, args)
 
@@ -204,10 +201,16 @@ def _load(target: str) -> click.Command:
     return command
 
 
+def _advise(group: Sequence[str], words: Sequence[str]) -> str:
+    from swarmlet.cli import hints  # noqa: PLC0415 - only an unknown command needs it
+
+    return hints.advise(group, words)
+
+
 def _unsupported_command(path: str, reason: str) -> click.Command:
     def refuse(args: tuple[str, ...]) -> None:
         *group, name = path.split()
-        advice = hints.advise(group, [name, *args])
+        advice = _advise(group, [name, *args])
         raise UnsupportedCommand(f"swarmlet {path} is not supported", why=reason, advice=advice)
 
     return click.Command(
@@ -328,6 +331,8 @@ cli: Final = _Root(
 
 def main(argv: Sequence[str] | None = None) -> None:
     if COMPLETING in os.environ:
+        from swarmlet.cli import shells  # noqa: PLC0415 - only a tab needs it
+
         os.environ[ASKPASS] = "never"  # or a tab could open a window that asks for a password
         shells.print_completions(cli, os.environ[COMPLETING])
         sys.exit(0)
@@ -398,6 +403,9 @@ def _report_write_error(error: OSError, args: Sequence[str]) -> int:
 
 def _crash(error: Exception, args: Sequence[str], *, debug: bool) -> int:
     """Report an unexpected exception, and write its traceback to a file that the message names."""
+    import tempfile  # noqa: PLC0415 - only a crash needs it
+    import traceback  # noqa: PLC0415 - only a crash needs it
+
     text = "".join(traceback.format_exception(error))
     try:
         with tempfile.NamedTemporaryFile(

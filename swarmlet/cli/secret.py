@@ -39,7 +39,6 @@ from swarmlet.model.api.grants import Changes
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.origins import DOTENV_SUFFIX
-from swarmlet.model.volumes import backup_secrets
 from swarmlet.runtime import console
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
@@ -116,6 +115,8 @@ def _backup_problem(data: bytes) -> str:
 
     The secret may also be meant for another program.
     """
+    from swarmlet.model.volumes import backup_secrets  # noqa: PLC0415 - only a new secret needs it
+
     if not backup_secrets.has_password_line(data):
         return ""
     try:

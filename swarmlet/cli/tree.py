@@ -116,7 +116,7 @@ ROOT: Final[CommandTree] = {
     "service": GroupEntry(
         "Scale, change, roll back and examine services",
         {
-            "ls": _entry("service.show:ls", "List services"),
+            "ls": _entry("service.ls:ls", "List services"),
             "ps": _entry("service.show:ps", "List the tasks of services, and their nodes"),
             "create": _entry("service.change:create", "Create a service"),
             "update": _entry(
@@ -233,7 +233,7 @@ ROOT: Final[CommandTree] = {
             "stop": _entry("stacks.lifecycle:stack_stop", "Stop stacks until you start them"),
             "start": _entry("stacks.lifecycle:stack_start", "Start stopped stacks"),
             "services": _entry("stacks.commands:services", "List the services of a stack"),
-            "rm": _entry("stacks.commands:rm", "Remove stacks"),
+            "rm": _entry("stacks.rm:rm", "Remove stacks"),
             "validate": _entry("stacks.config:validate", "Check stack files without a cluster"),
             "config": _entry(
                 "stacks.config:config", "Show the merged stack file, with variables filled in"

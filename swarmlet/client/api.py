@@ -29,13 +29,16 @@ from swarmlet.client.dial import (
 )
 from swarmlet.client.duplex import CHUNK, DuplexStream
 from swarmlet.errors import UNKNOWN_ROUTE, About, NoQuorum, NotSupported, SwarmletError
-from swarmlet.model import older_texts
+from swarmlet.model import older_replies
 from swarmlet.model.json_types import Json
 
 T = TypeVar("T")
 
 #: Seconds for an answer. Writes without a quorum fail within 2 s; joining may take longer.
 TIMEOUT: Final = 60.0
+
+#: Timeout in seconds for init, join and leave, which wait until the cluster has the change.
+FORMING: Final = 120.0
 
 #: Connection timeouts in seconds while another manager remains to be tried; ssh needs longer.
 DIAL_TIMEOUT: Final = 4.0
@@ -74,7 +77,7 @@ class RemoteError(SwarmletError):
     def missing_name(self, kind: str, names: Iterable[str]) -> str:
         """Which of ``names`` this error reports as not found; "" if it is about something else."""
         if self.about is None:
-            return older_texts.name_not_found(self.message, kind, names)
+            return older_replies.name_not_found(self.message, kind, names)
         missing = self.about.names if self.about.kind == kind else ()
         return next((name for name in names if name in missing), "")
 
@@ -82,7 +85,7 @@ class RemoteError(SwarmletError):
 def is_unknown_route(error: SwarmletError) -> bool:
     """Whether the daemon is too old for a route. A missing object has the same status and code."""
     if error.about is None:
-        return older_texts.is_unknown_route(error.message)
+        return older_replies.is_unknown_route(error.message)
     return error.about == UNKNOWN_ROUTE
 
 
@@ -428,7 +431,7 @@ def _errors_by_code(cls: type[SwarmletError]) -> dict[str, type[SwarmletError]]:
 def _lacks_leader(response: HTTPResponse) -> bool:
     if code := response.getheader(_STALE_CODE_HEADER):
         return code == NoQuorum.code
-    return older_texts.is_stale_without_leader(response.getheader(STALE_HEADER, ""))
+    return older_replies.is_stale_without_leader(response.getheader(STALE_HEADER, ""))
 
 
 def _refusal(status: int, raw: bytes) -> RemoteError:
@@ -446,6 +449,7 @@ def _refusal(status: int, raw: bytes) -> RemoteError:
 
 __all__ = [
     "DEFAULT_SOCKET",
+    "FORMING",
     "STALE_HEADER",
     "Client",
     "DaemonAddress",

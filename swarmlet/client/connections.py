@@ -7,14 +7,12 @@ import http.client
 import os
 import re
 import socket
-import subprocess
-import tempfile
 import zlib
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 from select import select
-from typing import IO, Final
+from typing import IO, TYPE_CHECKING, Final
 
 from swarmlet.client.dial import (
     DaemonAddress,
@@ -28,7 +26,10 @@ from swarmlet.client.dial import (
 )
 from swarmlet.client.duplex import DuplexStream
 from swarmlet.client.error_record import find_error_record
-from swarmlet.model import older_texts
+from swarmlet.model import older_replies
+
+if TYPE_CHECKING:
+    from subprocess import Popen
 
 #: TCP keepalive settings that detect a dead host within a minute.
 _KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
@@ -61,11 +62,14 @@ class _SshConnection(http.client.HTTPConnection):
         super().__init__("swarmlet", timeout=timeout)
         self.address = address
         self.is_manager = True
-        self._ssh: subprocess.Popen[bytes] | None = None
+        self._ssh: Popen[bytes] | None = None
         self._stderr: IO[bytes] | None = None
 
     def begin(self) -> None:
         """Start ssh and send a ping, because a running ssh does not prove a connection."""
+        import subprocess  # noqa: PLC0415 - only ssh needs it
+        import tempfile  # noqa: PLC0415 - only ssh needs it
+
         self.sock, child_end = socket.socketpair()
         self.sock.settimeout(self.timeout)
         # A pipe could fill up: nobody reads it meanwhile.
@@ -121,8 +125,8 @@ class _SshConnection(http.client.HTTPConnection):
             is_denied = record.code == SocketDenied.code
         else:
             last_line = output.splitlines()[-1].strip()
-            reason = older_texts.why_of_printed_error(output) or last_line
-            is_denied = older_texts.is_socket_denied(reason)
+            reason = older_replies.why_of_printed_error(output) or last_line
+            is_denied = older_replies.is_socket_denied(reason)
         error = DaemonUnreachable(self.address, reason)
         if is_denied:
             with_sudo = self.address._replace(sudo=True)

@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import ServiceSpec
 
-#: The states in which a task will never run again, as the API names them.
-ENDED: Final = frozenset(state.api_name for state in TaskState if state.ended)
+#: The states in which a task will never run again, as the API names them. They are spelled out,
+#: because ``TaskState`` would make every list import all stored objects.
+ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 #: The states of an update that is in progress.
 UPDATING: Final = frozenset({"updating", "rollback_started"})
 #: The states of a paused update, each with the operation that was paused.

@@ -9,7 +9,7 @@ import msgspec
 
 from swarmlet.model.https.routes import HOSTS, has_routes
 from swarmlet.model.labels import Label, LabelGroup
-from swarmlet.model.naming import SCALE_MAX_LABEL
+from swarmlet.model.naming import SCALE_CURRENT_LABEL, SCALE_MAX_LABEL
 from swarmlet.model.prometheus import PROMETHEUS, PrometheusServer, parse_query
 from swarmlet.model.quantities import (
     NANOS,
@@ -29,7 +29,7 @@ MAX_REPLICAS: Final = 100_000
 
 
 #: The API adds this label to what clients read, and never stores it (control/autoscaling/).
-CURRENT_LABEL: Final = "swarmlet.scale.current"
+CURRENT_LABEL: Final = SCALE_CURRENT_LABEL
 
 
 class ScalingTarget(NamedTuple):

@@ -1,6 +1,7 @@
 """Docker's naming conventions: API fields, image names, and the labels of stacks."""
 
 import re
+from functools import cache
 from typing import Final
 
 #: Label of everything that belongs to a stack; its value is the stack's name.
@@ -42,6 +43,9 @@ SIDECAR_LABEL: Final = "swarmlet.sidecar.of"
 #: Label of a service: the most replicas that its autoscaler gives it (:mod:`.autoscaling`).
 SCALE_MAX_LABEL: Final = "swarmlet.scale.max"
 
+#: Label of a service: the replicas that its autoscaler has chosen.
+SCALE_CURRENT_LABEL: Final = "swarmlet.scale.current"
+
 #: Prefixes of the default registry, Docker Hub.
 _HUB: Final = ("docker.io/", "index.docker.io/")
 
@@ -79,6 +83,7 @@ def without_task_prefix(error: str) -> str:
     return error.removeprefix("task: ")
 
 
+@cache  # many types have the same fields
 def docker_name(field: str) -> str:
     """Docker's spelling of a field: ``nano_cpus`` is ``NanoCPUs``, ``service_id`` ``ServiceID``."""
     return "".join(_WORDS.get(word, word.capitalize()) for word in field.strip("_").split("_"))

@@ -1,9 +1,9 @@
 """Parses the messages of older releases, which had no fields for these facts.
 
-No other module may decide by the text of swarmlet's own messages. Releases up to 0.4 sent and
-stored many facts only as text, and so do managers that still write their log format. Ask here only
-if the field is absent. The wording is that of the releases named beside it, and must not follow a
-change of today's messages.
+No other module but :mod:`.older_replies` may decide by the text of swarmlet's own messages.
+Releases up to 0.4 sent and stored many facts only as text, and so do managers that still write
+their log format. Ask here only if the field is absent. The wording is that of the releases named
+beside it, and must not follow a change of today's messages.
 """
 
 import re
@@ -221,21 +221,6 @@ def replace_service_in_refusal(message: str, name: str, replacement: str) -> str
     return re.sub(rf"(service |(?<=from )|(?<=let )){name}(?![\w-])", replacement, message)
 
 
-def is_unknown_route(message: str) -> bool:
-    """Whether an error says that the daemon has no such route (0.1.0 to 0.4.0)."""
-    return message == "page not found"
-
-
-def name_not_found(message: str, kind: str, names: Iterable[str]) -> str:
-    """Which of ``names`` an error's message reports as not found (0.3.0, 0.4.0)."""
-    return next((name for name in names if message == f"{kind} {name} not found"), "")
-
-
-def is_stale_without_leader(stale_reason: str) -> bool:
-    """Whether an answer is marked as stale because there is no leader (0.1.0 to 0.4.0)."""
-    return stale_reason.startswith("the swarm has no leader")
-
-
 def missing_log_reasons(notice: str) -> str:
     """The reasons in the notice "some logs could not be retrieved …" (0.1.0, 0.2.0)."""
     return notice.rpartition("reasons: ")[2].strip()
@@ -257,25 +242,9 @@ def cannot_start_again(restart_reason: str) -> bool:
     return restart_reason.startswith("its Python or its files were removed")
 
 
-def repeats_warning(warning: str, shown: Iterable[str]) -> bool:
-    """Whether a daemon's warning says what the command has shown already (0.1.0 to 0.4.0)."""
-    return warning.endswith(tuple(shown))
-
-
 def is_settled_by_import(warning: str) -> bool:
     """Whether a warning is about an unmanaged volume, or a port of dockerd (0.3.0, 0.4.0)."""
     return "swarmlet.volumes.policy" in warning or "dockerd" in warning
-
-
-def why_of_printed_error(output: str) -> str:
-    """The last ``why:`` line that a swarmlet command has printed, or "" (0.1.0 to 0.4.0)."""
-    reasons = re.findall(r"^\s*why: *(.*\S)", output, re.MULTILINE)
-    return reasons[-1] if reasons else ""
-
-
-def is_socket_denied(why: str) -> bool:
-    """Whether this is the reason why a user may not open the daemon's socket (0.1.0 to 0.4.0)."""
-    return why.startswith("only root and the socket's group can open it")
 
 
 def install_failed_to_start(output: str) -> bool:

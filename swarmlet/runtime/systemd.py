@@ -10,6 +10,9 @@ from typing import Final
 
 FILE: Final = Path("/etc/systemd/system/swarmletd.service")
 
+#: The programs that ``setup`` installs. Not below /opt/swarmlet, which may be a checkout.
+VERSIONS: Final = Path("/opt/swarmlet-versions")
+
 
 def is_installed() -> bool:
     return FILE.exists()

@@ -22,7 +22,7 @@ from swarmlet.cli.cluster.settings import (
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.node.reports import volume_losses
-from swarmlet.client.api import RemoteError
+from swarmlet.client.api import FORMING, RemoteError
 from swarmlet.client.objects import get_object
 from swarmlet.client.system import get_editable_swarm, get_info, get_swarm, write_swarm
 from swarmlet.client.typed import ask
@@ -34,9 +34,6 @@ from swarmlet.model.api.docker.system import SwarmInfo
 from swarmlet.model.api.host_facts import HOST_FACTS
 from swarmlet.model.paths import is_public
 from swarmlet.runtime.clock import Instant
-
-#: Timeout in seconds for init, join and leave, which wait until the cluster has the change.
-FORMING: Final = 120.0
 
 LISTEN: Final = click.option(
     "--listen-addr",

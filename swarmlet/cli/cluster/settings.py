@@ -10,7 +10,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import set_encryption
 from swarmlet.cli.common.generated_options import GeneratedValues, as_generated
-from swarmlet.cli.common.older_managers import removed_headers_note, require_known
+from swarmlet.cli.common.known_settings import removed_headers_note, require_known
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.services import list_services
 from swarmlet.cli.common.times import parse_duration_option

@@ -8,9 +8,8 @@ import click
 from click.shell_completion import CompletionItem
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.values import parse_pair
-from swarmlet.cli.common.watch import watch as watch_list
 from swarmlet.cli.errors import BadValue, parse_option
+from swarmlet.model.quantities import quote_input
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -119,7 +118,9 @@ def list_options(*keys: str) -> Callable[[F], F]:
         def run(*args: Any, watch: bool, **kwargs: Any) -> object:  # noqa: ANN401 - click's
             if not watch:
                 return function(*args, **kwargs)
-            watch_list(partial(function, *args, **kwargs))
+            from swarmlet.cli.common import watch as watching  # noqa: PLC0415 - only -w needs it
+
+            watching.watch(partial(function, *args, **kwargs))
             return None
 
         options = (FORMAT, QUIET, NO_TRUNC, WATCH, *((filter_option(*keys),) if keys else ()))
@@ -128,6 +129,14 @@ def list_options(*keys: str) -> Callable[[F], F]:
         return run  # type: ignore[return-value]  # the same, with -w
 
     return decorate
+
+
+def parse_pair(text: str) -> tuple[str, str]:
+    """Parse ``KEY=VALUE``; a bare key has an empty value."""
+    key, _, value = text.partition("=")
+    if not key:
+        raise ValueError(f"expected KEY=VALUE, not {quote_input(text)}")
+    return key, value
 
 
 def parse_pairs(flag: str, texts: Sequence[str]) -> dict[str, str]:

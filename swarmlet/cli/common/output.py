@@ -6,10 +6,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common import template
 from swarmlet.cli.errors import BadValue
 from swarmlet.client.typed import decode
-from swarmlet.model import older_texts
+from swarmlet.model import older_replies
 from swarmlet.model.json_types import Json
 from swarmlet.model.notices import NoticeCause, SpecNotice, WriteReply, texts_of
 from swarmlet.runtime import durable
@@ -22,6 +21,8 @@ def count_of(number: int, noun: str) -> str:
 
 def print_each(app: App, values: Iterable[Json]) -> None:
     """Print objects as they arrive, each as a line of JSON or through a template."""
+    from swarmlet.cli.common import template  # noqa: PLC0415 - only --format needs it
+
     render = json.dumps if app.style == "json" else template.FormatTemplate(app.style).render
     for value in values:
         app.out(render(value))
@@ -72,7 +73,7 @@ def print_warnings(app: App, answer: Json, *, but: NoticeCause | None = None) ->
         return
     shown = texts_of(app.explained)
     for text in reply.texts:
-        if not older_texts.repeats_warning(text, shown):
+        if not older_replies.repeats_warning(text, shown):
             app.warn(text)
 
 

@@ -12,12 +12,11 @@ from swarmlet.client.objects import get_editable, list_editable, write_spec
 from swarmlet.client.typed import ask, find
 from swarmlet.display import ports
 from swarmlet.display.cells import format_mode, mode_of, short_image
-from swarmlet.model import autoscaling
 from swarmlet.model.api.docker.services import SERVICES, ApiService, EditableService
 from swarmlet.model.api.services import CHECK_START, START, STOP, StartQuery
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.json_types import Json, JsonObject
-from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
+from swarmlet.model.naming import SCALE_CURRENT_LABEL, SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.publish_addresses import named_addresses
 from swarmlet.model.specs import PortConfig
 
@@ -134,9 +133,13 @@ def format_replicas(service: ApiService) -> str:
 
 
 def _format_autoscaling(labels: Mapping[str, str]) -> str:
-    current = labels.get(autoscaling.CURRENT_LABEL)
+    current = labels.get(SCALE_CURRENT_LABEL)
+    if current is None:
+        return ""
+    from swarmlet.model import autoscaling  # noqa: PLC0415 - only such a service needs it
+
     bounds = autoscaling.replica_range(labels)
-    if current is None or bounds is None:
+    if bounds is None:
         return ""
     state = ", paused" if autoscaling.PAUSED.read(labels) else ""
     if current == "0":

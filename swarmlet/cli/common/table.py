@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common import template
 from swarmlet.runtime import console
 from swarmlet.runtime.clock import in_local_zone
 from swarmlet.runtime.plain_text import one_line
@@ -116,6 +115,8 @@ def _colorize(text: str, *, color: bool) -> str:
 
 def _render_template(app: App, columns: Sequence[Column], rows: Sequence[TableRow]) -> None:
     """Print each row through a template; the prefix ``table`` adds titles and aligns columns."""
+    from swarmlet.cli.common import template  # noqa: PLC0415 - only a template needs it
+
     aligned = app.style.startswith("table ")
     compiled = template.FormatTemplate(app.style.removeprefix("table "))
     if not aligned:

@@ -71,14 +71,6 @@ def parse_env(text: str) -> str:
     return f"{key}={os.environ[key]}"
 
 
-def parse_pair(text: str) -> tuple[str, str]:
-    """Parse ``KEY=VALUE``; a bare key has an empty value."""
-    key, _, value = text.partition("=")
-    if not key:
-        raise ValueError(f"expected KEY=VALUE, not {quote_input(text)}")
-    return key, value
-
-
 def env_key(item: str) -> str:
     return item.partition("=")[0]
 

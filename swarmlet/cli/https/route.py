@@ -1,7 +1,7 @@
 """``route ls``, and what other commands print about HTTP routes."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Final
 
 import click
@@ -14,8 +14,6 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import is_unknown_route
 from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError
-from swarmlet.host.core.checks import NOTE, OK, PROBLEM, WARNING
-from swarmlet.host.core.network_checks import CheckResult
 from swarmlet.model import older_texts
 from swarmlet.model.api import https
 from swarmlet.model.api.https import (
@@ -25,7 +23,6 @@ from swarmlet.model.https import http2
 from swarmlet.model.https.reports import (
     InactiveLabels,
     NameState,
-    NodeProxyReport,
     ProxyState,
     RouteReport,
     RoutesReport,
@@ -35,10 +32,6 @@ from swarmlet.model.https.requests import format_latency
 from swarmlet.model.paths import name_first
 from swarmlet.model.problems import ProblemKind
 from swarmlet.runtime.plain_text import one_line
-
-#: The names of the checks of ``doctor``.
-PROXY_CHECK: Final = "proxy"
-ROUTES_CHECK: Final = "routes"
 
 #: Timeout in seconds for the report that ends another command.
 _TIMEOUT: Final = 15.0
@@ -89,7 +82,7 @@ def ls(app: App, wanted: FilterValues) -> None:
     _print_findings(app, reports, listed)
 
 
-def _describe_downgrade(routes: Sequence[RouteReport]) -> str:
+def describe_downgrade(routes: Sequence[RouteReport]) -> str:
     """A message that says which host names lack HTTP/2 on which nodes; "" if none does."""
     hosts = sorted({route.host for route in routes if route.http1_nodes})
     nodes = sorted({node for route in routes for node in route.http1_nodes})
@@ -121,7 +114,7 @@ def fetch_report(app: App, *, service: str = "", stack: str = "") -> RoutesRepor
         return ask(client, https.ROUTES, RoutesQuery(service, stack or None))
 
 
-def _fetch_own_proxy(app: App) -> RoutesReport:
+def fetch_own_proxy(app: App) -> RoutesReport:
     with closing(app.client_with_timeout(timeout=_TIMEOUT)) as client:
         return ask(client, https.PROXY)
 
@@ -151,7 +144,7 @@ def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> Tabl
         "Addresses": ", ".join(dns.addresses) if dns else "",
         "Guards": ", ".join(route.guards),
         "Http1Nodes": ", ".join(route.http1_nodes),
-        "Problems": "; ".join((*titles, *_route_problems(route))),
+        "Problems": "; ".join((*titles, *route_problems(route))),
     }
 
 
@@ -169,7 +162,7 @@ def _describe_requests(route: RouteReport) -> str:
     return f"{round(route.request_rate, 1):g}/s{errors}{latency}"
 
 
-def _route_problems(route: RouteReport, listed: ProblemReport = _NOTHING_LISTED) -> Iterator[str]:
+def route_problems(route: RouteReport, listed: ProblemReport = _NOTHING_LISTED) -> Iterator[str]:
     """The findings about a route, except those that are among the ``listed`` problems."""
     yield from (line for line in route.problems if not listed.explains(line, route.service))
     if route.certificate and route.certificate.state in _BAD_CERTIFICATES:
@@ -185,7 +178,7 @@ def _unlisted_findings(report: RoutesReport, listed: ProblemReport) -> Iterator[
     """A line for each finding about routes and proxies that the ``listed`` problems lack."""
     urls: dict[str, list[str]] = {}
     for route in report.routes:
-        for problem in _route_problems(route, listed):
+        for problem in route_problems(route, listed):
             urls.setdefault(problem, []).append(route.url)
     yield from (f"{name_first(names)}: {problem}" for problem, names in urls.items())
 
@@ -244,64 +237,3 @@ def _fetch_when_loaded(app: App, *, service: str, stack: str) -> RoutesReport:
         if not any(route.loading_nodes for route in report.routes) or app.monotonic() > deadline:
             return report
         app.sleep(POLL)
-
-
-def route_findings(app: App, listed: ProblemReport, *, cluster: bool) -> list[CheckResult]:
-    """The findings of ``doctor`` about routes, and about the proxy of this node or of all nodes."""
-    report = own = RoutesReport()
-    with suppress(SwarmletError):  # an older daemon has neither route, and a worker only the first
-        if not cluster:
-            own = _fetch_own_proxy(app)
-        report = fetch_report(app)
-        own = report if cluster else own
-    findings = [finding for node in own.nodes if (finding := _proxy_finding(node))]
-    findings += _http2_findings(report.routes, own.nodes)
-    troubled = {problem.service for problem in listed.found}
-    findings += (_route_finding(route) for route in report.routes if route.service not in troubled)
-    return findings
-
-
-def _http2_findings(
-    routes: Sequence[RouteReport], proxies: Sequence[NodeProxyReport]
-) -> Iterator[CheckResult]:
-    if routes:
-        if downgrade := _describe_downgrade(routes):
-            yield CheckResult("cluster", PROXY_CHECK, NOTE, downgrade, http2.REMEDY)
-        return
-    for proxy in proxies:  # a worker knows only its own version
-        if proxy.version and not http2.offers_http2(proxy.version):
-            detail = f"no HTTP/2 by default with HAProxy {proxy.version}, so {http2.EFFECT}"
-            yield CheckResult(proxy.node, PROXY_CHECK, NOTE, detail, http2.REMEDY)
-
-
-def _route_finding(route: RouteReport) -> CheckResult:
-    """Doctor's result for a route with no listed problem; it may lack tasks, certificate or DNS."""
-    has_tasks = bool(route.ready_tasks or route.asleep or route.redirect_to)
-    is_pending = route.certificate is not None and route.certificate.state == "pending"
-    states: list[str] = []
-    if route.serving_nodes:
-        states.append(f"it is served on {name_first(route.serving_nodes)}")
-    states += route.problems
-    if not has_tasks:
-        states.append(f"{route.service} has no ready task")
-    if route.dns:
-        states.append(f"the name {route.dns.message}")
-    if route.certificate:
-        states.append(f"certificate: {route.certificate.summary}")
-    detail = f"{route.url}: {'; '.join(states)}"
-    if has_tasks and not (is_pending or any(_route_problems(route))):
-        return CheckResult("cluster", ROUTES_CHECK, OK, detail)
-    advice = f"see swarmlet service why {route.service}"
-    return CheckResult("cluster", ROUTES_CHECK, NOTE, detail, advice)
-
-
-def _proxy_finding(node: NodeProxyReport) -> CheckResult | None:
-    if node.state in {ProxyState.EXCLUDED, ProxyState.DOWN}:
-        return None
-    if node.state is ProxyState.STARTING:
-        return CheckResult(node.node, PROXY_CHECK, WARNING, "the proxy has not started yet")
-    if detail := node.problem or node.hint:
-        is_certain = node.problem and node.state is not ProxyState.UNKNOWN
-        result = PROBLEM if is_certain else WARNING
-        return CheckResult(node.node, PROXY_CHECK, result, detail, node.advice)
-    return CheckResult(node.node, PROXY_CHECK, OK, f"HAProxy {node.version} serves the routes")

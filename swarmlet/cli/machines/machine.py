@@ -22,7 +22,6 @@ from swarmlet.cli.machines.core.facts import (
     parse_system_facts,
 )
 from swarmlet.cli.machines.core.plan import ClusterNode, is_newer
-from swarmlet.cli.system.install import VERSIONS
 from swarmlet.client.dial import SshAddress
 from swarmlet.client.typed import decode
 from swarmlet.errors import SwarmletError
@@ -32,6 +31,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.reboots import PROGRESS
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
+from swarmlet.runtime.systemd import VERSIONS
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from swarmlet import __version__
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import current_context
-from swarmlet.cli.common.older_managers import removed_headers_note
+from swarmlet.cli.common.known_settings import removed_headers_note
 from swarmlet.cli.common.options import FILE, NODE
 from swarmlet.cli.common.output import count_of, write_private_file
 from swarmlet.cli.common.volume_default import risk_note

@@ -11,9 +11,9 @@ from swarmlet.cli import secret
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services, values
 from swarmlet.cli.common.generated_options import GeneratedValues
+from swarmlet.cli.common.known_settings import require_support
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
-from swarmlet.cli.common.older_managers import require_support
 from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
 from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.common.polling import retry_on_conflict

@@ -12,7 +12,14 @@ import click
 
 from swarmlet.cli.common import values
 from swarmlet.cli.common.generated_options import as_generated
-from swarmlet.cli.common.options import FILE, NETWORK, SERVICE, ObjectNameType, OpenChoiceType
+from swarmlet.cli.common.options import (
+    FILE,
+    NETWORK,
+    SERVICE,
+    ObjectNameType,
+    OpenChoiceType,
+    parse_pair,
+)
 from swarmlet.cli.https.flag_reach import ALL_ROUTES, ALL_ROUTES_HELP
 from swarmlet.cli.https.flags import ROUTE_HELP, ROUTE_METAVAR
 from swarmlet.model import quantities, service_labels
@@ -158,9 +165,9 @@ SWITCHES: Final = (
 MANY: Final = (
     RepeatedFlag("--env", (*CONTAINER, "Env"), values.parse_env, values.env_key, "KEY=VALUE",
         "Environment variable.", short="-e"),
-    RepeatedFlag("--label", ("Labels",), values.parse_pair, itemgetter(0), "KEY=VALUE",
+    RepeatedFlag("--label", ("Labels",), parse_pair, itemgetter(0), "KEY=VALUE",
         "Label of the service.", is_map=True, short="-l"),
-    RepeatedFlag("--container-label", (*CONTAINER, "Labels"), values.parse_pair, itemgetter(0),
+    RepeatedFlag("--container-label", (*CONTAINER, "Labels"), parse_pair, itemgetter(0),
         "KEY=VALUE", "Label of the containers.", is_map=True),
     RepeatedFlag("--constraint", (*_PLACEMENT, "Constraints"), values.constraint,
         values.constraint_key, "EXPRESSION", "Nodes that may run tasks, such as node.role==worker.",
@@ -185,11 +192,11 @@ MANY: Final = (
         "Capability to drop."),
     RepeatedFlag("--group", (*CONTAINER, "Groups"), str, str, "NAME",
         "Additional group of the user."),
-    RepeatedFlag("--log-opt", ("TaskTemplate", "LogDriver", "Options"), values.parse_pair,
+    RepeatedFlag("--log-opt", ("TaskTemplate", "LogDriver", "Options"), parse_pair,
         itemgetter(0), "KEY=VALUE", "Option of the log driver.", is_map=True),
     RepeatedFlag("--ulimit", (*CONTAINER, "Ulimits"), values.parse_ulimit, values.ulimit_key,
         "NAME=SOFT[:HARD]", "Resource limit."),
-    RepeatedFlag("--sysctl", (*CONTAINER, "Sysctls"), values.parse_pair, itemgetter(0),
+    RepeatedFlag("--sysctl", (*CONTAINER, "Sysctls"), parse_pair, itemgetter(0),
         "KEY=VALUE", "Kernel parameter.", is_map=True),
     RepeatedFlag("--dns", (*_DNS, "Nameservers"), str, str, "ADDRESS", "Name server."),
     RepeatedFlag("--dns-search", (*_DNS, "Search"), str, str, "DOMAIN", "Search domain."),

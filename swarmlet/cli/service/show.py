@@ -1,4 +1,4 @@
-"""``service ls``, ``ps`` and ``inspect``."""
+"""``service ps``, ``inspect`` and ``history``."""
 
 from typing import Final
 
@@ -26,15 +26,6 @@ from swarmlet.model.api.service_history import SERVICE_HISTORY, ServiceRevision
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
-
-
-@click.command(epilog=example("swarmlet service ls", "swarmlet service ls --format json"))
-@list_options(*services.FILTERS)
-@pass_app
-def ls(app: App, wanted: FilterValues) -> None:
-    """List services."""
-    matches = services.list_services(app, encode_filters(**wanted))
-    services.print_services(app, matches)
 
 
 @click.command(

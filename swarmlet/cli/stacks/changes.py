@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.diff import show_fields
-from swarmlet.cli.common.older_managers import require_idle_creation, require_support
+from swarmlet.cli.common.known_settings import require_idle_creation, require_support
 from swarmlet.cli.common.services import ports_by_address
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks.effects import find_effects

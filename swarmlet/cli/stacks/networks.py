@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 from swarmlet.cli.app import App
 from swarmlet.cli.network.commands import REMOVING
@@ -14,7 +15,9 @@ from swarmlet.model.api.docker.networks import NETWORKS, ApiNetwork, CreatedNetw
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import IpamConfig
-from swarmlet.stack.resources import StackNetwork
+
+if TYPE_CHECKING:  # a removal needs no YAML
+    from swarmlet.stack.resources import StackNetwork
 
 
 def list_stack_networks(app: App, name: str) -> list[ApiNetwork]:
@@ -29,7 +32,7 @@ def _find_network(app: App, stack: str, name: str) -> ApiNetwork | None:
 
 
 def ensure_networks(
-    app: App, name: str, networks: Sequence[StackNetwork], *, dry: bool = False
+    app: App, name: str, networks: Sequence["StackNetwork"], *, dry: bool = False
 ) -> dict[str, str]:
     """Create the missing networks of a stack, or for ``dry`` list them; return IDs by name."""
     ids: dict[str, str] = {}

@@ -4,8 +4,9 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.known_settings import require_known_after
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
-from swarmlet.cli.common.older_managers import has_older_manager, require_known_after
+from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.https.stack_checks import RouteMoves, plan_routes
 from swarmlet.cli.stacks import (

@@ -13,10 +13,11 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
-from swarmlet.cli.cluster.membership import ADVERTISE, DATA_PATH, FORMING, LISTEN, print_new_cluster
+from swarmlet.cli.cluster.membership import ADVERTISE, DATA_PATH, LISTEN, print_new_cluster
 from swarmlet.cli.common.options import FILE, FORMAT, YES
 from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import BadValue, NotConfirmed
+from swarmlet.client.api import FORMING
 from swarmlet.client.system import get_swarm
 from swarmlet.client.typed import ask
 from swarmlet.errors import SwarmletError

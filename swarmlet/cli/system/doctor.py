@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Final
 
 import click
-import trio
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.older_managers import removed_headers_note
+from swarmlet.cli.common.known_settings import removed_headers_note
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems, fetch_problems_or_doubt
@@ -27,14 +27,13 @@ from swarmlet.cli.diagnostics import (
     query_nodes,
 )
 from swarmlet.cli.errors import BadValue
-from swarmlet.cli.https.route import PROXY_CHECK, ROUTES_CHECK, route_findings
+from swarmlet.cli.https.findings import PROXY_CHECK, ROUTES_CHECK, route_findings
 from swarmlet.cli.notifications import describe_silence, receiver_fault
 from swarmlet.client.api import DaemonUnreachable, RemoteError, SocketDenied, TlsAddress
 from swarmlet.client.system import get_info
 from swarmlet.client.typed import ask, ask_if_supported
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.errors import SwarmletError
-from swarmlet.host import probe
 from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.checks import (
     CHECKS,
@@ -52,12 +51,15 @@ from swarmlet.host.core.network_checks import (
     QueryFailure,
 )
 from swarmlet.host.repair import FIXES
+from swarmlet.model import older_texts
 from swarmlet.model.api import notifications
 from swarmlet.model.api.host_facts import HOST_FACTS, HostFacts
 from swarmlet.model.api.network_checks import NetworkReport
+from swarmlet.model.api.problems import ApiProblem
 from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.api.volumes import LIST_PROTECTION
 from swarmlet.model.api_routes import Nothing, Reply, TypedRoute
+from swarmlet.model.objects import NodeCause
 from swarmlet.model.problems import ProblemKind
 from swarmlet.model.risks import Risk
 from swarmlet.runtime import clock, systemd
@@ -228,6 +230,10 @@ def _fetch_facts(app: App) -> HostFacts:
 
 
 def _collect_facts() -> HostFacts:
+    import trio  # noqa: PLC0415 - a daemon that answers gathers the facts itself
+
+    from swarmlet.host import probe  # noqa: PLC0415 - it loads a node's code and libraries
+
     return trio.run(probe.gather_facts_offline, load({}, os.environ, DEFAULT_FILE).config)
 
 
@@ -298,13 +304,20 @@ def _node_findings(
                 yield CheckResult(node.name, verdict.check, verdict.result, verdict.detail, fix)
 
 
+def _is_state_differing(problem: ApiProblem) -> bool:
+    """Whether the problem is a manager whose state differs from that of the others."""
+    if problem.node_cause is UNSET:
+        return older_texts.node_cause(problem.reason, is_ready=True) == NodeCause.STATE_DIFFERS
+    return problem.node_cause == NodeCause.STATE_DIFFERS
+
+
 def _manager_findings(
     app: App, listed: ProblemReport, wanted: Collection[str], *, cluster: bool = False
 ) -> Iterator[CheckResult]:
     """The cluster's list of problems, and what else a manager knows of its features."""
     for problem in listed.found:
         check = _CHECK_BY_KIND.get(problem.kind, _PROBLEMS)
-        if problem.is_state_differing:
+        if _is_state_differing(problem):
             check = _STATE
         is_severe = problem.severity in {"outage", "degraded"}
         is_unserved = problem.kind == ProblemKind.ROUTE_UNSERVED  # 0.3 sends no severity

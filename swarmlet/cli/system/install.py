@@ -16,11 +16,10 @@ import click
 from swarmlet import __version__, config
 from swarmlet.cli import contexts, shells
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.cluster.membership import FORMING
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.errors import CliError, NotConfirmed
 from swarmlet.cli.system import man
-from swarmlet.client.api import Client, DaemonUnreachable
+from swarmlet.client.api import FORMING, Client, DaemonUnreachable
 from swarmlet.client.error_record import ASKS_FOR_RECORD, recording_errors
 from swarmlet.client.system import get_info
 from swarmlet.errors import About, SwarmletError
@@ -29,9 +28,6 @@ from swarmlet.runtime import durable, systemd
 
 #: The file name that swarmlet's own symlinks point to. Other links are never touched.
 _PROGRAM: Final = "swarmlet"
-
-#: The programs that ``setup`` installs. Not below /opt/swarmlet, which may be a checkout.
-VERSIONS: Final = Path("/opt/swarmlet-versions")
 
 #: The second is for systems such as Red Hat's, where sudo's PATH lacks the first.
 LINKS: Final = (Path("/usr/local/bin", _PROGRAM), Path("/usr/bin", _PROGRAM))
@@ -139,7 +135,7 @@ def local_install_paths() -> InstallPaths:
         config=config.DEFAULT_FILE,
         state=Path(settings.state_dir),
         socket=Path(settings.socket),
-        remote=(*map(Path, _LEFT_BY_SSH), VERSIONS),
+        remote=(*map(Path, _LEFT_BY_SSH), systemd.VERSIONS),
     )
 
 
@@ -433,7 +429,7 @@ class Uninstaller:
         for path in installed:
             note(f"    {path}")
         note("\nThe engine, volumes, images, other containers and /etc/swarmlet stay.")
-        if not Path(sys.prefix).is_relative_to(VERSIONS):
+        if not Path(sys.prefix).is_relative_to(systemd.VERSIONS):
             note(f"The program stays in {sys.prefix}.\n")
 
     def _require_daemon(self) -> None:

@@ -12,12 +12,12 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple, TypedDict, Unpack
 
 import click
+from click.shell_completion import CompletionItem
 from msgspec.structs import replace
 
 from swarmlet.cli import volume_backups
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import archives, task_lookup
-from swarmlet.cli.common.completion import complete_copied_path
 from swarmlet.cli.common.options import FILE, NODE, ObjectNameType
 from swarmlet.cli.errors import CliError, NoSuchObject, UsageError
 from swarmlet.client.api import RemoteError, quote_segment
@@ -64,6 +64,14 @@ class _BackupPlace(TypedDict):
     node: str
 
 
+def _complete_path(
+    ctx: click.Context, param: click.Parameter, incomplete: str
+) -> "list[CompletionItem]":
+    from swarmlet.cli.common import completion  # noqa: PLC0415 - it imports every noun
+
+    return completion.complete_copied_path(ctx, param, incomplete)
+
+
 @click.command(
     epilog=example(
         "swarmlet cp shop_web:/srv/report.csv .",
@@ -88,8 +96,8 @@ class _BackupPlace(TypedDict):
     help="With --from: its password and keys.",
 )
 @click.option("--node", default="", type=NODE, help="With --backup: read it on this node.")
-@click.argument("source", type=FILE, shell_complete=complete_copied_path)
-@click.argument("destination", type=FILE, shell_complete=complete_copied_path)
+@click.argument("source", type=FILE, shell_complete=_complete_path)
+@click.argument("destination", type=FILE, shell_complete=_complete_path)
 @pass_app
 def copy(
     app: App,

@@ -4,10 +4,8 @@ from typing import Final
 
 from msgspec import UNSET, UnsetType
 
-from swarmlet.model import older_texts
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
-from swarmlet.model.objects import NodeCause
 
 
 class ApiProblem(ApiBody, frozen=True, kw_only=True):
@@ -26,14 +24,6 @@ class ApiProblem(ApiBody, frozen=True, kw_only=True):
     caused_by: tuple[str, ...] = ()
     #: The cause in the status of the node that has the problem, or "". Unset from 0.3 and 0.4.
     node_cause: str | UnsetType = UNSET
-
-    @property
-    def is_state_differing(self) -> bool:
-        """Whether the problem is a manager whose state differs from that of the others."""
-        cause: str | UnsetType | None = self.node_cause
-        if cause is UNSET:
-            cause = older_texts.node_cause(self.reason, is_ready=True)
-        return cause == NodeCause.STATE_DIFFERS
 
 
 LIST_PROBLEMS: Final = TypedRoute(

@@ -2,7 +2,7 @@
 
 import pytest
 from swarmlet.cli.common.problems import ProblemReport
-from swarmlet.cli.https.route import route_findings
+from swarmlet.cli.https.findings import route_findings
 
 from tests.commands.https.routes import create_site
 

@@ -43,7 +43,7 @@ def test_no_existing_command_is_listed_as_unsupported():
 
 @pytest.mark.parametrize(
     ("noun", "libraries"),
-    [("", []), ("client", ["cryptography"]), ("stack", ["yaml"]), ("compose", ["yaml"])],
+    [("", []), ("client", ["cryptography"]), ("stack", []), ("compose", ["yaml"])],
 )
 def test_a_list_does_not_load_the_libraries_of_other_commands(noun, libraries):
     lists = [list(path) for path in paths() if path[-1] in {"ls", "ps", "services", "history"}]
@@ -59,6 +59,36 @@ def test_a_list_does_not_load_the_libraries_of_other_commands(noun, libraries):
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60
     )
     assert done.stdout.strip() == str(libraries)
+
+
+@pytest.mark.parametrize(
+    ("command", "unneeded"),
+    [
+        ("service ls", "swarmlet.model.objects swarmlet.model.https.routes swarmlet.stack"),
+        ("service ls", "swarmlet.cli.common.tasks swarmlet.cli.common.template"),
+        ("service ls", "swarmlet.cli.hints subprocess tempfile zipfile"),
+        ("service ps", "swarmlet.model.objects"),
+        ("service logs", "swarmlet.cli.stacks.removal yaml"),
+        ("secret ls", "swarmlet.model.service_labels"),
+        ("status", "swarmlet.model.objects swarmlet.model.service_labels"),
+        ("stack rm", "swarmlet.host yaml"),
+        ("stack deploy", "swarmlet.host swarmlet.cli.stacks.removal"),
+        ("cp", "swarmlet.cli.common.completion"),
+        ("run", "structlog"),
+        ("doctor", "structlog trio"),
+        ("upgrade", "swarmlet.cli.system.install"),
+    ],
+)
+def test_a_command_does_not_import_what_only_other_commands_or_rare_cases_need(command, unneeded):
+    code = (
+        "import sys; from swarmlet.cli.main import run;"
+        f"assert run({[*command.split(), '--help']}) == 0;"
+        f"sys.exit(' '.join(sys.modules.keys() & {unneeded.split()}) or 0)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60
+    )
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_a_deployment_without_certificates_does_not_load_their_library():

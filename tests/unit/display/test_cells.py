@@ -2,7 +2,9 @@
 
 import pytest
 from swarmlet.display.amounts import short_bytes
+from swarmlet.display.cells import ENDED
 from swarmlet.display.resources.services import format_ports
+from swarmlet.model.objects import TaskState
 from swarmlet.model.quantities import NANOS, format_age
 
 from tests.fakes.boards import port, service
@@ -43,3 +45,7 @@ def test_a_short_size_has_at_most_five_cells(size, shown):
 )  # fmt: skip
 def test_an_age_has_at_most_two_units(seconds, shown):
     assert format_age(int(seconds * NANOS)) == shown
+
+
+def test_the_ended_states_are_those_of_the_stored_tasks():
+    assert {state.api_name for state in TaskState if state.ended} == ENDED

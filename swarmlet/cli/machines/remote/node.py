@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.cluster.membership import FORMING
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.machines.bundle import read_build
 from swarmlet.cli.machines.core.facts import Build, NodeFacts, build_of_folder
@@ -23,14 +22,13 @@ from swarmlet.cli.system.doctor import check_this_machine
 from swarmlet.cli.system.install import (
     DAEMON_START,
     LINKS,
-    VERSIONS,
     Uninstaller,
     is_swarmlet_link,
     local_install_paths,
     sync_installation,
     systemctl,
 )
-from swarmlet.client.api import Client, DaemonUnreachable
+from swarmlet.client.api import FORMING, Client, DaemonUnreachable
 from swarmlet.client.error_record import ASKS_FOR_RECORD, find_error_record
 from swarmlet.client.system import get_info, get_versions
 from swarmlet.config import DEFAULT_FILE
@@ -42,6 +40,7 @@ from swarmlet.model.api.docker.system import SwarmInfo
 from swarmlet.model.json_types import Json
 from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime import durable, systemd
+from swarmlet.runtime.systemd import VERSIONS
 from swarmlet.security.identity import Identity
 
 #: Seconds for a new daemon to answer.

@@ -6,8 +6,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.cli.system.install import LINKS, VERSIONS
+from swarmlet.cli.system.install import LINKS
 from swarmlet.runtime import systemd
+from swarmlet.runtime.systemd import VERSIONS
 
 
 def _is_used(folder: Path) -> bool:

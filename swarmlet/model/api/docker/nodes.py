@@ -4,7 +4,6 @@ from typing import Final
 
 from msgspec import field
 
-from swarmlet.model import older_texts
 from swarmlet.model.api.docker.base import Kind, Stored, TlsInfo
 from swarmlet.model.api_parts import Part, always
 from swarmlet.model.specs import Platform, Resources
@@ -83,6 +82,10 @@ class ApiNode(Stored, frozen=True):
         """Why the node is not ready, or what is wrong with it: a :class:`.objects.NodeCause`."""
         if self.status.cause:
             return self.status.cause
+        if not self.status.message:
+            return None
+        from swarmlet.model import older_texts  # noqa: PLC0415 - it imports all stored objects
+
         is_ready = self.status.state == "ready"
         return older_texts.node_cause(self.status.message, is_ready=is_ready)
 

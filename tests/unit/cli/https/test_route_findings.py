@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from swarmlet.cli.https.route import _route_finding
+from swarmlet.cli.https.findings import _route_finding
 from swarmlet.model.https.reports import CertificateReport, NameReport, NameState, RouteReport
 
 WORKING = RouteReport(

@@ -25,7 +25,7 @@ from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine, _script
 from swarmlet.cli.machines.remote import node as remote_node
 from swarmlet.cli.machines.remote.node import find_start_error
-from swarmlet.cli.system.install import DAEMON_START, VERSIONS
+from swarmlet.cli.system.install import DAEMON_START
 from swarmlet.client.dial import SshAddress
 from swarmlet.client.error_record import recording_errors
 from swarmlet.config import DaemonConfig
@@ -33,6 +33,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import PROBLEM, CheckContext, HostCheckResult, run_checks
 from swarmlet.model.api.host_facts import EngineFacts, HostFacts
 from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.systemd import VERSIONS
 
 from tests.fakes import swarm
 
