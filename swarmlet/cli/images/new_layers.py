@@ -27,8 +27,8 @@ from swarmlet.runtime.request_body import read_body
 PORT: Final = 37700
 _HOST: Final = "127.0.0.1"
 
-#: A smaller image is saved in less time than the further requests take.
-WORTH_FROM: Final = 100 << 20
+#: A smaller image is saved in about the time that the three further commands of the engine take.
+WORTH_FROM: Final = 32 << 20
 
 _CHUNK: Final = 512 * 1024
 _TLS_HANDSHAKE: Final = b"\x16"
