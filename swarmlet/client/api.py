@@ -291,7 +291,7 @@ class Client:
     def upgrade(self, path: str, body: Json) -> Generator[DuplexStream]:
         """POST with an HTTP upgrade, and yield the raw stream. Raises as :meth:`post`."""
         headers = {"Content-Type": "application/json", "Connection": "Upgrade", "Upgrade": "tcp"}
-        connection, duplex = self._connect_any(dial_duplex)
+        connection, duplex = self._connect_any(self._idle.dial_duplex)
         try:
             with self.connection_errors():
                 duplex.settimeout(self.timeout)

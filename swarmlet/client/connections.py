@@ -256,6 +256,8 @@ class IdleConnections:
 
     def begin(self, address: SshAddress, timeout: float) -> None:
         """Let ssh log in while the caller does other work. :meth:`dial` reports any failure."""
+        if address in self._begun:
+            return
         connection = _SshConnection(address, timeout)
         try:
             connection.begin()
@@ -276,6 +278,17 @@ class IdleConnections:
                 return begun
             close_connection(begun)
         return dial(address, timeout, needs_manager=needs_manager)
+
+    def dial_duplex(
+        self, address: DaemonAddress, timeout: float, *, needs_manager: bool = False
+    ) -> tuple[http.client.HTTPConnection, DuplexStream]:
+        """Like :func:`dial_duplex`, but use a login that :meth:`begin` has started."""
+        if address not in self._begun:
+            return dial_duplex(address, timeout, needs_manager=needs_manager)
+        connection = self.dial(address, timeout, needs_manager=needs_manager)
+        duplex = DuplexStream(connection.sock)
+        connection.sock = duplex
+        return connection, duplex
 
     def keep(self, connection: http.client.HTTPConnection) -> None:
         assert isinstance(connection, _SshConnection)

@@ -130,13 +130,18 @@ class ImageUpload:
         self._idle: list[_Connection] = []
         #: The sizes of the blobs that the store has confirmed.
         self._present: dict[str, int] = {}
+        #: The blobs that it lacked. Their upload finds out if they have arrived since.
+        self._absent: set[str] = set()
 
     def size_in_store(self, digest: str) -> int | None:
         """A blob's size in the store, or None. Asking makes the store keep it for this push."""
+        if digest in self._absent:
+            return None
         if digest not in self._present:
             with self._connect() as stream:
                 response = self._request(stream, "HEAD", f"blobs/{digest}")
             if response.status != 200:
+                self._absent.add(digest)
                 return None
             self._present[digest] = int(response.headers["Content-Length"])
         return self._present[digest]
@@ -175,6 +180,7 @@ class ImageUpload:
                 self._app.warn(f"{error.message}; the push continues in {pause} s")
                 self._app.sleep(pause)
                 self._present.clear()  # another manager may answer next
+                self._absent.clear()
             finally:
                 self.close()
         name = f"{self.reference.name}:{self.reference.tag}"

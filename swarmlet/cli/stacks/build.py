@@ -3,6 +3,7 @@
 import os
 import secrets
 from collections.abc import Generator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -47,9 +48,12 @@ def build_images(
     app.explained.add(SpecNotice(FROM_STORE, NoticeCause.IMAGE_FROM_STORE))
     engine = EngineCli(app)
     users = {image: _services_with(loaded, tags) for image, tags in names.items()}
-    builds = _for_the_nodes(app, engine, builds, users)
+    with ThreadPoolExecutor(max_workers=1) as pool:
+        load_options = pool.submit(_load_options, engine)
+        builds = _for_the_nodes(app, engine, builds, users)
     pushed: dict[str, registry.PinnedImage | None] = {}
-    with closing(_Builder(app, engine, builds)) as builder:
+    app.begin_connecting()  # the push needs a connection of its own, which is ready after the build
+    with closing(_Builder(app, engine, builds, load_options.result())) as builder:
         own_names = {image: builder.build(image, bases[image]) for image in names}
         for image, tags in names.items():
             uploads = {
@@ -57,6 +61,14 @@ def build_images(
             }
             pushed |= _push(app, engine, own_names[image], uploads, users[image])
     return pushed
+
+
+def _load_options(engine: EngineCli) -> list[str]:
+    """The options by which a build ends in the engine.
+
+    Some builders of buildx keep the image to themselves, and the old one would be pushed.
+    """
+    return ["--load"] if "--load" in engine.output("build", "--help") else []
 
 
 def _services_with(loaded: LoadedStack, tags: Sequence[str]) -> list[Json]:
@@ -187,13 +199,14 @@ def build_order(
 class _Builder:
     """Runs ``docker build`` reproducibly, and loads the image into the local engine."""
 
-    def __init__(self, app: App, engine: EngineCli, builds: Mapping[str, ImageBuild]) -> None:
+    def __init__(
+        self, app: App, engine: EngineCli, builds: Mapping[str, ImageBuild], load: Sequence[str]
+    ) -> None:
         self._engine = engine
         self._app = app
         self._builds = builds
         self._own_names: list[str] = []
-        # Some builders of buildx keep the image to themselves, and the old one would be pushed.
-        self._load = ["--load"] if "--load" in self._engine.output("build", "--help") else []
+        self._load = load
 
     def build(self, image: str, bases: Sequence[str]) -> str:
         """Build and tag one image, and return a name that only this build has. Raises CliError.

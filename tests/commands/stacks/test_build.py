@@ -1,6 +1,7 @@
 """``stack deploy --build``: which images the engine builds, and in which order."""
 
 import pytest
+from swarmlet.cli.app import App
 
 from tests.commands.stacks.builder import Builder
 from tests.commands.stacks.shop import Shop
@@ -43,6 +44,13 @@ def test_an_image_is_built_after_its_base(builder, deploy, tmp_path, web):
     (tmp_path / "Dockerfile").write_text("FROM shop_base")
     deploy({"web": web, "base": inline("FROM b", tags=["base:amd64"])})
     assert builder.built() == ["shop_base", "shop_web"]
+
+
+def test_the_connection_for_the_push_is_opened_before_the_build(builder, deploy, monkeypatch):
+    built_by_then = []
+    monkeypatch.setattr(App, "begin_connecting", lambda _: built_by_then.append(builder.built()))
+    deploy({"web": inline("FROM b")})
+    assert built_by_then == [[], []], "one for the command's requests, and one for the push"
 
 
 def test_cycle_of_base_images_is_warned_of(builder, deploy):

@@ -301,6 +301,18 @@ def test_the_first_request_reuses_the_ssh_connection_that_was_opened_in_advance(
             assert app.client.get("/services")
 
 
+def test_an_upgraded_request_takes_the_ssh_connection_that_was_opened_in_advance(
+    lab, ssh, tmp_path
+):
+    lab.on("POST /exec/x/start", Upgraded(lambda sock: sock.sendall(b"hello")))
+    with closing(App(SshAddress("lab-1", path=tmp_path / "lab.sock"))) as app:
+        app.begin_connecting()
+        with mock.patch("subprocess.Popen", side_effect=AssertionError("a second ssh")):
+            app.begin_connecting()
+            with app.client.upgrade("/exec/x/start", {}) as stream:
+                assert stream.makefile("rb").read() == b"hello"
+
+
 def test_a_failed_early_ssh_login_is_reported_at_the_first_request_and_not_repeated(ssh, tmp_path):
     with closing(App(SshAddress("lab-1", path=tmp_path / "none.sock"))) as app:
         app.begin_connecting()

@@ -120,3 +120,11 @@ def test_a_refused_push_of_a_remote_client_sends_one_request(monkeypatch):
     with pytest.raises(RemoteError):
         ImageUpload(app, mock.Mock()).run(mock.Mock(blobs={"a": range(1), "b": range(2)}))
     assert request.call_count == 1
+
+
+def test_the_store_is_asked_only_once_whether_it_has_a_blob(monkeypatch):
+    request = mock.Mock(return_value=mock.Mock(status=404))
+    monkeypatch.setattr(ImageUpload, "_request", request)
+    upload = ImageUpload(mock.MagicMock(), mock.Mock())
+    assert [upload.size_in_store("a"), upload.size_in_store("a")] == [None, None]
+    assert request.call_count == 1

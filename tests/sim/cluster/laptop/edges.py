@@ -9,6 +9,7 @@ from swarmlet.cli.common import completion
 from swarmlet.cli.compose import foreground
 from swarmlet.cli.machines import machine
 from swarmlet.cli.service import image_lookups
+from swarmlet.cli.stacks import build
 from swarmlet.client import connections
 
 from tests.sim.cluster.laptop import threads
@@ -37,5 +38,6 @@ REPLACEMENTS = [
     (diagnostics, "Thread", threads.Thread),
     (diagnostics, "SimpleQueue", threads.Queue),
     (machine, "ThreadPoolExecutor", threads.ThreadPoolExecutor),
+    (build, "ThreadPoolExecutor", threads.ThreadPoolExecutor),
     (image_lookups, "ThreadPoolExecutor", threads.ThreadPoolExecutor),
 ]
