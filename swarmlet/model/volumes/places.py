@@ -22,8 +22,9 @@ _SERVER: Final = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]+)?")
 _BUCKET: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.:-]*[A-Za-z0-9])?")
 
 #: Providers' addresses with the bucket before the server. restic would look for another bucket.
-_BUCKET_AS_HOST: Final = re.compile(
-    r"""(?P<bucket>.+)\.(?P<server>
+#: This pattern and the next are compiled at their first use, which few commands reach.
+_BUCKET_AS_HOST: Final = r"""(?x)
+        (?P<bucket>.+)\.(?P<server>
         s3([.-][a-z0-9-]+)*\.amazonaws\.com(\.cn)?
       | s3\.([a-z0-9-]+\.)?(backblazeb2\.com|wasabisys\.com|scw\.cloud|ionoscloud\.com)
       | s3\.[a-z0-9-]+\.((io|perf)\.)?cloud\.ovh\.(net|us)
@@ -31,18 +32,14 @@ _BUCKET_AS_HOST: Final = re.compile(
       | [0-9a-f]{32}\.((eu|fedramp)\.)?r2\.cloudflarestorage\.com
       | storage\.googleapis\.com
       | sos-[a-z0-9-]+\.exo\.io
-    )""",
-    re.VERBOSE,
-)
+    )"""
 
 #: The hosts of providers' web pages, and of their addresses for public downloads.
-_WEB_PAGE: Final = re.compile(
-    r"""(.+\.)?console\.(aws\.amazon\.com|hetzner\.(cloud|com)|scaleway\.com|wasabisys\.com)
+_WEB_PAGE: Final = r"""(?x)
+        (.+\.)?console\.(aws\.amazon\.com|hetzner\.(cloud|com)|scaleway\.com|wasabisys\.com)
       | console\.cloud\.google\.com | cloud\.(digitalocean|linode)\.com | dash\.cloudflare\.com
       | (secure|www)\.backblaze\.com | f[0-9]+\.backblazeb2\.com | .+\.r2\.dev
-      | (www|manager\.[a-z]+)\.ovh(cloud)?\.com""",
-    re.VERBOSE,
-)
+      | (www|manager\.[a-z]+)\.ovh(cloud)?\.com"""
 
 
 class _Address(NamedTuple):
@@ -103,7 +100,7 @@ def can_have_backups(repository: str) -> bool:
     elif repository.startswith("s3:http"):
         return False  # restic reads even s3:httpd.example.com as a URL, and finds no server in it
     is_valid = _SERVER.fullmatch(address.server) and _BUCKET.fullmatch(bucket)
-    return bool(is_valid) and not _WEB_PAGE.fullmatch(address.host)
+    return bool(is_valid) and not re.fullmatch(_WEB_PAGE, address.host)
 
 
 def lacks_server(place: str) -> bool:
@@ -138,9 +135,9 @@ def _folder_flaw(place: str) -> str:
 
 
 def _address_flaw(place: str, address: _Address) -> str:
-    if _WEB_PAGE.fullmatch(address.host):
+    if re.fullmatch(_WEB_PAGE, address.host):
         return "that is a web page of the provider, not the endpoint of its S3 server"
-    if _BUCKET_AS_HOST.fullmatch(address.host):
+    if re.fullmatch(_BUCKET_AS_HOST, address.host):
         return "restic needs the bucket after the server's name, not in it"
     if address.query or "?" in place:
         return "a part that begins with ? or # does not belong to the place"
@@ -201,9 +198,9 @@ def _meant(text: str) -> _Address | None:
     scheme = (url[1] or "").lower()
     server, *parts = [part.strip() for part in re.split("/+", url[2])]
     host = server.lower().removesuffix(":443")
-    if _WEB_PAGE.fullmatch(host):
+    if re.fullmatch(_WEB_PAGE, host):
         return _bucket_of_page(url[2], url[3])
-    if virtual := _BUCKET_AS_HOST.fullmatch(host.replace(".cdn.", ".").replace("-website", "")):
+    if virtual := re.fullmatch(_BUCKET_AS_HOST, host.replace(".cdn.", ".").replace("-website", "")):
         server = virtual["server"]
         # Some pages show the bucket in both places.
         parts = parts if parts[:1] == [virtual["bucket"]] else [virtual["bucket"], *parts]
