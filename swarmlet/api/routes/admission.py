@@ -23,6 +23,7 @@ from swarmlet.control.loosening import loosened_in
 from swarmlet.control.network_policies import records as network_policies
 from swarmlet.control.recovery.progress import require_data
 from swarmlet.control.releases.status import without_promotion
+from swarmlet.control.running_jobs import way_out
 from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.sidecars import admission as sidecars
 from swarmlet.control.sidecars.admission import Planned
@@ -33,6 +34,7 @@ from swarmlet.model import constraints
 from swarmlet.model.field_errors import FieldProblem, raise_problems
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.objects import ScalingStatus, Service
+from swarmlet.model.schedules.labels import TO_HAVE_NO_RUNS, loses_schedule
 from swarmlet.model.service_guards import bypassed_guards
 from swarmlet.model.sidecars import OF, main_name
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec, stack_of
@@ -43,6 +45,7 @@ from swarmlet.model.validate.specs import (
     service_warnings,
 )
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
+from swarmlet.state import formats
 from swarmlet.state.plans import running_plan
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.stopping import is_held, is_stopped, waits_for_job
@@ -152,6 +155,7 @@ async def request_warnings(
         *map(SpecNotice, constraints.preference_warnings(spec.task_template.effective_placement)),
         *map(SpecNotice, ignored),
         *admitted.warnings,
+        *_lost_schedule(call, old, spec),
         *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),
     ]
 
@@ -184,6 +188,29 @@ def _loosened_guards(
         ", unless the rest of the deployment changes that" if call.query.get("deployment") else ""
     )
     return [each.notice._replace(text=each.text + doubt) for each in found]
+
+
+def stops_with_schedule(call: ApiCall, old: Service, spec: ServiceSpec) -> bool:
+    """Whether a job is stopped as it loses its schedule, because nobody has asked for a run.
+
+    A deployment runs all ordinary jobs of its file. Docker's client would wait for ever.
+    """
+    view = call.backend.view()
+    is_own_client = call.exchange.request.header(b"user-agent").startswith("swarmlet/")
+    if call.query.get("deployment") or not is_own_client or view.effective_format < formats.V0_6:
+        return False
+    asks_for_run = (old.spec.task_template, old.spec.mode) != (spec.task_template, spec.mode)
+    return loses_schedule(old.spec, spec) and not asks_for_run
+
+
+def _lost_schedule(call: ApiCall, old: Service | None, spec: ServiceSpec) -> list[SpecNotice]:
+    if old is None or not loses_schedule(old.spec, spec):
+        return []
+    name = spec.name
+    if not call.query.get("deployment") and is_stopped(call.backend.view(), old):
+        return [SpecNotice(f"without its schedule, job {name} runs once when it is started")]
+    text = f"without its schedule, job {name} runs at once ({way_out(name)}); {TO_HAVE_NO_RUNS}"
+    return [SpecNotice(text)]
 
 
 def _stays_stopped(call: ApiCall, old: Service | None) -> list[SpecNotice]:

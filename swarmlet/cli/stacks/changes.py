@@ -19,7 +19,12 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL, IMAGE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.publish_addresses import ANY_IPV4, named_addresses, names_single_ports
-from swarmlet.model.schedules.labels import SCHEDULE, is_unscheduled_job
+from swarmlet.model.schedules.labels import (
+    SCHEDULE,
+    TO_HAVE_NO_RUNS,
+    is_unscheduled_job,
+    loses_schedule,
+)
 from swarmlet.model.sidecars import change_warning, main_name_in
 from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.model.specs import ServiceSpec
@@ -190,6 +195,8 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
             if fields:
                 show_fields(app, diff_specs(before, changed))
             find_effects(app, change.existing, changed).show(app)
+            if loses_schedule(change.existing.details.spec, change.spec):
+                app.warn(f"without its schedule, job {name} would run at once; {TO_HAVE_NO_RUNS}")
         if change.needs_start and change.is_start_wanted:
             app.out(f"service {name}  would be started")
         elif change.needs_start:

@@ -55,6 +55,9 @@ TIMEOUT: Final = Label(
 )  # fmt: skip
 _OPTIONS: Final = (ZONE, MISSED, OVERLAP, SUSPEND, TIMEOUT)
 
+#: What to do in place of removing a schedule.
+TO_HAVE_NO_RUNS: Final = f"to have no runs, keep the schedule and add the label {SUSPEND.name}=true"
+
 
 def _parse_replicas(text: str) -> int:
     count = parse_count(text)
@@ -134,6 +137,11 @@ def has_schedule(labels: dict[str, str]) -> bool:
 def is_unscheduled_job(spec: ServiceSpec) -> bool:
     """Whether a service is a job that runs when it is deployed, as a migration does."""
     return spec.is_job and not has_schedule(spec.labels)
+
+
+def loses_schedule(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether a change makes an ordinary job of a scheduled one. Such a job runs at once."""
+    return has_schedule(old.labels) and is_unscheduled_job(new)
 
 
 def is_cronjob_tool(spec: ServiceSpec) -> bool:

@@ -77,3 +77,27 @@ def test_history_shows_a_message_only_if_it_says_more_than_the_exit_code(
     cli("job", "run", "web")
     [line] = cli("job", "history", "--format={{.Details}}", "web").out.splitlines()
     assert line.partition(":")[0] == f"started by hand{details}"
+
+
+@pytest.fixture
+def purge(cluster):
+    """Counts the runs of a nightly job."""
+    line = "service create --name purge --mode replicated-job --schedule @daily completes:1"
+    cluster.ok(*line.split())
+    return lambda: cluster.machines["n1"].engine.journal.count(("start", "purge"))
+
+
+def test_a_job_that_only_loses_its_schedule_does_not_run_until_it_is_started(cluster, purge):
+    result = cluster.ok("service", "update", "--label-rm", "swarmlet.schedule", "purge")
+    cluster.sleep(30)
+    assert purge() == 0
+    assert "swarmlet service start purge" in result.err
+    cluster.ok("status")
+    cluster.ok("service", "start", "purge")
+    cluster.until(purge)
+
+
+def test_a_forced_update_that_removes_the_schedule_runs_the_job_and_says_so(cluster, purge):
+    result = cluster.ok("service", "update", "--force", "--label-rm", "swarmlet.schedule", "purge")
+    assert "job purge runs at once" in result.err
+    assert purge() == 1

@@ -236,3 +236,14 @@ def test_an_update_that_changes_a_running_job_replaces_it(cluster, change):
     cluster.until(lambda: shop.containers("migrate"))
     shop.run(f"service update -d {change} shop_migrate")
     cluster.until(lambda: count_runs(shop) == 2)
+
+
+def test_a_deployment_and_its_dry_run_say_that_a_job_runs_without_its_schedule(shop):
+    def file(labels):
+        job = {"image": "completes:1", "deploy": {"mode": "replicated-job", "labels": labels}}
+        return {"services": {"purge": job}}
+
+    shop.deploy(file({"swarmlet.schedule": "@daily"}))
+    assert "job shop_purge would run at once" in shop.deploy(file({}), "--dry-run").err
+    assert "job shop_purge runs at once" in shop.deploy(file({})).err
+    assert shop.take_starts() == ["purge"]
