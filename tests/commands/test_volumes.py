@@ -1,5 +1,7 @@
 """The commands for the volumes of all nodes."""
 
+from pathlib import Path
+
 import pytest
 from swarmlet.features.volumes.node import verification
 
@@ -60,3 +62,20 @@ def test_restore_with_at_is_refused_if_an_older_manager_would_ignore_the_time(cl
     cluster.script("GET /swarmlet/volumes/data/backups", (200, listing))
     assert "has no --at" in cli("volume", "restore", "--yes", "--at=1s", "data").err
     assert not cluster.sent("POST /swarmlet/volumes/data/restore")
+
+
+def test_a_backup_setting_that_ends_the_default_policy_move_gets_a_warning(make_cluster):
+    cluster = make_cluster(workers=1)
+
+    def warns(settings):
+        Path("app.yml").write_text(
+            "services: {db: {image: 'serves:1', volumes: ['data:/data'], "
+            f"deploy: {{x-swarmlet: {{{settings}}}}}}}}}\nvolumes: {{data: {{}}}}"
+        )
+        said = cluster.ok("stack", "deploy", "-c", "app.yml", "app").err
+        return "a drain stops app_db instead of moving it" in said
+
+    assert not warns("")
+    assert warns("backup: {command: dump}")
+    assert not warns("backup: {command: dump}, volumes: {policy: stay}")
+    assert not warns("backup: {command: dump}, volumes: {policy: move}")

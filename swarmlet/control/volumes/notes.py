@@ -15,7 +15,7 @@ from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import labels, rivals
-from swarmlet.model.volumes.default_policy import start_first_warnings
+from swarmlet.model.volumes.default_policy import is_single, start_first_warnings, written_sources
 from swarmlet.model.volumes.records import (
     OperationKind,
     OperationPhase,
@@ -67,6 +67,12 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
     if len(view.nodes()) > 1 and not _is_managed_by_other(view, spec):
         for text in _unmanaged_warnings(view, spec):
             yield SpecNotice(text, NoticeCause.VOLUME_UNMANAGED)
+    if _loses_default_move(view, spec):
+        yield SpecNotice(
+            f"its settings for volumes or backups name no policy, so a drain stops {spec.name} "
+            f"instead of moving it; set the service label {labels.POLICY.name} to move, or to "
+            "stay if that is fine"
+        )
     yield from map(SpecNotice, _database_warnings(view, spec))
     if spec.task_template.container.mounts:
         yield from map(SpecNotice, _writer_warnings(view, spec))
@@ -75,6 +81,21 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
     yield from map(SpecNotice, left_data.warnings(view, spec))
     if not volumes.is_default_on(view) and not _is_managed_by_other(view, spec):
         yield from map(SpecNotice, start_first_warnings(spec))
+
+
+def _loses_default_move(view: StoreView, spec: ServiceSpec) -> bool:
+    """Whether a service would move with its volumes, if it had no settings for them."""
+    if not labels.is_managed(spec) or labels.POLICY.name in spec.labels:
+        return False
+    if labels.own_policy(spec.labels) == "move" or main_name(spec):
+        return False
+    can_move = len(view.nodes()) > 1 and not labels.is_pinned(spec)
+    sources = written_sources(spec)
+    if not (can_move and sources and is_single(spec) and volumes.is_default_on(view)):
+        return False
+    groups = filter(None, map(view.volumes.get, sources))
+    # Another service of the same volume may have named the policy.
+    return not any(labels.POLICY.name in volumes.group_labels(view, group) for group in groups)
 
 
 def _unmanaged_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
