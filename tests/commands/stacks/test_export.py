@@ -1,5 +1,8 @@
 """``export`` writes a whole project, or says that it has not."""
 
+import os
+import struct
+import subprocess
 import tarfile
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -116,6 +119,28 @@ def test_an_unfinished_export_has_no_compose_file_and_fails_if_the_stack_changes
     shop.cluster.until(lambda: first.has_ended)
     assert "has changed during the export" in first.err
     assert not OUT.exists()
+
+
+def test_extended_attributes_and_acls_are_unpacked_with_the_data(shop, data):
+    def unpacker(folder):
+        return yaml.safe_load(Path(folder, "compose.yaml").read_text())["services"]["unpack"]
+
+    os.setxattr(data, "user.swarmlet.other", b"a mark of the cluster")
+    shop.run("export shop plain")
+    assert unpacker("plain")["image"] == "busybox:stable"
+
+    nobody = 0xFFFFFFFF
+    entries = [(1, 6, nobody), (2, 4, 1234), (4, 4, nobody), (16, 4, nobody), (32, 0, nobody)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    attributes = {"user.checksum": b"\0\xff\n", "system.posix_acl_access": acl}
+    for name, value in attributes.items():
+        os.setxattr(data / "rows", name, value)
+    shop.run("export shop out")
+    assert unpacker("out")["image"] == "debian:stable-slim"
+    subprocess.run(["sh", "unpack.sh"], cwd=OUT, check=True)
+    rows = OUT / "volumes/shop_data/rows"
+    assert {name: os.getxattr(rows, name) for name in attributes} == attributes
+    assert "user.swarmlet.other" not in os.listxattr(rows.parent)
 
 
 def fill_disk(monkeypatch):

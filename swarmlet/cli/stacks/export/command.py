@@ -18,7 +18,7 @@ from swarmlet.cli.stacks.export.core.project import ExportedProject, translate
 from swarmlet.cli.stacks.export.core.unpacking import SCRIPT_FILE
 from swarmlet.cli.stacks.export.folder import drafting, require_empty, write_entries
 from swarmlet.cli.stacks.export.images import save_images
-from swarmlet.cli.stacks.export.volumes import save_volumes
+from swarmlet.cli.stacks.export.volumes import have_attributes, save_volumes
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask
 from swarmlet.model.api.stacks import EXPORT_STACK
@@ -50,7 +50,9 @@ def export(app: App, stack: str, folder: str) -> None:
         # A migration may have changed the data, which the saved images would not understand.
         if _containers(app, stack) != before:
             raise CliError(f"stack {stack} has changed during the export", advice="export it again")
-        contents = Contents(images, missing_images, volumes, missing_volumes)
+        contents = Contents(
+            images, missing_images, volumes, missing_volumes, have_attributes(draft)
+        )
         try:
             project = translate(stack, exported, contents)
         except ValueError as exc:

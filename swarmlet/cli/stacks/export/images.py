@@ -108,6 +108,7 @@ class _ImageWriter:
             volumes=tuple(manifests.parse_volumes(data)),
             has_health_check=test[0] != "NONE",
             can_unpack=survey.can_unpack,
+            has_full_tar=survey.has_full_tar,
         )
 
     def finish(self) -> None:

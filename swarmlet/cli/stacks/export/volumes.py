@@ -1,5 +1,6 @@
 """Writes the volumes of a stack into tar archives, which keep owners and modes without root."""
 
+import tarfile
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import closing
@@ -51,3 +52,12 @@ def save_volumes(
             with (folder / ARCHIVES / f"{batch[0]}.tar").open("xb") as file:
                 file.writelines(download(client, EXPORT, query, name=batch[0]))
     return frozenset(name for batch in batches.values() for name in batch), missing
+
+
+def have_attributes(folder: Path) -> bool:
+    """Whether saved volumes have extended attributes. A node uses the format pax only for them."""
+    for path in (folder / ARCHIVES).glob("*.tar"):
+        with tarfile.open(path, "r:") as archive:
+            if (first := archive.next()) and first.pax_headers:
+                return True
+    return False

@@ -1,7 +1,9 @@
 """Sends a manager files of a backup or of a volume, as a tar archive."""
 
+import os
 from collections.abc import AsyncGenerator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +27,15 @@ from swarmlet.model.volumes.labels import is_archive
 
 #: Bytes in one piece of an archive: what a pipe holds.
 _PIECE: Final = 1 << 16
+
+#: The extended attributes that belong to the data, unlike the node's labels and swarmlet's marks.
+_DATA_ATTRIBUTES: Final = ("user.*", "system.posix_acl_*", "security.capability")
+_OWN_ATTRIBUTES: Final = "user.swarmlet.*"
+_WITH_ATTRIBUTES: Final = (
+    "--xattrs",
+    *(f"--xattrs-include={pattern}" for pattern in _DATA_ATTRIBUTES),
+    f"--xattrs-exclude={_OWN_ATTRIBUTES}",
+)
 
 
 async def send_files(storage: VolumeStorage, request: ReadFiles, stream: ArchiveStream) -> None:
@@ -68,8 +79,29 @@ async def send_together(
     async with _while_wanted(stream):
         async with capture.at_one_instant(names, request.max_pause, request.database) as folders:
             top = folders[names[0]].parents[1]
-            await _send_pieces(top, files.relative_folders(folders.values()), stream)
+            # They need the format pax, in which BusyBox's tar cannot read a file of 8 GiB.
+            has_attributes = await files.in_own_thread(lambda: _have_attributes(folders.values()))
+            options = _WITH_ATTRIBUTES if has_attributes else ()
+            await _send_pieces(top, files.relative_folders(folders.values()), stream, options)
         await stream.send(b"")  # only now is it known that nothing has written to the files
+
+
+def _have_attributes(folders: Iterable[Path]) -> bool:
+    """Whether any file has extended attributes of its own, or an ACL. Call it in a trio thread."""
+    for root in map(os.fsencode, folders):
+        inner = (root + b"/" + path for path, _ in files.walk(root))
+        if _has_attributes(root) or any(map(_has_attributes, inner)):
+            return True
+    return False
+
+
+def _has_attributes(path: bytes) -> bool:
+    with suppress(OSError):  # not every file system has them
+        for name in os.listxattr(path, follow_symlinks=False):
+            is_of_data = any(fnmatchcase(name, pattern) for pattern in _DATA_ATTRIBUTES)
+            if is_of_data and not fnmatchcase(name, _OWN_ATTRIBUTES):
+                return True
+    return False
 
 
 async def send_volume(storage: VolumeStorage, request: ExportVolume, stream: ArchiveStream) -> None:
@@ -88,8 +120,19 @@ async def _send_archive(folder: Path, name: str, stream: ArchiveStream) -> None:
     await stream.send(b"")
 
 
-async def _send_pieces(folder: Path, names: Iterable[str], stream: ArchiveStream) -> None:
-    argv = ("tar", "--create", "--numeric-owner", "--no-unquote", "--file=-", "--", *names)
+async def _send_pieces(
+    folder: Path, names: Iterable[str], stream: ArchiveStream, options: Iterable[str] = ()
+) -> None:
+    argv = (
+        "tar",
+        "--create",
+        "--numeric-owner",
+        "--no-unquote",
+        *options,
+        "--file=-",
+        "--",
+        *names,
+    )
     async with files.piped(*argv, end="stdout", cwd=folder) as pipe:
         while piece := await pipe.receive_some(_PIECE):
             await stream.send(bytes(piece))

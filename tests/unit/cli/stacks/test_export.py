@@ -136,6 +136,7 @@ def test_an_image_whose_later_layer_removes_tar_cannot_unpack(removal):
     survey = LayerSurvey()
     survey.read(tar_of(*(f"./bin/{name}" for name in PROGRAMS)))
     assert survey.can_unpack
+    assert survey.has_full_tar
     survey.read(tar_of(removal))
     assert not survey.can_unpack
 

@@ -31,6 +31,8 @@ class SavedImage(NamedTuple):
     has_health_check: bool = False
     #: It has all programs that the script which unpacks the data needs.
     can_unpack: bool = False
+    #: Its tar is a program of its own, and not BusyBox, which drops extended attributes.
+    has_full_tar: bool = False
 
 
 class Contents(NamedTuple):
@@ -43,6 +45,8 @@ class Contents(NamedTuple):
     volumes: frozenset[str] = frozenset()
     #: For each volume whose data is not saved, the reason.
     missing_volumes: Mapping[str, str] = {}
+    #: Some files of the volumes have extended attributes or ACLs.
+    has_attributes: bool = False
 
 
 @dataclass

@@ -10,6 +10,8 @@ from swarmlet.model.system_paths import is_within
 _USER_LIST: Final = "/etc/passwd"
 _PROGRAM_PATHS: Final = {f"{folder}/{name}" for folder in ("/bin", "/usr/bin") for name in PROGRAMS}
 _LONGEST_USER_LIST: Final = 1 << 20
+#: Recorded for a program that is a file of its own. Those of BusyBox are links.
+_NO_LINK: Final = b"file"
 
 #: A layer removes a path of the layers below by an entry with this prefix, and all that a folder
 #: has by the second name.
@@ -26,6 +28,10 @@ class LayerSurvey:
     @property
     def can_unpack(self) -> bool:
         return PROGRAMS.issubset(map(posixpath.basename, self._found))
+
+    @property
+    def has_full_tar(self) -> bool:
+        return self._found.get("/usr/bin/tar", self._found.get("/bin/tar")) == _NO_LINK
 
     @property
     def passwd(self) -> str:
@@ -49,7 +55,7 @@ class LayerSurvey:
                 )
                 self._found = {p: data for p, data in self._found.items() if not is_within(p, gone)}
             elif path in _PROGRAM_PATHS:
-                added[path] = b""
+                added[path] = _NO_LINK if entry.isreg() else b""
             elif path == _USER_LIST and entry.isreg() and (file := archive.extractfile(entry)):
                 added[path] = file.read(_LONGEST_USER_LIST)
         self._found |= added

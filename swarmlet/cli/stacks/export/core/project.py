@@ -73,7 +73,9 @@ class _Translator:
         script = ""
         if self._unpacker:
             services[self._unpacker] = unpacking.unpack_service(contents)
-            script = unpacking.unpack_script(contents.volumes, self._mounts.files)
+            script = unpacking.unpack_script(
+                contents.volumes, self._mounts.files, has_attributes=contents.has_attributes
+            )
         root = without_empty(
             {"services": services, "networks": self._networks, "volumes": self._mounts.volumes}
         )

@@ -16,6 +16,10 @@ SCRIPT_FILE: Final = "unpack.sh"
 #: The programs that the script needs, and the image for it if none of the stack's has them all.
 PROGRAMS: Final = frozenset({"sh", "tar", "mkdir", "mv", "rm", "chown", "chmod"})
 FALLBACK_IMAGE: Final = "busybox:stable"
+FULL_TAR_IMAGE: Final = "debian:stable-slim"
+
+#: A tar that does not know these options fails, and so loses no attribute without a word.
+_WITH_ATTRIBUTES: Final = " --xattrs --xattrs-include='*'"
 
 _HEAD: Final = """\
 # Runs as root in a container at each "docker compose up", before the other services.
@@ -50,7 +54,7 @@ if [ ! -e {volumes}/.unpacked ]; then
   rm -rf unpacking
   mkdir unpacking unpacking/raw unpacking/{volumes}
   for archive in {archives}/*.tar; do
-    tar -xpf "$archive" --numeric-owner -C unpacking/raw
+    tar -xpf "$archive" --numeric-owner{options} -C unpacking/raw
   done
   for name in {names}; do
     mv "unpacking/raw/$name/_data" "unpacking/{volumes}/$name"
@@ -64,21 +68,31 @@ fi
 """
 
 
-def unpack_script(volumes: Iterable[str], files: Iterable[ArchiveEntry]) -> str:
+def unpack_script(
+    volumes: Iterable[str], files: Iterable[ArchiveEntry], *, has_attributes: bool = False
+) -> str:
     lines = [_HEAD]
     for entry in files:
         if entry.kind is not EntryKind.LINK:
             path = shlex.quote("/".join(entry.path))
             lines.append(f"own {entry.uid}:{entry.gid} {entry.mode:o} {path}")
     if names := shlex.join(sorted(volumes)):
-        lines.append(_UNPACK.format(volumes=VOLUMES, archives=ARCHIVES, names=names))
+        options = _WITH_ATTRIBUTES if has_attributes else ""
+        lines.append(
+            _UNPACK.format(volumes=VOLUMES, archives=ARCHIVES, names=names, options=options)
+        )
     return "\n".join(lines).rstrip() + "\n"
 
 
 def unpack_service(contents: Contents) -> Keys:
-    own = next((image.name for image in contents.images.values() if image.can_unpack), "")
+    suitable = [image for image in contents.images.values() if image.can_unpack]
+    fallback = FALLBACK_IMAGE
+    if contents.has_attributes:
+        suitable = [image for image in suitable if image.has_full_tar]
+        fallback = FULL_TAR_IMAGE
+    own = suitable[0].name if suitable else ""
     return {
-        "image": own or FALLBACK_IMAGE,
+        "image": own or fallback,
         "pull_policy": "never" if own else "missing",
         "entrypoint": ["sh", SCRIPT_FILE],
         "user": "0:0",
