@@ -93,6 +93,29 @@ def test_a_new_schedule_starts_a_backup_only_if_a_volume_has_never_been_backed_u
     assert "volume other: backed up as" in cluster.ok(*ENABLE, "--schedule", "@daily").err
 
 
+@pytest.mark.usefixtures("store")
+def test_a_new_schedule_or_retention_does_not_print_the_password(cluster):
+    password = settings(cluster).password
+    for change in ("--schedule=@hourly", "--keep=14"):
+        result = cluster.ok("backup", "enable", change, PLACE)
+        assert password not in result.out + result.err
+        assert f"to see it: swarmlet backup enable {PLACE}" in result.err
+    assert password in cluster.ok("backup", "enable", PLACE).out
+
+
+def test_status_names_each_new_volume_until_it_has_a_backup(cluster, store):
+    add_volume(cluster, "other")
+    cluster.ok("service", "update", "--mount-add", "source=added,target=/added", "db-data")
+    cluster.until(lambda: len(cluster.world.view.volumes.get("added").names) == 2)
+    assert "no-backup" in cluster.run("status").err
+    assert "volumes added, other have no backup" in run(cluster, "doctor --only risks").out
+    rows = cluster.ok("volume", "ls", "--format", "{{.Name}} {{.BackedUpAt}}").out.splitlines()
+    assert {row.split()[0] for row in rows if "never" in row} == {"added", "other"}
+    assert "lacks added" in cluster.ok("backup", "ls").out
+    cluster.ok("backup", "now")
+    assert "no-backup" not in cluster.run("status").err
+
+
 def test_the_password_is_printed_although_the_first_backup_fails(cli, cluster):
     with misbehaving(cluster.world.volumes.state_restic.store, "refuses", ("Save", "data")):
         result = cli("-q", *ENABLE)

@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from operator import attrgetter
 from typing import Final
 
 import click
@@ -138,7 +139,7 @@ def enable(  # noqa: PLR0913 - its options
     # Not from the environment: all nodes would get keys that a user has there for something else.
     given = read_env_file(env_file) if env_file else GivenSecret({})
     secret = given.data
-    _overview(app)  # an older manager is refused with the way out
+    before = _overview(app)  # an older manager is refused with the way out
     body = EnableRequest(
         place=place,
         secret=secret,
@@ -154,8 +155,13 @@ def enable(  # noqa: PLR0913 - its options
     except KeyboardInterrupt:
         app.warn("the cluster may still turn backups on; repeat the command to see their password")
         raise
-    # Before the first backup, which may fail or be interrupted while the schedule goes on.
-    _print_what_to_keep(app, enabled, env_file)
+    if _changes_only_terms(app, enabled, before):
+        # The password would end up in the logs and on the screens of those who did not ask for it.
+        again = f"; to see it: swarmlet backup enable {shlex.quote(enabled.place)}"
+        app.note(f"The password stays the same{again if enabled.password else '.'}")
+    else:
+        # Before the first backup, which may fail or be interrupted while the schedule goes on.
+        _print_what_to_keep(app, enabled, env_file)
     if enabled.awaits_receipt:
         receipt = PasswordReceipt(place=enabled.place)
         next(poll(app, lambda: ask(app.client, cluster_backups.CONFIRM, receipt)))
@@ -171,6 +177,14 @@ def enable(  # noqa: PLR0913 - its options
         _back_up_all(app, limit, detach=detach)
     else:  # a change of the schedule, or a look at the password, must not pause tasks
         _note_next(app, _overview(app))
+
+
+def _changes_only_terms(app: App, enabled: EnabledBackups, before: BackupOverview) -> bool:
+    """Whether the command has changed the schedule or the retention, and nothing to keep."""
+    if enabled.is_new or enabled.awaits_receipt or not before.place:
+        return False
+    terms = attrgetter("schedule", "keep", "keeps_recent")
+    return bool(terms(_overview(app)) != terms(before))
 
 
 def _lacks_backups(overview: BackupOverview) -> bool:

@@ -14,6 +14,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import Mount
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.checks import SHORT_ID
 from swarmlet.model.volumes.default_policy import SETTING
 from swarmlet.model.volumes.records import (
@@ -126,6 +127,9 @@ def _status(view: StoreView, group: VolumeGroup, now: Instant) -> str:
     schedule = labels.SCHEDULE.read(settings)
     if schedule and protection.missed_backup(schedule, group.scheduled_at, now):
         return "overdue"
+    added = [name for name in group.unsaved_names if not is_anchor(name)]
+    if group.backed_up_at and added:
+        return f"lacks {name_first(added)}"
     return ""
 
 

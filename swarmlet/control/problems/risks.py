@@ -55,6 +55,10 @@ class _Data(NamedTuple):
         return [name for name in self.group.names if not is_anchor(name)]
 
     @property
+    def unsaved_names(self) -> list[str]:
+        return [name for name in self.group.unsaved_names if not is_anchor(name)]
+
+    @property
     def owners(self) -> list[Service]:
         """The services whose settings apply, by name; without any, all that use the volumes."""
         owners = [service for service in self.services if service.id in dict(self.group.owners)]
@@ -149,7 +153,10 @@ def _acceptance(kind: str, stack: str) -> str:
 
 def _volumes(data: Sequence[_Data], one: str, several: str) -> str:
     """The names of volumes, followed by the right form of a verb."""
-    names = [name for each in data for name in each.names]
+    return _named([name for each in data for name in each.names], one, several)
+
+
+def _named(names: Sequence[str], one: str, several: str) -> str:
     if len(names) == 1:
         return f"volume {names[0]} {one}"
     return f"volumes {name_first(names, _NAMED)} {several}"
@@ -187,13 +194,14 @@ def _no_backup(
     if not lacks_state and not lacking:
         return None
 
-    never_saved = [each for each in lacking if not each.group.backed_up_at]
-    saved_by_hand = [each for each in lacking if each.group.backed_up_at]
+    never_saved = [each for each in lacking if each.unsaved_names]
+    saved_by_hand = [each for each in lacking if not each.unsaved_names]
     gaps = []
     if lacks_state:
         gaps.append(_state_without_backup(view))
     if never_saved:
-        gaps.append(f"{_volumes(never_saved, 'has', 'have')} no backup")
+        names = [name for each in never_saved for name in each.unsaved_names]
+        gaps.append(f"{_named(names, 'has', 'have')} no backup")
     if saved_by_hand:
         gaps.append(f"{_volumes(saved_by_hand, 'has', 'have')} no scheduled backup")
 
@@ -210,7 +218,7 @@ def _lacks_backups(view: StoreView, data: _Data) -> bool:
         return not all(labels.wants_no_backup(service.spec.labels) for service in data.owners)
     last = data.group.result(OperationKind.BACKUP)
     is_problem = bool(last and last.failures) or settings.is_lost(view, data.group.primary)
-    return not (data.group.backed_up_at or is_problem)
+    return bool(data.unsaved_names) and not is_problem
 
 
 def _backup_advice(view: StoreView, data: _Data, *, is_admin: bool) -> str:

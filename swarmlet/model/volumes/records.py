@@ -376,6 +376,16 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         """The results of operations, and the refusal of a request."""
         return [result for result in (*self.results, self.refusal) if result]
 
+    @property
+    def unsaved_names(self) -> list[str]:
+        """The volumes that no backup has: all, or those that have joined since the last one."""
+        if not self.backed_up_at:
+            return list(self.names)
+        # The dates come from two clocks, so a backup's own list of volumes goes first.
+        saved = {name for record in self.backups for name in record.names}
+        later = (name for name, since in self.new_since.items() if since > self.backed_up_at)
+        return [name for name in later if name not in saved]
+
     def without_backup_record(self, record: BackupRecord) -> "VolumeGroup":
         """The group without its backups in one repository, and without their dates."""
         others = tuple(other for other in self.backups if other != record)

@@ -319,6 +319,8 @@ def _listing_entry(
     # Only on the primary's row. Until a primary is chosen, any row may become that one.
     if group and not volume.is_snapshot and group.primary in {"", node_id}:
         protection_report = _protection_report(view, group, now, survey)
+        if group.backed_up_at and volume.name in group.unsaved_names:
+            protection_report = replace(protection_report, backed_up_at="", verified_at="")
     return ListedVolume(
         name=volume.name,
         node=node_name(view, node_id),
