@@ -121,6 +121,35 @@ def test_an_unfinished_export_has_no_compose_file_and_fails_if_the_stack_changes
     assert not OUT.exists()
 
 
+def test_an_export_of_a_failed_update_says_that_it_lacks_the_version_that_worked(shop, deploy):
+    broken = f"crashes:1@sha256:{'b' * 64}"
+    shop.cluster.add_images(broken)
+    deploy()
+    shop.deploy({"services": {"db": {"image": broken}}}, status=9)
+    assert "shop_db: the version from before its update" in shop.run("export shop out", 1).err
+    assert "This export is incomplete" in (OUT / "README.md").read_text()
+    shop.run("stack rollback shop")
+    shop.run("export shop again")
+
+
+def test_an_export_is_refused_during_a_migration_and_warns_after_its_failure(shop):
+    def file(version, migration):
+        after = {"migrate": {"condition": "service_completed_successfully"}}
+        web = {"image": IMAGE, "environment": {"VERSION": version}, "depends_on": after}
+        return {"services": {"web": web, "migrate": {"image": migration}}}
+
+    quick, slow = (f"{name}:1@sha256:{'c' * 64}" for name in ("completes", "serves"))
+    shop.cluster.add_images(IMAGE, quick, slow)
+    shop.deploy(file("1", quick), "--as-compose")
+    deployment = shop.start_deploying(file("2", slow), "--as-compose")
+    [migration] = shop.cluster.until(lambda: shop.containers("migrate"))
+    assert "swarmlet work follow shop" in shop.run("export shop out", 1).err
+    assert not OUT.exists()
+    shop.engine.end(migration["Id"], 1)
+    shop.cluster.finish(deployment)
+    assert "the last deployment of shop has failed" in shop.run("export shop out").err
+
+
 def test_extended_attributes_and_acls_are_unpacked_with_the_data(shop, data):
     def unpacker(folder):
         return yaml.safe_load(Path(folder, "compose.yaml").read_text())["services"]["unpack"]

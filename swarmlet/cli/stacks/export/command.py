@@ -19,10 +19,13 @@ from swarmlet.cli.stacks.export.core.unpacking import SCRIPT_FILE
 from swarmlet.cli.stacks.export.folder import drafting, require_empty, write_entries
 from swarmlet.cli.stacks.export.images import save_images
 from swarmlet.cli.stacks.export.volumes import have_attributes, save_volumes
+from swarmlet.cli.stacks.turn import describe, read_turns
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask
-from swarmlet.model.api.stacks import EXPORT_STACK
+from swarmlet.model.api.stacks import EXPORT_STACK, STACK_HISTORY
+from swarmlet.model.objects import UpdateState
 from swarmlet.model.specs import ContainerSpec
+from swarmlet.model.stacks import DeploymentState
 
 _README: Final = "README.md"
 
@@ -44,12 +47,15 @@ def export(app: App, stack: str, folder: str) -> None:
     too_old = CliError("this manager's release cannot export a stack", advice="upgrade it first")
     with if_route_is_unknown(too_old):
         exported = ask(app.client, EXPORT_STACK, name=stack)
+    _require_no_deployment(app, stack)
+    on_versions = _remarks_on_versions(app, stack)
     with drafting(Path(folder)) as draft:
         images, missing_images = save_images(app, exported, draft)
         volumes, missing_volumes = save_volumes(app, volumes_to_save(exported), draft)
         # A migration may have changed the data, which the saved images would not understand.
         if _containers(app, stack) != before:
             raise CliError(f"stack {stack} has changed during the export", advice="export it again")
+        _require_no_deployment(app, stack)  # it may have run a job again, with the same spec
         contents = Contents(
             images, missing_images, volumes, missing_volumes, have_attributes(draft)
         )
@@ -59,6 +65,8 @@ def export(app: App, stack: str, folder: str) -> None:
             raise CliError(
                 f"a secret or config of {stack} cannot be unpacked", why=str(exc)
             ) from exc
+        project.remarks.missing += on_versions.missing
+        project.remarks.differences += on_versions.differences
         steps = [f"docker load -i {IMAGES_FILE}"] if images else []
         steps.append("docker compose up -d")
         _write_project(draft, project, _readme(stack, steps, project.remarks))
@@ -79,6 +87,36 @@ def _containers(app: App, stack: str) -> dict[str, ContainerSpec]:
     """The container spec of each service of a stack, by name. Raises NoSuchObject."""
     services = require_stack_services(app, stack)
     return {each.spec.name: each.spec.task_template.container for each in services}
+
+
+def _require_no_deployment(app: App, stack: str) -> None:
+    """Raise CliError while a stack changes: old programs would get half migrated data."""
+    turns = read_turns(app, stack)
+    if turns and turns.ahead:
+        raise CliError(
+            f"{describe(turns.ahead[0])} has not ended, so {stack} has no one version to export",
+            advice=f"wait for it with swarmlet work follow {stack}, and export again",
+        )
+
+
+def _remarks_on_versions(app: App, stack: str) -> Remarks:
+    """Why the stored specs, which are exported, may not be those that have worked."""
+    remarks = Remarks()
+    open_states = {state.value for state in UpdateState if state.in_progress or state.paused}
+    for service in require_stack_services(app, stack):
+        if service.update_status.state in open_states:
+            remarks.missing.append(
+                f"{service.spec.name}: the version from before its update, which has not "
+                "succeeded; finish that or roll it back, and export again"
+            )
+    history = ask(app.client, STACK_HISTORY, name=stack)
+    # Only a warning, because its services may all have come up since.
+    if history and history[0].state == DeploymentState.FAILED and not remarks.missing:
+        remarks.differences.append(
+            f"the last deployment of {stack} has failed, so the project may not start, or may mix "
+            f"two versions; see swarmlet stack history {stack}"
+        )
+    return remarks
 
 
 def _write_project(folder: Path, project: ExportedProject, readme: str) -> None:
