@@ -18,8 +18,9 @@ PROGRAMS: Final = frozenset({"sh", "tar", "mkdir", "mv", "rm", "chown", "chmod"}
 FALLBACK_IMAGE: Final = "busybox:stable"
 FULL_TAR_IMAGE: Final = "debian:stable-slim"
 
-#: A tar that does not know these options fails, and so loses no attribute without a word.
-_WITH_ATTRIBUTES: Final = " --xattrs --xattrs-include='*'"
+#: A tar that does not know these options fails, and so loses no attribute without a word. It is
+#: called by its path, or BusyBox's shell might prefer its own.
+_FULL_TAR: Final = "\"$([ -e /usr/bin/tar ] && echo /usr)/bin/tar\" --xattrs --xattrs-include='*'"
 
 _HEAD: Final = """\
 # Runs as root in a container at each "docker compose up", before the other services.
@@ -54,7 +55,7 @@ if [ ! -e {volumes}/.unpacked ]; then
   rm -rf unpacking
   mkdir unpacking unpacking/raw unpacking/{volumes}
   for archive in {archives}/*.tar; do
-    tar -xpf "$archive" --numeric-owner{options} -C unpacking/raw
+    {tar} -xpf "$archive" --numeric-owner -C unpacking/raw
   done
   for name in {names}; do
     mv "unpacking/raw/$name/_data" "unpacking/{volumes}/$name"
@@ -77,10 +78,8 @@ def unpack_script(
             path = shlex.quote("/".join(entry.path))
             lines.append(f"own {entry.uid}:{entry.gid} {entry.mode:o} {path}")
     if names := shlex.join(sorted(volumes)):
-        options = _WITH_ATTRIBUTES if has_attributes else ""
-        lines.append(
-            _UNPACK.format(volumes=VOLUMES, archives=ARCHIVES, names=names, options=options)
-        )
+        tar = _FULL_TAR if has_attributes else "tar"
+        lines.append(_UNPACK.format(volumes=VOLUMES, archives=ARCHIVES, names=names, tar=tar))
     return "\n".join(lines).rstrip() + "\n"
 
 
