@@ -13,6 +13,9 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import capture, files
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 
+from tests.commands.outages import take_down
+from tests.commands.stacks.shop import Shop
+
 IMAGE = f"app:1@sha256:{'a' * 64}"
 OUT = Path("out")
 
@@ -148,6 +151,17 @@ def test_an_export_is_refused_during_a_migration_and_warns_after_its_failure(sho
     shop.engine.end(migration["Id"], 1)
     shop.cluster.finish(deployment)
     assert "the last deployment of shop has failed" in shop.run("export shop out").err
+
+
+def test_an_export_names_the_volume_and_its_node_if_that_is_down(make_cluster):
+    shop = Shop(make_cluster(workers=1))
+    shop.cluster.add_images(IMAGE)
+    placement = {"constraints": ["node.role==worker"]}
+    db = {"image": IMAGE, "volumes": ["data:/data"], "deploy": {"placement": placement}}
+    shop.deploy({"services": {"db": db}, "volumes": {"data": {}}})
+    take_down(shop.cluster, "n2")
+    assert "volume shop_data has not arrived from node n2" in shop.run("export shop out", 6).err
+    assert not OUT.exists()
 
 
 def test_extended_attributes_and_acls_are_unpacked_with_the_data(shop, data):

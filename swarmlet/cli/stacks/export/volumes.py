@@ -2,8 +2,8 @@
 
 import tarfile
 from collections import defaultdict
-from collections.abc import Iterable
-from contextlib import closing
+from collections.abc import Generator, Iterable
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -11,7 +11,10 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.export.core.contents import ARCHIVES
+from swarmlet.client.api import RemoteError
+from swarmlet.client.dial import ResponseInterrupted
 from swarmlet.client.typed import ask, download, find
+from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.api.volume_operations import EXPORT, VolumeExportQuery
 from swarmlet.model.api.volumes import LIST_VOLUMES, SHOW_VOLUME, VolumeDetails, VolumeListQuery
 
@@ -45,13 +48,33 @@ def save_volumes(
                 missing[name] = f"it is not a plain volume of one node, but is on {where}"
             elif is_limited(app):  # another stack's volume looks like none
                 missing[name] = "it does not exist yet, or only an admin may read it"
-        for batch in batches.values():
+        for (node, *_), batch in batches.items():
             app.note(f"saving the data of {', '.join(batch)}")
             (folder / ARCHIVES).mkdir(exist_ok=True)
             query = VolumeExportQuery(together=",".join(batch))
-            with (folder / ARCHIVES / f"{batch[0]}.tar").open("xb") as file:
+            with (
+                (folder / ARCHIVES / f"{batch[0]}.tar").open("xb") as file,
+                _naming(batch[0], node),
+            ):
                 file.writelines(download(client, EXPORT, query, name=batch[0]))
     return frozenset(name for batch in batches.values() for name in batch), missing
+
+
+@contextmanager
+def _naming(volume: str, node: str) -> Generator[None]:
+    """Name a volume and its node if its download fails for want of an answer.
+
+    A manager can only break off when that node fails, which looks like a failure of its own.
+    """
+    try:
+        yield
+    except SwarmletError as error:
+        is_unavailable = isinstance(error, RemoteError) and error.remote_code == Unavailable.code
+        if is_unavailable or isinstance(error, ResponseInterrupted):
+            error.why = error.why or error.message
+            error.message = f"volume {volume} has not arrived from node {node}"
+            error.advice = f"export again when swarmlet node ls shows {node} and the managers ready"
+        raise
 
 
 def have_attributes(folder: Path) -> bool:
