@@ -1,5 +1,8 @@
 """``export`` writes a whole project, or says that it has not."""
 
+import os
+import struct
+import subprocess
 import tarfile
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -9,6 +12,9 @@ import yaml
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import capture, files
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
+
+from tests.commands.outages import take_down
+from tests.commands.stacks.shop import Shop
 
 IMAGE = f"app:1@sha256:{'a' * 64}"
 OUT = Path("out")
@@ -116,6 +122,68 @@ def test_an_unfinished_export_has_no_compose_file_and_fails_if_the_stack_changes
     shop.cluster.until(lambda: first.has_ended)
     assert "has changed during the export" in first.err
     assert not OUT.exists()
+
+
+def test_an_export_of_a_failed_update_says_that_it_lacks_the_version_that_worked(shop, deploy):
+    broken = f"crashes:1@sha256:{'b' * 64}"
+    shop.cluster.add_images(broken)
+    deploy()
+    shop.deploy({"services": {"db": {"image": broken}}}, status=9)
+    assert "shop_db: the version from before its update" in shop.run("export shop out", 1).err
+    assert "This export is incomplete" in (OUT / "README.md").read_text()
+    shop.run("stack rollback shop")
+    shop.run("export shop again")
+
+
+def test_an_export_is_refused_during_a_migration_and_warns_after_its_failure(shop):
+    def file(version, migration):
+        after = {"migrate": {"condition": "service_completed_successfully"}}
+        web = {"image": IMAGE, "environment": {"VERSION": version}, "depends_on": after}
+        return {"services": {"web": web, "migrate": {"image": migration}}}
+
+    quick, slow = (f"{name}:1@sha256:{'c' * 64}" for name in ("completes", "serves"))
+    shop.cluster.add_images(IMAGE, quick, slow)
+    shop.deploy(file("1", quick), "--as-compose")
+    deployment = shop.start_deploying(file("2", slow), "--as-compose")
+    [migration] = shop.cluster.until(lambda: shop.containers("migrate"))
+    assert "swarmlet work follow shop" in shop.run("export shop out", 1).err
+    assert not OUT.exists()
+    shop.engine.end(migration["Id"], 1)
+    shop.cluster.finish(deployment)
+    assert "the last deployment of shop has failed" in shop.run("export shop out").err
+
+
+def test_an_export_names_the_volume_and_its_node_if_that_is_down(make_cluster):
+    shop = Shop(make_cluster(workers=1))
+    shop.cluster.add_images(IMAGE)
+    placement = {"constraints": ["node.role==worker"]}
+    db = {"image": IMAGE, "volumes": ["data:/data"], "deploy": {"placement": placement}}
+    shop.deploy({"services": {"db": db}, "volumes": {"data": {}}})
+    take_down(shop.cluster, "n2")
+    assert "volume shop_data has not arrived from node n2" in shop.run("export shop out", 6).err
+    assert not OUT.exists()
+
+
+def test_extended_attributes_and_acls_are_unpacked_with_the_data(shop, data):
+    def unpacker(folder):
+        return yaml.safe_load(Path(folder, "compose.yaml").read_text())["services"]["unpack"]
+
+    os.setxattr(data, "user.swarmlet.other", b"a mark of the cluster")
+    shop.run("export shop plain")
+    assert unpacker("plain")["image"] == "busybox:stable"
+
+    nobody = 0xFFFFFFFF
+    entries = [(1, 6, nobody), (2, 4, 1234), (4, 4, nobody), (16, 4, nobody), (32, 0, nobody)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    attributes = {"user.checksum": b"\0\xff\n", "system.posix_acl_access": acl}
+    for name, value in attributes.items():
+        os.setxattr(data / "rows", name, value)
+    shop.run("export shop out")
+    assert unpacker("out")["image"] == "debian:stable-slim"
+    subprocess.run(["sh", "unpack.sh"], cwd=OUT, check=True)
+    rows = OUT / "volumes/shop_data/rows"
+    assert {name: os.getxattr(rows, name) for name in attributes} == attributes
+    assert "user.swarmlet.other" not in os.listxattr(rows.parent)
 
 
 def fill_disk(monkeypatch):
