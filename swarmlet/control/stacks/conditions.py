@@ -12,7 +12,6 @@ from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
-from swarmlet.model.serving import TIMEOUT
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
 from swarmlet.model.start_order import ends_wait
 from swarmlet.state.stacks.deployments import stack_services
@@ -63,19 +62,9 @@ def _as_compose_judges(
         return verdict
     if health.ended:
         return Verdict(Readiness.FAILED, "it has ended, with exit code 0")
-    if _is_unhealthy(health):
+    if any(check.cause is SlotProblemCause.UNHEALTHY for check in health.failing_checks):
         return Verdict(Readiness.FAILED, "it is unhealthy")
     return verdict
-
-
-def _is_unhealthy(health: ServiceHealth) -> bool:
-    return any(check.cause is SlotProblemCause.UNHEALTHY for check in health.failing_checks)
-
-
-def stays_unhealthy(service: Service, health: ServiceHealth) -> bool:
-    """Whether a service of a Compose file is unhealthy, and has no deadline of its own."""
-    labels = service.spec.labels
-    return AS_COMPOSE_LABEL in labels and TIMEOUT.name not in labels and _is_unhealthy(health)
 
 
 def has_had_processes(view: StoreView, service: Service, health: ServiceHealth) -> bool:

@@ -50,8 +50,6 @@ PATIENCE: Final = 20 * SECOND
 GIVES_WAY_AFTER: Final = 30 * SECOND
 #: A plan without a timeout fails when it has been stuck this long.
 STUCK_LIMIT: Final = 120 * SECOND
-#: How long a plan waits for an unhealthy service of a Compose file, beyond its next check.
-UNHEALTHY_LIMIT: Final = 60 * SECOND
 
 
 @dataclass
@@ -299,8 +297,6 @@ class PlanRunner:
             return self._fail(
                 Verdict(Readiness.FAILED, reason).of(endless[0]), FailureCause.ENDLESS
             )
-        if ending := self._give_up_on_unhealthy(awaited):
-            return ending
         # A task that crashes soon after its start also counts as running for a moment.
         running_for = self._timers.lasted("all run", self._now, holds=not awaited)
         if awaited or running_for < judge.monitor_period():
@@ -311,27 +307,6 @@ class PlanRunner:
         if version is not None and version.obsolete and version.state.is_open:
             return None  # its obsolete services are about to be removed
         return self._succeed(DeploymentState.SUCCEEDED)
-
-    def _give_up_on_unhealthy(self, awaited: dict[str, Verdict]) -> EndPlan | None:
-        """Fail if only unhealthy services are left. They keep running, so nothing else would."""
-        judge = self._judge
-        services = [service for service in judge.services() if service.spec.name in awaited]
-        # While another service still starts, a check may fail only for want of that one.
-        are_unhealthy = bool(services) and all(
-            conditions.stays_unhealthy(service, judge.health(service)) for service in services
-        )
-        unhealthy_for = self._timers.lasted("unhealthy", self._now, holds=are_unhealthy)
-        if not are_unhealthy:
-            return None
-        checks = (service.spec.task_template.container.healthcheck for service in services)
-        limit = UNHEALTHY_LIMIT + max((check.interval for check in checks if check), default=0)
-        # Who gives a timeout expects a recovery within it, but must not hold up a correction.
-        another_waits = len(open_plans(self._view, self._stack)) > 1
-        may_end_early = self._plan.is_default_timeout or (another_waits and not judge.is_atomic)
-        if unhealthy_for <= limit or not may_end_early:
-            return None
-        reason = "it stays unhealthy; if it only starts slowly, give its check a start_period"
-        return self._fail(Verdict(Readiness.FAILED, reason).of(services[0].spec.name))
 
     def _await_start(self, awaited: dict[str, Verdict], *, is_released: bool) -> EndPlan | None:
         judge = self._judge

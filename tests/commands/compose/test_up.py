@@ -132,28 +132,6 @@ def test_without_wait_a_service_need_not_become_healthy(compose, shop):
     compose("up --wait --wait-timeout 25", 9)
 
 
-UNHEALTHY = "services: {web: {image: 'deaf:1', healthcheck: {test: check, interval: 5s}}}"
-
-
-@pytest.mark.usefixtures("running")
-def test_up_with_wait_gives_up_on_an_update_that_stays_unhealthy(compose, shop):
-    shop.write(UNHEALTHY)
-    said = compose("up --wait", 9).err
-    assert "shop_web: it stays unhealthy" in said
-    assert "connection refused" in said[said.index("error:") :]
-    assert shop.history()[0]["State"] == "failed"
-
-
-def test_a_chosen_timeout_outlasts_an_unhealthy_service_unless_a_correction_waits(compose, shop):
-    shop.write(UNHEALTHY)
-    first = shop.cluster.start("compose", "up", "--wait", "--wait-timeout=900")
-    shop.cluster.sleep(120)
-    assert not first.has_ended
-    shop.write("services: {web: {image: 'app:1'}}")
-    compose("up --wait")
-    assert "it stays unhealthy" in shop.cluster.finish(first).err
-
-
 def test_up_fails_if_a_service_cannot_start_even_without_the_wait_option(compose, shop):
     shop.write(
         "services: {web: {image: 'app:1', deploy: {placement: {constraints: [node.role==worker]}}}}"
