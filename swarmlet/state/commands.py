@@ -118,8 +118,7 @@ class PutService(Command, frozen=True, kw_only=True):
     ``deployment`` identifies the stack deployment that the write belongs to. With
     ``keeps_execution`` a job does not run again, and gets the given ``job_status``.
     A deployer's write is refused unless the stack's grants still have ``grants_version``.
-    With ``is_stopped``, a new service (format 9) or an existing one (format 10) has no task until
-    it is started.
+    With ``is_stopped`` (format 9), a new service has no task until it is started.
     """
 
     service: Service

@@ -256,8 +256,7 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
         fields["update_status"] = replace(new.update_status, release=release)
         fields["spec_version"] = store.index
     _write_service(store, replace(new, **fields), old, now)
-    stops_since = formats.V0_5 if old is None else formats.V0_6
-    if command.is_stopped and store.effective_format >= stops_since:
+    if command.is_stopped and old is None and store.effective_format >= formats.V0_5:
         store.put(store.stopped, new.id, now)
 
     # A name may be on its way to a service that the deployment has yet to write. If this service

@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.cli.app import App
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
@@ -94,8 +95,10 @@ def test_a_new_schedule_starts_a_backup_only_if_a_volume_has_never_been_backed_u
 
 
 @pytest.mark.usefixtures("store")
-def test_a_new_schedule_or_retention_does_not_print_the_password(cluster):
+def test_a_new_schedule_or_retention_prints_the_password_only_for_scripts(cluster, monkeypatch):
     password = settings(cluster).password
+    assert password in cluster.ok("backup", "enable", "--keep=10", PLACE).out
+    monkeypatch.setattr(App, "is_terminal", lambda _, err=False: not err)
     for change in ("--schedule=@hourly", "--keep=14"):
         result = cluster.ok("backup", "enable", change, PLACE)
         assert password not in result.out + result.err

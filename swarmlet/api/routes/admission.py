@@ -45,7 +45,6 @@ from swarmlet.model.validate.specs import (
     service_warnings,
 )
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
-from swarmlet.state import formats
 from swarmlet.state.plans import running_plan
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.stopping import is_held, is_stopped, waits_for_job
@@ -188,19 +187,6 @@ def _loosened_guards(
         ", unless the rest of the deployment changes that" if call.query.get("deployment") else ""
     )
     return [each.notice._replace(text=each.text + doubt) for each in found]
-
-
-def stops_with_schedule(call: ApiCall, old: Service, spec: ServiceSpec) -> bool:
-    """Whether a job is stopped as it loses its schedule, because nobody has asked for a run.
-
-    A deployment runs all ordinary jobs of its file. Docker's client would wait for ever.
-    """
-    view = call.backend.view()
-    is_own_client = call.exchange.request.header(b"user-agent").startswith("swarmlet/")
-    if call.query.get("deployment") or not is_own_client or view.effective_format < formats.V0_6:
-        return False
-    asks_for_run = (old.spec.task_template, old.spec.mode) != (spec.task_template, spec.mode)
-    return loses_schedule(old.spec, spec) and not asks_for_run
 
 
 def _lost_schedule(call: ApiCall, old: Service | None, spec: ServiceSpec) -> list[SpecNotice]:

@@ -216,7 +216,6 @@ async def _write(
             reason=reason,
             deployment=_deployment(call),
             keeps_execution=not rollback and runs_already(view, service, changed.spec),
-            is_stopped=admission.stops_with_schedule(call, service, changed.spec),
         ),
     )
     warnings = await admission.warnings(call, admitted, service)

@@ -155,8 +155,8 @@ def enable(  # noqa: PLR0913 - its options
     except KeyboardInterrupt:
         app.warn("the cluster may still turn backups on; repeat the command to see their password")
         raise
-    if _changes_only_terms(app, enabled, before):
-        # The password would end up in the logs and on the screens of those who did not ask for it.
+    # Only on a terminal: a script may write the output over its only file with the password.
+    if app.is_terminal() and _changes_only_terms(app, enabled, before):
         again = f"; to see it: swarmlet backup enable {shlex.quote(enabled.place)}"
         app.note(f"The password stays the same{again if enabled.password else '.'}")
     else:

@@ -87,17 +87,17 @@ def purge(cluster):
     return lambda: cluster.machines["n1"].engine.journal.count(("start", "purge"))
 
 
-def test_a_job_that_only_loses_its_schedule_does_not_run_until_it_is_started(cluster, purge):
+def test_a_stopped_job_that_loses_its_schedule_does_not_run_until_it_is_started(cluster, purge):
+    cluster.ok("service", "stop", "purge")
     result = cluster.ok("service", "update", "--label-rm", "swarmlet.schedule", "purge")
     cluster.sleep(30)
     assert purge() == 0
-    assert "swarmlet service start purge" in result.err
-    cluster.ok("status")
+    assert "job purge runs once when it is started" in result.err
     cluster.ok("service", "start", "purge")
     cluster.until(purge)
 
 
-def test_a_forced_update_that_removes_the_schedule_runs_the_job_and_says_so(cluster, purge):
-    result = cluster.ok("service", "update", "--force", "--label-rm", "swarmlet.schedule", "purge")
+def test_an_update_that_removes_the_schedule_runs_the_job_and_says_so(cluster, purge):
+    result = cluster.ok("service", "update", "--label-rm", "swarmlet.schedule", "purge")
     assert "job purge runs at once" in result.err
     assert purge() == 1
