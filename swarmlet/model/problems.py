@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from swarmlet.model.disks import DiskSpace
 from swarmlet.model.node_faults import NodeFault
 from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.model.since import SwarmletRelease
@@ -308,3 +309,5 @@ class NodeFindings(msgspec.Struct, frozen=True, kw_only=True):
     faults: tuple[NodeFault, ...] = ()
     #: Whether the daemon would fail to start again; None from swarmlet 0.4.
     cannot_start: bool | None = None
+    #: The space on its disks; None before 0.6, and if the node cannot tell where its data is.
+    disks: tuple[DiskSpace, ...] | None = None

@@ -116,7 +116,10 @@ class ProblemFinder(NodePart):
         known = [problem for problem in known if problem.kind is not ProblemKind.QUORUM_AT_RISK]
         return [*known, *measured.quorum_problems(view, voters, voting)]
 
-    async def _findings(self, _request: None, _caller: str) -> NodeFindings:
+    async def _findings(self, _request: None, caller: str) -> NodeFindings:
+        disks = None
+        with suppress(SwarmletError):
+            disks = tuple(await self._disk_space(None, caller))
         faults = present_faults(await self._faults())
         usage = self._context.agent.usage_collector
         now = self._context.now()
@@ -144,6 +147,7 @@ class ProblemFinder(NodePart):
                 lost_blobs=frozenset(self._context.part(NodeImages).lost_blobs()),
                 memory_kills={ident: abs(now - at) for ident, at in kills.items()},
                 faults=faults,
+                disks=disks,
             )
 
         return await trio.to_thread.run_sync(

@@ -1,6 +1,7 @@
 """Collects, on the leader, the problems of nodes, disks, proxies, routes and managers."""
 
 import math
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -140,12 +141,17 @@ class NodeSurvey:
         has_ports = any(service.ports for service in view.services())
 
         async def check(node: Node) -> None:
+            disks: Sequence[DiskSpace] | None = None
             with suppress(SwarmletError):
-                disks = await call(node.id, DISK_SPACE, None)
+                findings = await call(node.id, NODE_FINDINGS, None)
+                self._store_findings(view, node, findings)
+                disks = findings.disks
+            with suppress(SwarmletError):
+                if disks is None:  # a node of an older release needs a call of its own for them
+                    disks = await call(node.id, DISK_SPACE, None)
                 ident = ProblemKind.DISK_FULL.id_for(node.id)
                 was_full = ident in self._found
                 self._set_problem(ident, measured.disk_problem(node, disks, was_full=was_full))
-                self._store_findings(view, node, await call(node.id, NODE_FINDINGS, None))
                 if has_ports:
                     ports = await call(node.id, LISTENERS, None)
                     self._hosts[node.id] = HostListeners(node.display_name, node.status.addr, ports)

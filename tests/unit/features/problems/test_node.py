@@ -29,6 +29,7 @@ def finder_of(path, options, now, lost=()):
     images.faults.return_value = {}
     context = feature_context(
         nodes=mock.Mock(),
+        engine=mock.Mock(info=mock.AsyncMock(return_value={"DockerRootDir": str(path.parent)})),
         agent=agent,
         now=now,
         parts=[images],
@@ -134,3 +135,8 @@ async def test_an_older_manager_gets_no_problem_kind_that_it_cannot_decode(
     manager.replica.view.format = level
     finder = ProblemFinder(feature_context(nodes=mock.Mock(), manager=lambda: manager))
     assert await finder._measure(None, "m2") == found[:count]
+
+
+async def test_the_findings_of_a_node_name_its_disks(tmp_path):
+    findings = await finder_of(tmp_path / "log", {}, lambda: 1)._findings(None, "m1")
+    assert [disk.path for disk in findings.disks] == [str(tmp_path)]

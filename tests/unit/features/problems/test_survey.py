@@ -183,3 +183,20 @@ async def test_a_taken_port_is_listed_until_its_node_reports_it_free(autojump_cl
     measure, listeners = mock.AsyncMock(return_value=disks(50)), mock.Mock(side_effect=answers)
     problems = surveyor(world, measure, listeners=listeners)
     assert [len(await problems()) for _ in answers] == [1, 1, 0]
+
+
+async def test_a_node_whose_findings_name_its_disks_gets_no_call_for_them(autojump_clock):
+    world = World()
+    world.nodes(a_node("a"))
+    measure = mock.AsyncMock()
+    problems = surveyor(world, measure, findings=lambda: NodeFindings(disks=tuple(disks(5))))
+    assert [problem.kind for problem in await problems()] == ["disk-full"]
+    assert measure.call_count == 0
+
+
+async def test_a_full_disk_is_listed_although_the_node_gives_no_findings(autojump_clock):
+    world = World()
+    world.nodes(a_node("a"))
+    findings = mock.Mock(side_effect=Unavailable("no"))
+    problems = surveyor(world, mock.AsyncMock(return_value=disks(5)), findings=findings)
+    assert [problem.kind for problem in await problems()] == ["disk-full"]
