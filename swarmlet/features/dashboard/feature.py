@@ -273,7 +273,7 @@ _RISKS_PER_KIND: Final = 5
 
 
 class ProblemWatch:
-    """Searches the state for problems, less often in a cluster where that takes long."""
+    """Searches the state for problems, less often if it is unchanged or if that takes long."""
 
     def __init__(self, call: ApiCall) -> None:
         self._call = call
@@ -281,18 +281,26 @@ class ProblemWatch:
         self._is_complete = False
         self._latest = ProblemList()
         self._due_at = float("-inf")
+        #: The index of the state in the last search, and until when its result holds for that.
+        self._index = 0
+        self._expires_at = float("-inf")
 
     async def refresh_forever(self) -> None:
         """Request the problems of disks, managers and routes from the leader, until cancelled."""
         while True:
             self._is_complete = await self._finder.refresh()
+            self._expires_at = float("-inf")
             await trio.sleep(REFRESH_EVERY if self._is_complete else 1)
 
     async def current(self) -> ProblemList:
         """The problems and risks that the dashboard's caller sees."""
         started_at = trio.current_time()
-        if started_at >= self._due_at:
-            call = self._call
+        call = self._call
+        index = call.unfiltered.view().index
+        may_differ = index != self._index or started_at >= self._expires_at
+        if may_differ and started_at >= self._due_at:
+            self._index = index
+            self._expires_at = started_at + REFRESH_EVERY  # a problem may begin by the clock alone
             found = tuple(await self._finder.find(call.backend.view()))
             now = call.backend.now()
             risks = await run_steps(find_risks(call.unfiltered.view(), call.caller, now))

@@ -416,3 +416,25 @@ async def test_an_older_dashboard_gets_no_problem_kind_that_it_cannot_decode(
 
 def test_the_dashboard_asks_for_the_problems_of_the_newest_format():
     assert ALL_PROBLEMS.format == str(formats.NEWEST)
+
+
+async def test_an_unchanged_state_is_not_searched_for_problems_with_each_line(
+    backend, api, autojump_clock
+):
+    finder = backend.parts[ProblemFinder] = mock.Mock(ProblemFinder)
+    finder.find.return_value = ()
+    finder.refresh.return_value = True
+    async with connected(api.http) as client:
+        target = "/swarmlet/board?problems=2"
+        head = h11.Request(method="GET", target=target, headers=[("Host", "x")])
+        await client.send(head, h11.EndOfMessage())
+        await client.event()
+        dashboard = Dashboard(client)
+        for _ in range(20):
+            await dashboard.line()
+        assert 5 <= finder.find.call_count <= 10
+
+        finder.find.return_value = (ClusterProblem.of(ProblemKind.DISK_FULL, "a", ""),)
+        service(backend)
+        line = await dashboard.until(lambda line: line.rows.services)
+        assert line.problems.found == finder.find.return_value
