@@ -101,7 +101,9 @@ def _connect(
 
     ``first`` is the app with which the dashboard was started. Raises SwarmletError.
     """
-    state = dashboard.initial_state(fetch_board(app.client, checked=once), view, readonly=readonly)
+    # The live dashboard opens a stream of its own, which brings the usage and its history.
+    board = fetch_board(app.client, checked=once, eager=not once)
+    state = dashboard.initial_state(board, view, readonly=readonly)
     context = app.context_selection().context
     rows = tuple(_context_rows(first or app, context))
     state, _ = update(state, ReadFinished(CONTEXTS.path, ReadResult(rows)))

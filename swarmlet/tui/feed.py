@@ -75,12 +75,13 @@ def decode_boards(chunks: Iterable[bytes]) -> Iterator[Board]:
         raise BadBoardStream from exc
 
 
-def fetch_board(client: Client, *, checked: bool = False) -> Board:
+def fetch_board(client: Client, *, checked: bool = False, eager: bool = False) -> Board:
     """Fetch one complete snapshot of the cluster for the dashboard. Raises SwarmletError.
 
-    ``checked``: wait some seconds for the problems that the leader measures.
+    ``checked``: wait some seconds for the problems that the leader measures. ``eager``: do not wait
+    for usage and the figures of routes, which take a call to each node.
     """
-    lines = decode_boards(client.stream(BOARD_PATH))
+    lines = decode_boards(client.stream(STREAM_BOARD.target(replace(ALL_PROBLEMS, eager=eager))))
     if (board := next(lines, None)) is None:
         raise DaemonUnreachable(client.path, "it closed the connection without an answer")
     while checked and board.problems and not (board.problems.is_complete or board.doubt):

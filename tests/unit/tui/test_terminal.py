@@ -210,3 +210,9 @@ def test_top_once_prints_one_plain_snapshot(socket, daemon):
         assert user.end() == 0
         assert "wrk-4" in user.text
         assert b"\x1b[" not in user.received
+
+
+def test_only_one_of_the_dashboards_requests_waits_for_the_usage_of_all_nodes(socket, daemon):
+    with dashboard(socket) as user:
+        user.until(lambda _: len(daemon.sent("GET /swarmlet/board")) == 2)
+    assert ["eager" in sent.query for sent in daemon.sent("GET /swarmlet/board")] == [True, False]
