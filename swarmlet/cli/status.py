@@ -11,7 +11,7 @@ from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.output import count_of, print_objects
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems
 from swarmlet.cli.common.risks import change_accepted, print_risks, undo_command
-from swarmlet.cli.common.services import list_services
+from swarmlet.cli.common.services import list_stopped_services
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.client.system import get_info
 from swarmlet.errors import FailedPrecondition, NoQuorum, Unavailable
@@ -135,7 +135,7 @@ def _check_stacks(app: App, kinds: tuple[str, ...], stacks: tuple[str, ...]) -> 
 def _stopped_note(app: App, report: ProblemReport) -> list[str]:
     """Lines that name the stopped services, so that none is forgotten."""
     held = {p.service for p in report.found if p.kind == ProblemKind.RECOVERY_UNFINISHED}
-    stopped = [each for each in list_services(app) if each.stopped and each.spec.name not in held]
+    stopped = [each for each in list_stopped_services(app) if each.spec.name not in held]
     if report.has(ProblemKind.RECOVERY_UNFINISHED, "cluster"):  # it holds them all
         return []
     lines = []

@@ -203,3 +203,20 @@ def test_doctor_shows_a_listed_problem_under_its_check(cli, request, check, trou
     finding = json.loads(cli("doctor", "--only", check, "--format", "json").out)
     assert finding["Detail"] == f"{problem['Title']}; {problem['Reason']}"
     assert finding["Fix"] == problem["Advice"]
+
+
+def test_status_fetches_only_the_stopped_services(cluster):
+    for name in ("web", "db"):
+        cluster.create(service_spec(name, "serves:1"))
+    cluster.ok("stop", "web")
+    cluster.ok("status")
+    listed = cluster.get(f"/services?{urlencode(cluster.sent('GET /services')[-1].query)}")
+    assert [service["Spec"]["Name"] for service in listed] == ["web"]
+
+
+def test_status_names_only_the_stopped_services_if_an_older_manager_lists_all(cluster):
+    for name in ("web", "db"):
+        cluster.create(service_spec(name, "serves:1"))
+    cluster.ok("stop", "web")
+    cluster.script("GET /services", (200, cluster.get("/services?status=true")))
+    assert "Stopped on purpose: web (" in cluster.ok("status").out

@@ -27,6 +27,7 @@ from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
 from swarmlet.model import capabilities
 from swarmlet.model.api.services import NoRefusal, StartQuery
 from swarmlet.model.api_routes import Nothing
+from swarmlet.model.https.routes import has_routes
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
@@ -52,16 +53,36 @@ _LIST_CACHE: Final = WeakKeyDictionary[Service, bytes]()
 
 
 async def list_services(call: ApiCall) -> ApiResponse:
-    """``GET /services``; ``health=true`` adds the health of each, as for a single service."""
+    """``GET /services``; ``health=true`` adds the health of each, as for a single service.
+
+    ``only=stopped`` and ``only=exposed`` (with a route or a port) shorten the list. They are no
+    filters, because managers before 0.6 refuse an unknown filter, and ignore these.
+    """
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
     entries = list_entries(
         view,
-        filters.filter_services(view, criteria),
+        _narrowed(view, filters.filter_services(view, criteria), call.query.get("only", "")),
         with_status=call.checked_flag("status"),
         with_health=call.flag("health"),
     )
     return await streaming.respond_json(call, json_stream.json_array(entries))
+
+
+def _narrowed(view: StoreView, services: list[Service], only: str) -> list[Service]:
+    match only:
+        case "stopped":
+            return [service for service in services if is_stopped(view, service)]
+        case "exposed":
+            return [service for service in services if _is_exposed(view, service)]
+        case _:
+            return services
+
+
+def _is_exposed(view: StoreView, service: Service) -> bool:
+    has_ports = bool(service.ports or service.spec.ports)
+    # During a deployment that moves a route, a service's labels and its routes differ.
+    return has_ports or bool(view.routes.of(service.id)) or has_routes(service.spec)
 
 
 def list_entries(
@@ -95,13 +116,16 @@ def _list_entry(service: Service, view: StoreView) -> bytes:
 
 
 async def inspect_service(call: ApiCall) -> ApiResponse:
-    """``GET /services/{id}``; ``health=true``, a swarmlet extension, adds the service's health."""
+    """``GET /services/{id}``; ``health=true``, a swarmlet extension, adds the service's health.
+
+    ``health=why`` explains it. ``brief=true`` then leaves out the notes for which nodes are called.
+    """
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     response = shapes.api_service(service, view, with_defaults=call.checked_flag("insertDefaults"))
     if call.flag("health"):
         detailed = call.query["health"] == "why"
-        notes = await _live_notes(call, service) if detailed else ()
+        notes = await _live_notes(call, service) if detailed and not call.flag("brief") else ()
         health = service_status.health_to_json(
             service,
             call.backend.view(),

@@ -3,8 +3,9 @@
 from collections.abc import Collection
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.services import list_services
+from swarmlet.cli.common.services import list_exposed_services, list_services
 from swarmlet.model.service_guards import changes_routes, loosened_guards
+from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
 
 
@@ -15,8 +16,12 @@ def warn_of_loosened_guards(
 
     ``when`` begins each line.
     """
-    # The usual change leaves the routes alone, and needs no list of all services.
-    cluster = list_services(app) if changes_routes(before, after) else []
+    if not changes_routes(before, after):
+        cluster = []  # the usual change needs no list of other services
+    elif any(map(is_sidecar, (*before, *after))):
+        cluster = list_services(app)  # a sidecar has the policy of its main service
+    else:
+        cluster = list_exposed_services(app)
     for found in loosened_guards(before, after, (service.spec for service in cluster)):
         app.warn(when + found.text)
         app.explained.add(found.notice)

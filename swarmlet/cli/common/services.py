@@ -45,6 +45,16 @@ def list_services(app: App, query: Mapping[str, str] | None = None) -> list[ApiS
     return [service.details for service in fetch_services(app, query)]
 
 
+def list_stopped_services(app: App) -> list[ApiService]:
+    # A manager before 0.6 sends all services.
+    return [service for service in list_services(app, {"only": "stopped"}) if service.stopped]
+
+
+def list_exposed_services(app: App) -> list[ApiService]:
+    """The services with a route or a port, without task counts; from an older manager, all."""
+    return list_services(app, {"only": "exposed", "status": "false"})
+
+
 def fetch_stack_services(app: App, name: str) -> list[EditableService]:
     return fetch_services(app, encode_filters(label=[f"{STACK_LABEL}={name}"]))
 

@@ -14,7 +14,7 @@ from swarmlet.display.ports import single_port
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.base import ApiObject
 from swarmlet.model.api.docker.nodes import ApiNode
-from swarmlet.model.api.docker.services import SERVICES
+from swarmlet.model.api.docker.services import SERVICES, WITH_SHORTAGES
 from swarmlet.model.api.docker.tasks import TASKS, ApiTask
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.json_types import Json
@@ -138,7 +138,7 @@ def _errors_with_shortages(app: App, tasks: Sequence[ApiTask]) -> dict[str, str]
     return {
         reason.task_id: "; ".join([reason.message, *reason.lacking])
         for service_id in sorted(pending)[:MAX_DETAILED]
-        if (service := find_object(app.client, SERVICES, service_id, {"health": "why"}))
+        if (service := find_object(app.client, SERVICES, service_id, WITH_SHORTAGES))
         for reason in service.health.reasons
         if reason.lacking
     }

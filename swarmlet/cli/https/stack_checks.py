@@ -79,7 +79,7 @@ def plan_routes(
             advice="upgrade swarmlet on all managers, then deploy again",
         )
     refusals = []
-    for conflict in _conflicts(changed, services.list_services(app)):
+    for conflict in _conflicts(changed, services.list_exposed_services(app)):
         if conflict.other not in desired and not (prune and conflict.other in current):
             hint = ", which --prune would remove" if conflict.other in current else ""
             refusals.append(conflict.message + hint)

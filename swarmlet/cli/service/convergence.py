@@ -9,7 +9,7 @@ from swarmlet.cli.service import older_health
 from swarmlet.client.api import Client, encode_filters
 from swarmlet.client.objects import get_editable, list_editable
 from swarmlet.model import autoscaling
-from swarmlet.model.api.docker.services import SERVICES, ApiService, EditableService
+from swarmlet.model.api.docker.services import SERVICES, WITH_SHORTAGES, ApiService, EditableService
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import (
     HealthReport,
@@ -225,6 +225,11 @@ def fetch_progress(
     """Fetch a service and its progress; ``detailed`` adds why tasks cannot be scheduled."""
     query = {"health": "why" if detailed else "true"}
     return _progress_of(client, get_editable(client, SERVICES, name, query))
+
+
+def fetch_shortages(client: Client, name: str) -> Sequence[TaskProblem]:
+    """Fetch a service's problems with what the nodes lack for its tasks. No node is called."""
+    return _progress_of(client, get_editable(client, SERVICES, name, WITH_SHORTAGES))[1].problems
 
 
 def fetch_all_progress(

@@ -20,7 +20,7 @@ from swarmlet.cli.service.convergence import (
     ServiceProgress,
     TaskProblem,
     fetch_all_progress,
-    fetch_progress,
+    fetch_shortages,
     with_failing_checks,
 )
 from swarmlet.display.last_lines import LAST_LINES, failing_task
@@ -334,7 +334,7 @@ class Shortages:
                 continue
             key = (service_id, problem.message)
             if key not in self._shortages:
-                detailed = fetch_progress(self._app.client, service_id, detailed=True)[1].problems
+                detailed = fetch_shortages(self._app.client, service_id)
                 shortages = (other.lacking for other in detailed if other.task == problem.task)
                 self._shortages[key] = next(shortages, ())
             message = "; ".join([problem.message, *self._shortages[key]])

@@ -26,7 +26,8 @@ def port_holders(
         return {}  # the usual case, which needs no list of all services
     previous_owners: dict[str, list[str]] = {}
     conflicts = []
-    for name, (protocol, number), owner in _taken_ports(desired, services.list_services(app)):
+    exposed = services.list_exposed_services(app)
+    for name, (protocol, number), owner in _taken_ports(desired, exposed):
         will_free_it = owner in desired or (prune and owner in current)
         if will_free_it:
             previous_owners.setdefault(name, []).append(owner)

@@ -113,3 +113,6 @@ class ApiService(ServiceObject[ServiceSpec], frozen=True):
 EditableService = Editable[ApiService]
 
 SERVICES: Final = Kind("/services", ApiService)
+
+#: The query for a service with what the nodes lack for its pending tasks.
+WITH_SHORTAGES: Final = {"health": "why", "brief": "true"}
