@@ -14,8 +14,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 from scripts.benchmarks.__main__ import Run, report
-from scripts.benchmarks.hollow.cluster import HollowCluster
-from scripts.benchmarks.hollow.scenarios import JOIN, SCENARIOS, START, ClusterSize, HollowScenario
+from scripts.benchmarks.hollow.cluster import ClusterSize, HollowCluster
+from scripts.benchmarks.hollow.scenarios import JOIN, SCENARIOS, START, HollowScenario
 from scripts.benchmarks.lab import say
 from scripts.benchmarks.runs import exit_on_signals, machine
 from swarmlet.errors import SwarmletError
@@ -24,6 +24,7 @@ MAX_NODES = 4000
 
 EXAMPLES = """examples:
   sudo scripts/bench hollow
+  sudo scripts/bench hollow stacks
   sudo scripts/bench hollow failover --size 200x4000 --overlay
   sudo scripts/bench hollow update --size 100x2000 --profile profiles
 """
@@ -48,7 +49,7 @@ def plan(
         if names and scenario.name not in names:
             continue
         for size in sizes or scenario.sizes:
-            steps = clusters.setdefault((size, scenario.group), [JOIN])
+            steps = clusters.setdefault((size, scenario.group), [JOIN] if scenario.joined else [])
             for step in (START, scenario) if scenario.started else (scenario,):
                 if step not in steps:
                     steps.append(step)

@@ -5,14 +5,16 @@ several clusters can run at once.
 """
 
 import json
+import os
 import re
 import shutil
+import signal
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -57,6 +59,16 @@ exec "$@"
 """
 
 
+class ClusterSize(msgspec.Struct, frozen=True, order=True):
+    """The number of hollow nodes, and their total number of tasks."""
+
+    nodes: int
+    tasks: int
+
+    def __str__(self) -> str:
+        return f"{self.nodes}x{self.tasks}"
+
+
 class LeaderUsage(msgspec.Struct):
     """The leader's cost of one measured step, in seconds, and the nodes' message ``counters``."""
 
@@ -71,17 +83,19 @@ class HollowCluster:
 
     def __init__(self, stack: ExitStack, profiles: Path | None) -> None:
         self._stack = stack
+        self._namespaces: list[int] = []
         self._profiles = profiles
-        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hollow-")))
+        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hollow-")))
         stack.callback(self._keep_logs)
-        sockets = [f"{self._folder}/{name}.engine" for name in MANAGERS]
+        sockets = [f"{self.folder}/{name}.engine" for name in MANAGERS]
         switch = ["unshare", "--net", "sh", "-ec", _SWITCH, "sh"]
         self._switch = self._spawn("engines", *switch, *_python("engines"), *sockets)
         self._switch.call("ping")
         self._on_switch = ["nsenter", f"--target={self._switch.pid}", "--net"]
-        self._nodes = self._spawn("nodes", *self._on_switch, *_python("nodes"), str(self._folder))
+        self._nodes = self._spawn("nodes", *self._on_switch, *_python("nodes"), str(self.folder))
+        stack.callback(self._end_detached)
         self._managers = {name: self._start_manager(name) for name in MANAGERS}
-        self._clients = {name: Client(self._folder / name, timeout=60.0) for name in MANAGERS}
+        self._clients = {name: Client(self.folder / name, timeout=60.0) for name in MANAGERS}
         for client in self._clients.values():
             stack.callback(client.close)
         self.leader = MANAGERS[0]
@@ -98,12 +112,12 @@ class HollowCluster:
             yield cluster
 
     def _spawn(self, name: str, *argv: str) -> ChildProcess:
-        child = ChildProcess(argv, self._folder / f"{name}.log")
+        child = ChildProcess(argv, self.folder / f"{name}.log")
         self._stack.callback(child.kill)
         return child
 
     def _start_manager(self, name: str) -> ChildProcess:
-        path = self._folder / name
+        path = self.folder / name
         return self._spawn(
             name,
             *("unshare", "--net", "--uts", "--mount", "--propagation=slave"),
@@ -120,6 +134,9 @@ class HollowCluster:
         for name, client in self._clients.items():
             self._managers[name].call("stop")  # fails with its log if the process has ended
             until(lambda client=client: client.node_id() is not None, f"{name} answers")
+            self._namespaces.append(
+                os.open(f"/proc/{self._managers[name].pid}/ns/net", os.O_RDONLY)
+            )
             request = {"AdvertiseAddr": _host(name), "Availability": "drain"}
             if name == self.leader:
                 client.post("/swarm/init", request)
@@ -128,13 +145,32 @@ class HollowCluster:
                 client.post("/swarm/join", request | remote)
         self.find_leader()
 
+    def _end_detached(self) -> None:
+        """End the processes that outlive a daemon, such as its proxy: all in its namespace."""
+        for namespace in self._namespaces:
+            for link in Path("/proc").glob("[0-9]*/ns/net"):
+                with suppress(OSError):  # it has ended meanwhile
+                    if os.path.samestat(link.stat(), os.fstat(namespace)):
+                        os.kill(int(link.parts[2]), signal.SIGKILL)
+            os.close(namespace)
+
     def _token(self, role: str) -> str:
         return str(self.api.get("/swarm")["JoinTokens"][role])
 
     def _keep_logs(self) -> None:
         if self._profiles is not None:
-            for log in self._folder.glob("*.log"):
+            for log in self.folder.glob("*.log"):
                 shutil.copy(log, self._profiles)
+
+    def keep(self, name: str, lines: Iterable[str]) -> None:
+        """Write a file beside the profiles, if those are kept."""
+        if self._profiles is not None:
+            (self._profiles / name).write_text("".join(f"{line}\n" for line in lines))
+
+    @property
+    def leader_host(self) -> str:
+        """The leader's IP address."""
+        return _host(self.leader)
 
     @property
     def api(self) -> Client:
@@ -162,11 +198,15 @@ class HollowCluster:
         process.kill()
         self.leader = next(iter(self._managers))
 
-    def join(self, count: int) -> None:
-        """Join hollow nodes and wait for their sessions."""
+    def join(self, count: int, *, features: bool = False) -> None:
+        """Join hollow nodes and wait for their sessions. See :mod:`.features` for the flag."""
         managers = [_addr(name) for name in dict.fromkeys((self.leader, *MANAGERS))]
-        self._nodes.call("join", count, _NODE_SUBNET, managers, self._token("Worker"))
+        self._nodes.call("join", count, _NODE_SUBNET, managers, self._token("Worker"), features)
         self.wait_for("connected", count)
+
+    def start_browser(self) -> ChildProcess:
+        """Start a :class:`.browser.Tab` that reaches the managers."""
+        return self._spawn("browser", *self._on_switch, *_python("browser"))
 
     def kill_nodes(self, count: int) -> None:
         """End hollow nodes; their tasks no longer count as running."""
@@ -206,9 +246,15 @@ class HollowCluster:
 
     def declared(self, state: str) -> list[str]:
         """Return a node's hostname for each time that a leader logged it in this state."""
-        logs = ((self._folder / f"{name}.log").read_text() for name in MANAGERS)
+        logs = ((self.folder / f"{name}.log").read_text() for name in MANAGERS)
         lines = (line for log in logs for line in log.split("\n")[:-1] if '"node-state"' in line)
         return [event["hostname"] for event in map(json.loads, lines) if event["state"] == state]
+
+    def warnings(self) -> Counter[str]:
+        """Count the leader's warnings and errors by the names of their events."""
+        lines = (self.folder / f"{self.leader}.log").read_text().split("\n")[:-1]
+        events = (json.loads(line) for line in lines if line.startswith("{"))
+        return Counter(event["event"] for event in events if event["level"] in {"warning", "error"})
 
     def memory(self, *, peak: bool = False) -> float:
         """The leader's resident memory in MB: now, or at its peak in the last measurement."""

@@ -23,10 +23,18 @@ import structlog
 import trio
 from msgspec.structs import replace
 from scripts.benchmarks.hollow import remote
+from scripts.benchmarks.hollow.features import HollowFeatures
 from swarmlet import daemon
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.session import AgentSession, StatusReporter
-from swarmlet.model.objects import ContainerStatus, NodeDescription, TaskState, TaskStatus
+from swarmlet.model.objects import (
+    ARCHIVE_PLUGIN,
+    ContainerStatus,
+    NodeDescription,
+    TaskState,
+    TaskStatus,
+)
+from swarmlet.model.paths import NETWORK_VERSION
 from swarmlet.model.specs import Availability, Platform, Resources
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.node import join as node_join
@@ -83,11 +91,14 @@ class ObservedReporter(StatusReporter):
         super().acknowledge(seq)
 
 
-class _NoOtherNodes:
-    """A hollow node serves no calls of other nodes."""
+class _OnlyManagers:
+    """A hollow node serves no calls of other workers."""
 
-    def managers(self) -> list[Peer]:
-        return []
+    def __init__(self, managers: Sequence[Peer]) -> None:
+        self._managers = managers
+
+    def managers(self) -> Sequence[Peer]:
+        return self._managers
 
     def is_member(self, node_id: str) -> bool:
         return False
@@ -110,7 +121,7 @@ class HollowNode:
         identity, files = admission.identity, IdentityFiles(folder)
         files.save(identity)
         self._transport = NodeTransport(
-            files, identity.cluster_id, identity.node_id, _NoOtherNodes()
+            files, identity.cluster_id, identity.node_id, _OnlyManagers(admission.managers)
         )
         self._renewer = CertificateRenewer(
             identity,
@@ -135,6 +146,7 @@ class HollowNode:
             credentials=self._renewer.credentials(),
             engine_version="20.10.24",
         )
+        self._features: HollowFeatures | None = None
         self._statuses: dict[str, TaskStatus] = {}
         self._desired: dict[str, TaskState] = {}
         self._assigned = trio.Event()
@@ -146,6 +158,17 @@ class HollowNode:
         self.session = AgentSession(self, managers=admission.managers, rng=self._rng)
         self.session._reporter = ObservedReporter(self._on_commit)  # noqa: SLF001
 
+    def add_features(self) -> None:
+        """Answer the calls of features, and describe the node as one that has them all."""
+        self._features = HollowFeatures(self._transport.nodes, self._addr, self._counters)
+        self._description = replace(
+            self._description,
+            network_version=NETWORK_VERSION,
+            checks_readiness=True,
+            plugins=(ARCHIVE_PLUGIN,),
+            runs_hooks=True,
+        )
+
     async def run(self) -> None:
         """Run the node's listener, session and tasks until cancelled."""
         (listener,) = await bind(self._addr, self.listen_port)
@@ -153,6 +176,8 @@ class HollowNode:
             nursery.start_soon(self._transport.serve, listener)
             nursery.start_soon(self.session.run)
             nursery.start_soon(self._renew)
+            if self._features:
+                nursery.start_soon(self._features.answer_pings)
             while True:
                 await self._assigned.wait()
                 self._assigned = trio.Event()
@@ -181,9 +206,12 @@ class HollowNode:
         container = last.container if last else None
         if state is TaskState.STARTING:
             container = ContainerStatus(container_id=self._rng.randbytes(32).hex(), pid=4242)
-        self._statuses[task_id] = status = TaskStatus(
+        status = TaskStatus(
             state=state, at=clock.wall_clock(), message=state.name.lower(), container=container
         )
+        if self._features and state is TaskState.RUNNING:
+            status = replace(status, listens=self._features.ports_of(task_id))
+        self._statuses[task_id] = status
         self.session.report(task_id, status)
 
     def _on_commit(self, report: StatusReport) -> None:
@@ -237,11 +265,15 @@ class HollowNode:
         for task_id in removed:
             self._statuses.pop(task_id, None)
             self._desired.pop(task_id, None)
+        if self._features:
+            self._features.on_assignments(work.tasks, removed)
         self._assigned.set()
 
     def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
         self._counters["forwardings"] += 1
         self._counters["records"] += sum(len(getattr(forwarding, name)) for name in _ROWS)
+        if self._features:
+            self._features.on_forwarding(forwarding)
 
     async def wait_forwarding_applied(self) -> None:
         return
@@ -259,11 +291,20 @@ class HollowNodes:
         self._folder = folder
         self._nursery = nursery
         self._nodes: list[HollowNode] = []
+        self._has_features = False
         self._counters = Counter[str]()
         self._joins = trio.CapacityLimiter(PARALLEL_JOINS)
 
-    def join(self, count: int, subnet: str, managers: Sequence[str], token: str) -> None:
+    def join(
+        self,
+        count: int,
+        subnet: str,
+        managers: Sequence[str],
+        token: str,
+        features: bool,  # noqa: FBT001 - calls have no keywords
+    ) -> None:
         """Start nodes on the first addresses of a subnet."""
+        self._has_features = features
         for index in range(1, count + 1):
             self._nursery.start_soon(self._run, str(IPv4Network(subnet)[index]), managers, token)
 
@@ -285,6 +326,8 @@ class HollowNodes:
         async with self._joins:
             admission = await self._join(managers, token)
             node = HollowNode(addr, admission, self._folder / addr, self._counters)
+        if self._has_features:
+            node.add_features()
         self._nodes.append(node)
         with node.scope:
             await node.run()

@@ -13,7 +13,7 @@ from typing import Any
 from swarmlet.errors import SwarmletError
 from swarmlet.playground import machine
 
-_ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 class ChildExited(SwarmletError):
@@ -31,7 +31,7 @@ class ChildProcess:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=stderr,
-                cwd=_ROOT,
+                cwd=ROOT,
                 start_new_session=True,  # no Ctrl-C, and a scheduling group of its own
             )
         self.pid = self._process.pid

@@ -12,7 +12,8 @@ from typing import Final
 import msgspec
 from scripts.benchmarks.baseline import baselines
 from scripts.benchmarks.figures import Figure, Target, at_most
-from scripts.benchmarks.hollow.cluster import TIMEOUT, HollowCluster, LeaderUsage
+from scripts.benchmarks.hollow.cluster import TIMEOUT, ClusterSize, HollowCluster, LeaderUsage
+from scripts.benchmarks.hollow.stacks import stacks
 from scripts.benchmarks.lab import MANAGERS, spec
 from swarmlet.model import defaults
 from swarmlet.model.json_types import Json
@@ -22,17 +23,6 @@ from swarmlet.runtime.clock import SECOND
 IDLE_SECONDS: Final = 15.0
 CLIENTS: Final = 200
 SERVICE: Final = "web"
-
-
-class ClusterSize(msgspec.Struct, frozen=True, order=True):
-    """The number of hollow nodes, and their total number of tasks."""
-
-    nodes: int
-    tasks: int
-
-    def __str__(self) -> str:
-        return f"{self.nodes}x{self.tasks}"
-
 
 MEDIUM: Final = ClusterSize(500, 10_000)
 LARGE: Final = ClusterSize(1000, 50_000)
@@ -316,6 +306,7 @@ class HollowScenario(msgspec.Struct, frozen=True):
     """A scenario, and the sizes at which a full run measures it.
 
     Scenarios of one ``group`` and size share a cluster. ``started``: :func:`start` comes first.
+    ``joined``: :func:`join` comes before that.
     """
 
     name: str
@@ -323,9 +314,11 @@ class HollowScenario(msgspec.Struct, frozen=True):
     sizes: tuple[ClusterSize, ...]
     group: str = "shared"
     started: bool = True
+    joined: bool = True
 
 
 _SERVICES: Final = (ClusterSize(100, 5000),)
+_STACKS: Final = (ClusterSize(5, 100), ClusterSize(50, 1000))
 
 JOIN: Final = HollowScenario("join", join, (LARGE,), started=False)
 START: Final = HollowScenario("start", start, (MEDIUM,))
@@ -353,6 +346,7 @@ SCENARIOS: Final = (
     HollowScenario("placement", placement, (ClusterSize(100, 10_000),), "placement", started=False),
     HollowScenario("pending", pending, (ClusterSize(200, 20_000),), "pending", started=False),
     HollowScenario("large-specs", large_specs, (ClusterSize(10, 200),), "specs", started=False),
+    HollowScenario("stacks", stacks, _STACKS, "stacks", started=False, joined=False),
 )
 
 
