@@ -122,7 +122,10 @@ def _is_rival(view: StoreView, spec: ServiceSpec, name: str) -> bool:
 
 def _writer_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warn if a service that does not follow a managed volume can write to it."""
-    others = [service.spec for service in view.services() if service.spec.name != spec.name]
+    others = (service.spec for service in view.services() if service.spec.name != spec.name)
+    if not labels.ignores_owners(spec):
+        # Few services do. Otherwise a dashboard would compare each pair of services with volumes.
+        others = (other for other in others if labels.ignores_owners(other))
     for other in (other for other in others if other.task_template.container.mounts):
         for owner, writer in ((spec, other), (other, spec)):
             for name in labels.contested_sources(owner, writer):

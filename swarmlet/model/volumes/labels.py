@@ -314,9 +314,14 @@ def exclusive_sources(spec: ServiceSpec) -> list[str]:
     ]
 
 
+def ignores_owners(spec: ServiceSpec) -> bool:
+    """Whether a service's tasks do not follow the managed volumes of other services."""
+    return spec.is_global or is_opted_out(spec.labels)
+
+
 def contested_sources(owner: ServiceSpec, other: ServiceSpec) -> list[str]:
     """The managed volumes of ``owner`` that ``other`` can write to, and does not follow."""
-    if not (is_managed(owner) and (other.is_global or is_opted_out(other.labels))):
+    if not (is_managed(owner) and ignores_owners(other)):
         return []
     names = [
         "[0-9]+".join(map(re.escape, re.split(r"\{\{ *\.Task\.Slot *\}\}", source)))
