@@ -135,6 +135,7 @@ class _BoardStream:
         self._event_position = 0
         self._raft: RaftStatus | None = None
         self._route_facts = NO_FACTS
+        self._lacks_history = True
         self._problems = ProblemWatch(call) if call.flag("problems") else None
         self._sent_problems: ProblemList | None = None
 
@@ -144,20 +145,19 @@ class _BoardStream:
             nursery.start_soon(self._call.exchange.watch_client)
             if self._problems:
                 nursery.start_soon(self._problems.refresh_forever)
-            if self._query.eager:
-                await self._send_line(ChangeSet(), None, full=True)
-            with (
-                self._backend.changes() as next_change,
-                self._backend.part(UsageMonitor).subscribe() as usage,
-            ):
-                await usage.wait_ready()
-                collector = RouteFactCollector(self._backend, nursery)
-                await self._stream_changes(next_change, usage, collector)
+            with self._backend.changes() as next_change:
+                if self._query.eager:
+                    await next_change()  # the first is a reset, which would send all rows again
+                    await self._send_line(ChangeSet(), None, full=True)
+                with self._backend.part(UsageMonitor).subscribe() as usage:
+                    await usage.wait_ready()
+                    collector = RouteFactCollector(self._backend, nursery)
+                    await self._stream_changes(next_change, usage, collector)
 
     async def _stream_changes(
         self, next_change: ChangeWaiter, usage: UsageSubscription, collector: RouteFactCollector
     ) -> None:
-        tick = math.inf
+        tick = trio.current_time() if self._query.eager else math.inf
         while True:
             change, was_reset = ChangeSet(), False
             with trio.move_on_at(tick) as timeout_scope:
@@ -201,6 +201,8 @@ class _BoardStream:
         delta = self._tables.apply_change(
             view, change, self._backend.manager_health(), self._route_facts
         )
+        if full:
+            self._lacks_history = True
         previous_raft, self._raft = self._raft, raft
         doubt = stale_reason(self._backend) or self._stale_reason
         head = Board(
@@ -215,14 +217,15 @@ class _BoardStream:
         body = {
             "rows": json_object({table: json_array(rows) for table, rows in delta.rows.items()}),
             "gone": delta.gone,
-            "samples": json_array(self._samples(usage, with_past=full) if usage else ()),
+            "samples": json_array(self._samples(usage) if usage else ()),
             "events": json_array(self._events(view, delta.troubled)),
         }
         yield from json_object(msgspec.to_builtins(head) | body)
         yield b"\n"
 
-    def _samples(self, usage: UsageSubscription, *, with_past: bool) -> Iterator[UsageSample]:
-        if with_past:
+    def _samples(self, usage: UsageSubscription) -> Iterator[UsageSample]:
+        if self._lacks_history:
+            self._lacks_history = False
             yield from map(self._visible_usage, usage.history())
         yield self._visible_usage(usage.current(self._backend.now()))
 

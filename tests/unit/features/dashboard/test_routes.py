@@ -438,3 +438,20 @@ async def test_an_unchanged_state_is_not_searched_for_problems_with_each_line(
         service(backend)
         line = await dashboard.until(lambda line: line.rows.services)
         assert line.problems.found == finder.find.return_value
+
+
+async def test_after_an_eager_line_the_history_of_usage_comes_without_the_rows(
+    backend, api, autojump_clock
+):
+    service(backend)
+    past = [UsageSample(at=Instant(1))]
+    with mock.patch.object(type(backend.usage), "history", return_value=past):
+        async with connected(api.http) as client:
+            target = "/swarmlet/board?eager=1"
+            head = h11.Request(method="GET", target=target, headers=[("Host", "x")])
+            await client.send(head, h11.EndOfMessage())
+            await client.event()
+            dashboard = Dashboard(client)
+            lines = [await dashboard.line() for _ in range(3)]
+    assert [len(line.rows.services) for line in lines] == [1, 0, 0]
+    assert [len(line.samples) for line in lines] == [0, 2, 1]
