@@ -27,7 +27,6 @@ from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
 from swarmlet.model import capabilities
 from swarmlet.model.api.services import NoRefusal, StartQuery
 from swarmlet.model.api_routes import Nothing
-from swarmlet.model.https.routes import has_routes
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
@@ -80,9 +79,7 @@ def _narrowed(view: StoreView, services: list[Service], only: str) -> list[Servi
 
 
 def _is_exposed(view: StoreView, service: Service) -> bool:
-    has_ports = bool(service.ports or service.spec.ports)
-    # During a deployment that moves a route, a service's labels and its routes differ.
-    return has_ports or bool(view.routes.of(service.id)) or has_routes(service.spec)
+    return bool(service.ports or service.spec.ports or view.routes.of(service.id))
 
 
 def list_entries(
