@@ -54,10 +54,7 @@ class CronSchedule(NamedTuple):
         after = instant // NANOS
         if self.interval:
             return (after // self.interval + 1) * self.interval * NANOS
-        # cronsim applies the rules of summer time only to expressions without seconds.
-        minutes = CronSim(self.fields, dt.datetime.fromtimestamp(after - 60, self.zone))
-        times = (int(minute.timestamp()) + second for minute in minutes for second in self.seconds)
-        return next((time * NANOS for time in times if time > after), NEVER)
+        return _next_by_fields(self, after)
 
     def latest_due(self, after: int, now: int) -> int | None:
         """The last due time in ``(after, now]``, if any. Bisects, so a long outage costs little."""
@@ -73,6 +70,14 @@ class CronSchedule(NamedTuple):
     def format_time(self, instant: int) -> str:
         """Format a time in the schedule's zone, as in ``2026-03-29 03:00:00 CEST``."""
         return format_time(instant, self.zone)
+
+
+@lru_cache(maxsize=1024)  # each search for problems asks the same for every volume with backups
+def _next_by_fields(schedule: CronSchedule, after: int) -> int:
+    # cronsim applies the rules of summer time only to expressions without seconds.
+    minutes = CronSim(schedule.fields, dt.datetime.fromtimestamp(after - 60, schedule.zone))
+    times = (int(minute.timestamp()) + second for minute in minutes for second in schedule.seconds)
+    return next((time * NANOS for time in times if time > after), NEVER)
 
 
 def parse_zone(text: str) -> dt.tzinfo:

@@ -1,8 +1,10 @@
 """Cron expressions name the times that cron would run at."""
 
 import datetime as dt
+from unittest import mock
 
 import pytest
+from swarmlet.model import cron
 from swarmlet.model.cron import parse_cron, parse_zone
 from swarmlet.runtime.clock import SECOND
 
@@ -54,3 +56,12 @@ def test_due_times_match_cron_also_across_summer_time_changes(expression, times)
 def test_an_invalid_cron_expression_is_refused(expression, message):
     with pytest.raises(ValueError, match=message):
         parse_cron(expression)
+
+
+def test_the_next_time_is_worked_out_once_for_all_volumes_with_a_schedule():
+    with mock.patch.object(cron, "CronSim", wraps=cron.CronSim) as search:
+        schedule = parse_cron("17 4 * * *")
+        search.reset_mock()
+        due = {schedule.next_after(at("05-06T07:08")) for _ in range(200)}
+    assert due == {at("05-07T04:17")}
+    assert search.call_count == 1

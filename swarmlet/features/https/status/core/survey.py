@@ -62,6 +62,8 @@ class RouteSurvey:
         self._refused = defaultdict[str, dict[str, list[str]]](dict)
         #: By node name: the proxies that nothing keeps from loading what they lack.
         self._sound: dict[str, ProxyStatus] = {}
+        #: By node name: the host names with a certificate, unless its release does not tell.
+        self._certified: dict[str, frozenset[str]] = {}
         self._older = set[str]()
         self._http1 = set[str]()
         self.nodes: list[NodeProxyReport] = []
@@ -88,7 +90,7 @@ class RouteSurvey:
             # A node that knows no options never loads a route with a guard.
             if isinstance(check, ProxyCheck) and not node.lacks(capabilities.ROUTE_OPTIONS):
                 if report.state not in _NO_PROXY and not check.status.problem:
-                    self._sound[report.node] = check.status
+                    self._add_sound(report.node, check.status)
             if node.lacks(capabilities.ROUTE_OPTIONS):  # these offer HTTP/2 with any HAProxy
                 self._older.add(report.node)
             elif not offers_http2(report.version):
@@ -125,6 +127,11 @@ class RouteSurvey:
             if address not in self._nodes_by_address and present.isdisjoint(owners):
                 self._nodes_by_address[address] += owners
                 self.failing.update(owners)
+
+    def _add_sound(self, name: str, status: ProxyStatus) -> None:
+        self._sound[name] = status
+        if status.certified is not None:
+            self._certified[name] = frozenset(status.certified)
 
     def _add_status(self, name: str, check: ProxyCheck) -> None:
         for route in check.status.routes:
@@ -203,12 +210,13 @@ class RouteSurvey:
         self, view: StoreView, name: str, route: RouteRecord, host: str
     ) -> Iterator[str]:
         needs_certificate = not route.plain and _is_certificate_at_hand(view, host)
+        url = route.url(host)
         for node, status in self._sound.items():
             if status.urls is None:
                 has_url = name in status.routes
             else:  # a route keeps its name when it gets another host name or path
-                has_url = route.url(host) in status.urls.get(name, ())
-            has_certificate = status.certified is None or host in status.certified
+                has_url = url in status.urls.get(name, ())
+            has_certificate = status.certified is None or host in self._certified[node]
             gets_certificate = needs_certificate and host not in status.refused_certificates
             if not has_url or (gets_certificate and not has_certificate):
                 yield node
