@@ -21,6 +21,7 @@ import msgspec
 from scripts.benchmarks import (
     beginnings,
     changed_line,
+    compose_size,
     distribution,
     footprint,
     losses,
@@ -78,6 +79,7 @@ BENCHES = (
     Bench("raft", steady.raft, 1, "nothing"),
     Bench("scheduler", steady.scheduler, 5, "nothing"),
     Bench("tui", _late("dashboard", "measure"), 5, "nothing"),
+    Bench("compose-size", compose_size.measure, 3, "nothing"),
     Bench("form", beginnings.forming, 5, "hosts"),
     Bench("images", distribution.measure, 3, "options"),  # it makes hosts as the options say
     Bench("changed-line", changed_line.measure, 5, "options"),

@@ -1,9 +1,11 @@
 """A small cluster of hollow nodes goes through the benchmark's scenarios. Times do not count."""
 
-from scripts.benchmarks.hollow import scenarios
+from scripts.benchmarks.hollow import scenarios, stacks
 from scripts.benchmarks.hollow.cluster import HollowCluster
 from swarmlet.client.api import encode_filters
 from swarmlet.model.basic_labels import DOWN_AFTER
+
+from tests.needs import needs
 
 SIZE = scenarios.ClusterSize(nodes=12, tasks=24)
 
@@ -33,3 +35,11 @@ def test_tasks_are_replaced_by_an_update_and_survive_the_loss_of_the_leader():
         assert running_tasks(cluster) == updated
     values = {figure.name: figure.median for figure in figures}
     assert values["surplus entries"] == values["wrongly declared down"] == values["failed"] == 0
+
+
+@needs("restic", "haproxy")
+def test_a_stack_with_routes_and_backups_is_healthy_on_hollow_nodes():
+    with HollowCluster.up() as cluster, stacks.user_of(cluster) as user:
+        stacks.deploy(cluster, user, scenarios.ClusterSize(nodes=3, tasks=stacks.TASKS_OF_STACK))
+        assert cluster.api.get("/swarmlet/problems") == []
+        assert cluster.counters()["backups"] == stacks.VOLUMES_OF_STACK

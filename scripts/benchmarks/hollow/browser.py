@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import socket
 import ssl
 import threading
 import time
@@ -17,28 +18,43 @@ class Tab:
     """The benchmark's remote interface to one tab."""
 
     def log_in(self, address: str, code: str) -> None:
-        """Exchange a link's code for a session, and open the tab's WebSocket."""
+        """Exchange a link's code for a session."""
         # The manager's certificate is of the cluster's own CA, and nothing leaves this network.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
+        self._context = context
+        self._address = address
         origin = f"https://{address}"
         connection = http.client.HTTPSConnection(address, timeout=TIMEOUT, context=context)
         headers = {"Origin": origin, "Swarmlet-Key": "none"}
         connection.request("POST", "/api/login", json.dumps({"code": code}), headers)
         response = connection.getresponse()
-        key = json.load(response)["key"]
+        self._key = json.load(response)["key"]
         cookie = response.headers["Set-Cookie"].partition(";")[0]
-        self._socket = connection.sock
+        self._credentials = [(b"Origin", origin.encode()), (b"Cookie", cookie.encode())]
+        connection.close()
+        self._connect()
+
+    def _connect(self) -> None:
+        host, _, port = self._address.partition(":")
+        plain = socket.create_connection((host, int(port)), TIMEOUT)
+        self._socket = self._context.wrap_socket(plain)
         self._protocol = WSConnection(ConnectionType.CLIENT)
-        credentials = [(b"Origin", origin.encode()), (b"Cookie", cookie.encode())]
-        self._send(events.Request(host=address, target="/api/live", extra_headers=credentials))
+        self._send(events.Request(self._address, "/api/live", extra_headers=self._credentials))
         while not isinstance(self._next_event(), events.AcceptConnection):
             pass
-        self._send(events.TextMessage(key))
+        self._send(events.TextMessage(self._key))
 
     def show(self, path: str) -> int:
         """Go to a view, and wait for it; returns the bytes that have arrived."""
+        try:
+            return self._go_to(path)
+        except ConnectionError:  # a busy manager ends a tab that it has no data for in time
+            self._connect()
+            return self._go_to(path)
+
+    def _go_to(self, path: str) -> int:
         self._send(events.TextMessage(path))
         received = 0
         while True:

@@ -103,8 +103,10 @@ class HollowFeatures:
         async def counted(stream: trio.abc.Stream, caller: RemoteNode) -> None:
             try:
                 await serve(stream, caller)
-            except NotSupported:
-                self._counters["unanswered"] += 1
+            except NotSupported as error:
+                has_hung_up = error.message.endswith("''")  # before it has named a method
+                if not has_hung_up:
+                    self._counters["unanswered"] += 1
                 raise
 
         self._calls.serve = counted

@@ -5,7 +5,6 @@ Each stack has five services, ten tasks, two volumes and two routes.
 
 import json
 import os
-import resource
 import subprocess
 import sys
 import time
@@ -25,7 +24,7 @@ from scripts.benchmarks.hollow.cluster import TIMEOUT, ClusterSize, HollowCluste
 from scripts.benchmarks.hollow.relay import CountingRelay
 from scripts.benchmarks.hollow.remote import ROOT
 from scripts.benchmarks.lab import say, until
-from scripts.benchmarks.steady import cpu_seconds
+from scripts.benchmarks.steady import children_seconds, cpu_seconds
 from swarmlet.cli import main as command_line
 from swarmlet.client.api import Client, encode_filters
 from swarmlet.control.cluster_backups.timing import SETTLE
@@ -41,6 +40,9 @@ VOLUMES_OF_STACK: Final = 2
 #: Seconds for which a lasting cost is measured. The leader surveys the nodes once in this time.
 WATCH_SECONDS: Final = SURVEY_EVERY + 5
 
+#: A dashboard's start lasts this many seconds beyond its first view, until all data has arrived.
+START_SECONDS: Final = 10.0
+
 #: Nothing listens there, so each question to the registry fails at once.
 _IMAGE: Final = f"127.0.0.1:9/app:1@sha256:{'1' * 64}"
 
@@ -53,7 +55,7 @@ _PARALLEL_STARTS: Final = 25
 _SETUP_TIMEOUT: Final = 1800.0
 
 _WEB_PORT: Final = 9378
-_WEB_VIEWS: Final = {"overview": "/", "services": "/services", "volumes": "/volumes"}
+_WEB_VIEWS: Final = {"services": "/services", "volumes": "/volumes"}
 
 
 def compose_file(name: str, version: int) -> Json:
@@ -124,7 +126,7 @@ class User:
     def run(self, name: str, *words: str) -> Cost:
         """Measure a command in a process of its own. Raises FailedPrecondition."""
         with self.measure(name) as cost:
-            before = _children_seconds()
+            before = children_seconds()
             done = subprocess.run(
                 [sys.executable, "-m", "swarmlet", *words],
                 env=self.environ,
@@ -134,7 +136,7 @@ class User:
                 timeout=TIMEOUT,
                 check=False,
             )
-            cost.client = _children_seconds() - before
+            cost.client = children_seconds() - before
             _require_success(words, done.returncode, done.stdout + done.stderr)
         return cost
 
@@ -244,18 +246,21 @@ def changes(cluster: HollowCluster, user: User) -> Iterator[Figure]:
 def _top(user: User) -> Iterator[Figure]:
     from tests.fakes.terminal import seat  # noqa: PLC0415 - it needs the tests' packages
 
+    def watch(seconds: float) -> float:
+        """Read the screen for some time; returns the processor time of the dashboard so far."""
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            terminal.look(0.5)
+        return cpu_seconds(terminal.process.pid)
+
     with ExitStack() as stack:
-        with user.measure("top-first") as first:
+        with user.measure("top-start") as start:
             terminal = stack.enter_context(seat("top", **user.environ))
             terminal.sees("app0", "quit")
-            first.client = cpu_seconds(terminal.process.pid)
-        yield from _once("top, first screen", first)
+            start.client = watch(START_SECONDS)
+        yield from _once("top, start", start)
         with user.measure("top") as watching:
-            before = cpu_seconds(terminal.process.pid)
-            deadline = time.monotonic() + WATCH_SECONDS
-            while time.monotonic() < deadline:
-                terminal.look(0.5)
-            watching.client = cpu_seconds(terminal.process.pid) - before
+            watching.client = watch(WATCH_SECONDS) - start.client
         yield from _lasting("top, open", watching)
 
 
@@ -264,10 +269,11 @@ def _web(cluster: HollowCluster, user: User) -> Iterator[Figure]:
     code = cluster.api.post("/swarmlet/web-sessions/create", {})["Code"]
     tab = cluster.start_browser()
     tab.call("log_in", f"{cluster.leader_host}:{_WEB_PORT}", code)
+    with user.measure("web-start") as start:
+        start.received = tab.call("show", "/") + tab.call("watch", START_SECONDS)
+    yield from _once("web, start", start)
     for view, path in _WEB_VIEWS.items():
-        with user.measure(f"web-{view}-first") as first:
-            first.received = tab.call("show", path)
-        yield from _once(f"web, {view}, first view", first)
+        tab.call("show", path)
         with user.measure(f"web-{view}") as watching:
             watching.received = tab.call("watch", WATCH_SECONDS)
         yield from _lasting(f"web, {view}, open", watching)
@@ -308,8 +314,3 @@ def _lasting(step: str, cost: Cost) -> Iterator[Figure]:
 def _require_success(words: tuple[str, ...], status: int, output: str) -> None:
     if status:
         raise FailedPrecondition(f"swarmlet {' '.join(words)} has failed:\n{output}")
-
-
-def _children_seconds() -> float:
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return usage.ru_utime + usage.ru_stime
