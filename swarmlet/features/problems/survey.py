@@ -73,6 +73,8 @@ class NodeSurvey:
         self._unserved_at: dict[str, float] = {}
         self._memory_kills: dict[str, int] = {}
         self._hosts: dict[str, HostListeners] = {}
+        #: The nodes whose findings in the last survey came with their disks, which saves a call.
+        self._reporting_disks: set[str] = set()
         self._misdirected = Misdirected()
         self._down = frozenset[str]()
         self._due_at = -math.inf
@@ -114,6 +116,10 @@ class NodeSurvey:
         if problem is not None:
             self._found[ident] = replace(problem, since=old.since if old else self._context.now())
 
+    def _store_disks(self, node: Node, disks: Sequence[DiskSpace]) -> None:
+        ident = ProblemKind.DISK_FULL.id_for(node.id)
+        self._set_problem(ident, measured.disk_problem(node, disks, was_full=ident in self._found))
+
     def _store_findings(self, view: StoreView, node: Node, findings: NodeFindings) -> None:
         kills = {i: self._context.now() - age for i, age in findings.memory_kills.items()}
         self._memory_kills = {i: at for i, at in self._memory_kills.items() if view.task(i)} | kills
@@ -139,19 +145,19 @@ class NodeSurvey:
         down = view.down_nodes()
         nodes = [node for node in view.nodes() if node.id not in down]
         has_ports = any(service.ports for service in view.services())
+        reporting_disks = self._reporting_disks
+        self._reporting_disks = set()
 
         async def check(node: Node) -> None:
-            disks: Sequence[DiskSpace] | None = None
             with suppress(SwarmletError):
+                # Findings that hang or fail must not hide a full disk, so its own call comes first.
+                if node.id not in reporting_disks:
+                    self._store_disks(node, await call(node.id, DISK_SPACE, None))
                 findings = await call(node.id, NODE_FINDINGS, None)
                 self._store_findings(view, node, findings)
-                disks = findings.disks
-            with suppress(SwarmletError):
-                if disks is None:  # a node of an older release needs a call of its own for them
-                    disks = await call(node.id, DISK_SPACE, None)
-                ident = ProblemKind.DISK_FULL.id_for(node.id)
-                was_full = ident in self._found
-                self._set_problem(ident, measured.disk_problem(node, disks, was_full=was_full))
+                if findings.disks is not None:
+                    self._store_disks(node, findings.disks)
+                    self._reporting_disks.add(node.id)
                 if has_ports:
                     ports = await call(node.id, LISTENERS, None)
                     self._hosts[node.id] = HostListeners(node.display_name, node.status.addr, ports)

@@ -185,18 +185,20 @@ async def test_a_taken_port_is_listed_until_its_node_reports_it_free(autojump_cl
     assert [len(await problems()) for _ in answers] == [1, 1, 0]
 
 
-async def test_a_node_whose_findings_name_its_disks_gets_no_call_for_them(autojump_clock):
+async def test_a_node_whose_findings_name_its_disks_gets_no_further_call_for_them(autojump_clock):
     world = World()
     world.nodes(a_node("a"))
-    measure = mock.AsyncMock()
-    problems = surveyor(world, measure, findings=lambda: NodeFindings(disks=tuple(disks(5))))
-    assert [problem.kind for problem in await problems()] == ["disk-full"]
-    assert measure.call_count == 0
+    measure = mock.AsyncMock(return_value=disks(50))
+    answers = [NodeFindings(disks=tuple(disks(free))) for free in (50, 5, 50)]
+    problems = surveyor(world, measure, findings=mock.Mock(side_effect=answers))
+    assert [len(await problems()) for _ in answers] == [0, 1, 0]
+    assert measure.call_count == 1
 
 
-async def test_a_full_disk_is_listed_although_the_node_gives_no_findings(autojump_clock):
+async def test_a_full_disk_is_listed_although_the_node_no_longer_gives_findings(autojump_clock):
     world = World()
     world.nodes(a_node("a"))
-    findings = mock.Mock(side_effect=Unavailable("no"))
-    problems = surveyor(world, mock.AsyncMock(return_value=disks(5)), findings=findings)
-    assert [problem.kind for problem in await problems()] == ["disk-full"]
+    measure = mock.AsyncMock(side_effect=[disks(50), disks(5)])
+    answers = [NodeFindings(disks=tuple(disks(50))), Unavailable("no"), Unavailable("no")]
+    problems = surveyor(world, measure, findings=mock.Mock(side_effect=answers))
+    assert [len(await problems()) for _ in answers] == [0, 0, 1]
