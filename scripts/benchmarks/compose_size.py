@@ -20,7 +20,7 @@ def measure(trials: int) -> list[Figure]:
         with tempfile.TemporaryDirectory() as folder:
             _write_project(Path(folder), size)
             seconds[size] = tuple(_read_project(Path(folder)) for _ in range(trials))
-    figures = [Figure(f"Compose file, {size:,} services", "s", seconds[size]) for size in SIZES]
+    figures = [Figure(f"Compose file, services: {size:,}", "s", seconds[size]) for size in SIZES]
     return [*figures, ratio("Compose file, 2,000 ÷ 200 services", seconds[2000], seconds[200])]
 
 
