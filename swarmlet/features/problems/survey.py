@@ -152,7 +152,8 @@ class NodeSurvey:
             with suppress(SwarmletError):
                 # Findings that hang or fail must not hide a full disk, so its own call comes first.
                 if node.id not in reporting_disks:
-                    self._store_disks(node, await call(node.id, DISK_SPACE, None))
+                    disks = await call(node.id, DISK_SPACE, None)
+                    self._store_disks(node, disks)
                 findings = await call(node.id, NODE_FINDINGS, None)
                 self._store_findings(view, node, findings)
                 if findings.disks is not None:
