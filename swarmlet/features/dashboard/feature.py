@@ -135,6 +135,7 @@ class _BoardStream:
         self._event_position = 0
         self._raft: RaftStatus | None = None
         self._route_facts = NO_FACTS
+        self._lacks_history = True
         self._problems = ProblemWatch(call) if call.flag("problems") else None
         self._sent_problems: ProblemList | None = None
 
@@ -144,20 +145,19 @@ class _BoardStream:
             nursery.start_soon(self._call.exchange.watch_client)
             if self._problems:
                 nursery.start_soon(self._problems.refresh_forever)
-            if self._query.eager:
-                await self._send_line(ChangeSet(), None, full=True)
-            with (
-                self._backend.changes() as next_change,
-                self._backend.part(UsageMonitor).subscribe() as usage,
-            ):
-                await usage.wait_ready()
-                collector = RouteFactCollector(self._backend, nursery)
-                await self._stream_changes(next_change, usage, collector)
+            with self._backend.changes() as next_change:
+                if self._query.eager:
+                    await next_change()  # the first is a reset, which would send all rows again
+                    await self._send_line(ChangeSet(), None, full=True)
+                with self._backend.part(UsageMonitor).subscribe() as usage:
+                    await usage.wait_ready()
+                    collector = RouteFactCollector(self._backend, nursery)
+                    await self._stream_changes(next_change, usage, collector)
 
     async def _stream_changes(
         self, next_change: ChangeWaiter, usage: UsageSubscription, collector: RouteFactCollector
     ) -> None:
-        tick = math.inf
+        tick = trio.current_time() if self._query.eager else math.inf
         while True:
             change, was_reset = ChangeSet(), False
             with trio.move_on_at(tick) as timeout_scope:
@@ -201,6 +201,8 @@ class _BoardStream:
         delta = self._tables.apply_change(
             view, change, self._backend.manager_health(), self._route_facts
         )
+        if full:
+            self._lacks_history = True
         previous_raft, self._raft = self._raft, raft
         doubt = stale_reason(self._backend) or self._stale_reason
         head = Board(
@@ -215,14 +217,15 @@ class _BoardStream:
         body = {
             "rows": json_object({table: json_array(rows) for table, rows in delta.rows.items()}),
             "gone": delta.gone,
-            "samples": json_array(self._samples(usage, with_past=full) if usage else ()),
+            "samples": json_array(self._samples(usage) if usage else ()),
             "events": json_array(self._events(view, delta.troubled)),
         }
         yield from json_object(msgspec.to_builtins(head) | body)
         yield b"\n"
 
-    def _samples(self, usage: UsageSubscription, *, with_past: bool) -> Iterator[UsageSample]:
-        if with_past:
+    def _samples(self, usage: UsageSubscription) -> Iterator[UsageSample]:
+        if self._lacks_history:
+            self._lacks_history = False
             yield from map(self._visible_usage, usage.history())
         yield self._visible_usage(usage.current(self._backend.now()))
 
@@ -273,7 +276,7 @@ _RISKS_PER_KIND: Final = 5
 
 
 class ProblemWatch:
-    """Searches the state for problems, less often in a cluster where that takes long."""
+    """Searches the state for problems, less often if it is unchanged or if that takes long."""
 
     def __init__(self, call: ApiCall) -> None:
         self._call = call
@@ -281,18 +284,26 @@ class ProblemWatch:
         self._is_complete = False
         self._latest = ProblemList()
         self._due_at = float("-inf")
+        #: The index of the state in the last search, and until when its result holds for that.
+        self._index = 0
+        self._expires_at = float("-inf")
 
     async def refresh_forever(self) -> None:
         """Request the problems of disks, managers and routes from the leader, until cancelled."""
         while True:
             self._is_complete = await self._finder.refresh()
+            self._expires_at = float("-inf")
             await trio.sleep(REFRESH_EVERY if self._is_complete else 1)
 
     async def current(self) -> ProblemList:
         """The problems and risks that the dashboard's caller sees."""
         started_at = trio.current_time()
-        if started_at >= self._due_at:
-            call = self._call
+        call = self._call
+        index = call.unfiltered.view().index
+        may_differ = index != self._index or started_at >= self._expires_at
+        if may_differ and started_at >= self._due_at:
+            self._index = index
+            self._expires_at = started_at + REFRESH_EVERY  # a problem may begin by the clock alone
             found = tuple(await self._finder.find(call.backend.view()))
             now = call.backend.now()
             risks = await run_steps(find_risks(call.unfiltered.view(), call.caller, now))
