@@ -94,7 +94,7 @@ class StateBackup:
         remembered = checks.without_given_up(self._check, self.progress.kept)
         listed = [state.id for state in earlier]
         unexpired = timing.unexpired(self._check, remembered, earlier)
-        excused = perhaps_expired(remembered, listed[-1:], unexpired)
+        excused = perhaps_expired(remembered, listed[-1:], unexpired, repository.unreadable)
         missed = [ident for ident in absent(remembered, listed) if ident not in excused]
         self._remember([*missed, *listed])
         if missed:

@@ -130,13 +130,17 @@ def absent(remembered: Sequence[str], listed: Iterable[str]) -> list[str]:
 
 
 def perhaps_expired(
-    remembered: Collection[str], latest: Iterable[str], unexpired: Collection[str]
+    remembered: Collection[str],
+    latest: Iterable[str],
+    unexpired: Collection[str],
+    unreadable: Iterable[str],
 ) -> set[str]:
     """The remembered backups that may have expired without the cluster learning of it.
 
     That takes a backup whose reply was lost. It then is among the ``latest`` that the repository
-    lists, one for each volume. ``unexpired`` are those that no backup can have removed.
+    lists, one for each volume. ``unexpired`` are those that no backup can have removed. An
+    ``unreadable`` one is not listed either, but its file is still there: it is damaged.
     """
     if all(ident[:SHORT_ID] in remembered for ident in latest):
         return set()
-    return set(remembered).difference(unexpired)
+    return set(remembered).difference(unexpired, (ident[:SHORT_ID] for ident in unreadable))

@@ -126,7 +126,9 @@ class VolumeBackups:
         # Older backups expire only after this, so a backup that fails never costs a good one.
         backups = await repository.confirm(saved.id, names, saved.read)
         since, series_warning = _series_start(request, earlier, last, foreign)
-        vanished, expired_before = _vanished_and_expired(last, listed, request)
+        vanished, expired_before = _vanished_and_expired(
+            last, listed, repository.unreadable, request
+        )
         # Only a check can tell whether another group has let a common backup expire.
         is_loss_certain = not set(vanished) <= set(request.common)
         found = verdict.damage or (Damage(reason=damage.VANISHED) if is_loss_certain else None)
@@ -271,13 +273,16 @@ def _with_any_of(names: Collection[str], backups: Sequence[Backup]) -> list[Back
 
 
 def _vanished_and_expired(
-    last: BackupRecord | None, listed: Sequence[Backup], request: BackUpVolumes
+    last: BackupRecord | None,
+    listed: Sequence[Backup],
+    unreadable: Collection[str],
+    request: BackUpVolumes,
 ) -> tuple[list[str], list[str]]:
     """The remembered backups that are gone: those that should be there, and the others."""
     remembered = last.kept if last else ()
     absent = checks.absent(remembered, (backup.id for backup in listed))
     latest = latest_of_each(request.names, listed, last.rank if last else 0)
-    excused = checks.perhaps_expired(remembered, latest, request.unexpired)
+    excused = checks.perhaps_expired(remembered, latest, request.unexpired, unreadable)
     vanished = [ident for ident in absent if ident not in excused]
     return vanished, [ident for ident in absent if ident in excused]
 

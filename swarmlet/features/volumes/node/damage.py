@@ -298,7 +298,7 @@ async def check(
             known = as_damage(findings).altered if findings else ()
             findings = await inspector.repair(known) if findings else None
     damaged = _describe([s for s in snapshots if s.id in broken], snapshots)
-    gone = _vanished(snapshots, order, tag)
+    gone = _vanished(snapshots, repository.unreadable, order, tag)
     listed = {snapshot.id[:SHORT_ID] for snapshot in snapshots}
     returned = tuple(sorted(listed.intersection(order.given_up + order.to_forget)))
     if findings is None and not gone:
@@ -345,7 +345,9 @@ async def _update_notes_and_remove(
     return bool(needless)
 
 
-def _vanished(snapshots: Sequence[Snapshot], order: CheckOrder, tag: str) -> list[DamagedBackup]:
+def _vanished(
+    snapshots: Sequence[Snapshot], unreadable: Collection[str], order: CheckOrder, tag: str
+) -> list[DamagedBackup]:
     """The expected backups that the repository does not list, and that cannot have expired."""
     backups = backups_among(snapshots)
     states = sorted((s for s in snapshots if s.values(tag)), key=lambda s: parse_instant(s.time))
@@ -360,7 +362,7 @@ def _vanished(snapshots: Sequence[Snapshot], order: CheckOrder, tag: str) -> lis
         else:
             latest = {state.id for state in states[-1:]}
         unknown = [ident for ident in latest if ident[:SHORT_ID] not in known]
-        excused |= checks.perhaps_expired(remembered, unknown, order.unexpired)
+        excused |= checks.perhaps_expired(remembered, unknown, order.unexpired, unreadable)
         for ident in checks.absent(remembered, listed):
             volumes[ident] = volumes.get(ident, ()) + names
     return [

@@ -375,6 +375,18 @@ async def test_a_restore_is_refused_if_the_latest_backup_cannot_be_listed(rig):
     assert (await rig.check()).altered == (f"snapshots/{latest}",)
 
 
+async def test_an_altered_backup_does_not_pass_for_expired_after_a_reply_was_lost(rig):
+    known = rig.last
+    await add_backup(rig, "second")
+    rig.last = known
+    flip_a_bit(rig.folder / "snapshots" / known.backup_id)
+    rig.drop_cache()
+    assert named(await rig.check()) == {known.backup_id[:8]}
+    reply = await rig.back_up()
+    assert known.backup_id[:8] in reply.record.kept
+    assert not reply.expired
+
+
 async def test_listing_backups_fails_if_restic_was_denied_access_to_a_snapshot(
     tmp_path, monkeypatch
 ):
