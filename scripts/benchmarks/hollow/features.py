@@ -112,7 +112,7 @@ class HollowFeatures:
         self._calls.serve = counted
 
     def on_assignments(self, tasks: Iterable[Assignment], removed: Iterable[str]) -> None:
-        """Create the volumes of tasks, and note which tasks have a usage and ports."""
+        """Create the volumes of running tasks, and remember each task's service and ports."""
         for task in tasks:
             if task.desired is TaskState.RUNNING:
                 self._services_of_tasks[task.task_id] = task.service_id

@@ -142,7 +142,7 @@ class User:
 
     @contextmanager
     def measure(self, name: str) -> Iterator[Cost]:
-        """Measure a block. The result is complete at its end."""
+        """Measure what a ``with`` block costs. The result is filled in when the block ends."""
         cost = Cost()
         self._relay.reset()
         with self._cluster.measure(name, stalls=False) as usage:

@@ -180,7 +180,7 @@ def enable(  # noqa: PLR0913 - its options
 
 
 def _changes_only_terms(app: App, enabled: EnabledBackups, before: BackupOverview) -> bool:
-    """Whether the command has changed the schedule or the retention, and nothing to keep."""
+    """Whether the schedule or the retention has changed, and the password is an earlier one."""
     if enabled.is_new or enabled.awaits_receipt or not before.place:
         return False
     terms = attrgetter("schedule", "keep", "keeps_recent")
