@@ -18,7 +18,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -43,8 +42,8 @@ from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.https.acme_settings import LETS_ENCRYPT, parse_directory
 from swarmlet.model.objects import HostShutdown
 from swarmlet.node.node import LocalNode
-from swarmlet.obs import log as logs
-from swarmlet.runtime import clock, garbage, lazy, protection
+from swarmlet.obs import log_format
+from swarmlet.runtime import clock, garbage, lazy, log, protection
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.lazy import LazyModule, UpgradeGuard
 
@@ -53,7 +52,6 @@ if TYPE_CHECKING:
 else:
     web_server = LazyModule("swarmlet.features.web.server")
 
-log = structlog.get_logger()
 
 #: Timeout in seconds for systemctl. A busy machine that shuts down answers slowly, and without an
 #: answer its tasks would be stopped without warning to their clients.
@@ -323,7 +321,7 @@ def load_settings(flags: Mapping[str, str | None], file: str) -> tuple[LoadedCon
 
 def serve(configured: LoadedConfig, settings: DaemonConfig) -> None:
     """Set up this process, and run the daemon in it."""
-    logs.configure(form=settings.log_format, level=settings.log_level)
+    log_format.configure(form=settings.log_format, level=settings.log_level)
     log_settings(configured)
     sys.meta_path.insert(0, UpgradeGuard(Path(settings.state_dir, SOURCES)))
     garbage.configure()

@@ -13,7 +13,7 @@ import swarmlet.node.manager_modules  # noqa: F401 - a mock clock would not wait
 import trio
 from hypothesis import HealthCheck, settings
 from swarmlet.errors import RestartNeeded
-from swarmlet.runtime import fallback
+from swarmlet.runtime import fallback, log
 
 _QUIET = (HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much)
 
@@ -34,6 +34,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # No daemon that a test starts orders from a public CA.
 os.environ["SWARMLET_DEFAULT_ACME_DIRECTORY"] = "internal"
+
+# The report of a failed test then shows what a daemon would have logged.
+log.LOGGER.setLevel("INFO")
 
 # Modules and collected tests are millions of objects that never become garbage.
 gc.set_threshold(20_000)

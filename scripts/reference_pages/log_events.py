@@ -13,7 +13,7 @@ from scripts.reference_pages.log_problems import LISTED_AS, Unlisted
 from scripts.reference_pages.markdown import Undescribed, code, codes, table
 from swarmlet.model.node_faults import Fault, present_faults
 from swarmlet.model.problems import ProblemKind, kind_of
-from swarmlet.obs.log import FORMER_NAMES
+from swarmlet.obs.log_format import FORMER_NAMES
 
 _MEANINGS_FILE: Final = "scripts/reference_pages/log_meanings.py"
 _PROBLEMS_FILE: Final = "scripts/reference_pages/log_problems.py"

@@ -10,16 +10,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-import structlog
 import trio
 
 from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.engine import remount
 from swarmlet.engine.client import Engine
 from swarmlet.errors import EngineUnavailable, PreparationFailed, SwarmletError
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
-
-log = structlog.get_logger(__name__)
 
 #: Isolated and without site packages: it needs neither, and starts in half the time.
 _PROGRAM: Final = (sys.executable, "-I", "-S", remount.__file__)

@@ -4,15 +4,12 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.errors import DiskFailed, OlderLeader
 from swarmlet.model.lineage import LeaderPosition
-from swarmlet.runtime import durable, fallback
+from swarmlet.runtime import durable, fallback, log
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger()
 
 #: Seconds between two writes: a busy cluster has a new position with each heartbeat.
 SAVE_EVERY: Final = 1.0

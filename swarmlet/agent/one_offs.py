@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -58,9 +57,8 @@ from swarmlet.rpc.core.messages import Assignment
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.multiplex import Multiplexer, SharedStream
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import log
 from swarmlet.runtime.splice import splice
-
-log = structlog.get_logger(__name__)
 
 #: Seconds after which the client hears that it waits for a pull.
 _SLOW_PULL: Final = 1.0

@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
-import structlog
 import trio
 
 from swarmlet import __version__
@@ -49,12 +48,11 @@ from swarmlet.rpc.core.messages import (
     Welcome,
 )
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Nanos, Rng, Seconds
 from swarmlet.runtime.polling import check_early, coarse_deadline
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats
-
-log = structlog.get_logger()
 
 #: Heartbeat periods without a message from the manager after which the session is closed.
 SILENCE: Final = 2.2

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.agent.core import counters
@@ -34,12 +33,10 @@ from swarmlet.model.dashboard import (
     UsageSample,
 )
 from swarmlet.rpc.core.messages import Assignment, UsageRequest, UsageResponse
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Instant, Nanos, Seconds, WallClock
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
-
 
 # The engine's stats API takes milliseconds per container. Reading the kernel's files takes a fifth
 # of one, but blocks, so it runs in a thread.

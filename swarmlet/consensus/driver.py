@@ -15,7 +15,6 @@ from itertools import count
 from pathlib import Path
 from typing import Final, NoReturn, Protocol, TypeVar
 
-import structlog
 import trio
 from trio.abc import Stream
 
@@ -61,6 +60,7 @@ from swarmlet.errors import (
     SwarmletError,
     first_error,
 )
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng
 from swarmlet.runtime.pacing import StepAlarm
 from swarmlet.runtime.wakeup import Wakeup
@@ -86,8 +86,6 @@ BATCH_DELAY: Final = 0.01
 _DISK_HANGS: Final = (
     "dmesg shows the cause; this manager takes no part in the cluster until its disk answers"
 )
-
-log = structlog.get_logger(__name__)
 
 
 class RunBlocking(Protocol):
@@ -329,7 +327,7 @@ class SyncObjConsensus:
             if fatal is None:
                 raise
             if isinstance(fatal, ApplyFailed):
-                log.exception("apply-failed", exc_info=fatal.__cause__)
+                log.error("apply-failed", exc_info=fatal.__cause__)  # noqa: TRY400 - its cause
             self._rounds.stop(fatal)
             raise fatal from group
         finally:

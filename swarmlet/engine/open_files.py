@@ -10,15 +10,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.engine.client import Engine
 from swarmlet.engine.incarnation import UCRED
 from swarmlet.errors import EngineError
 from swarmlet.model.json_types import Json
-
-log = structlog.get_logger(__name__)
+from swarmlet.runtime import log
 
 #: The name of the container that shows the engine's default limits. It is never started.
 PROBE_NAME: Final = "swarmlet-default-limits"

@@ -1,7 +1,5 @@
 """Handles a node's requests to attach its own plain containers to attachable networks."""
 
-import structlog
-
 from swarmlet.control import forwarding
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.manager.core import agent_input
@@ -21,10 +19,9 @@ from swarmlet.rpc.calls import (
     RpcResponse,
 )
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime import log
 from swarmlet.state import lookup
 from swarmlet.state.commands import DetachContainers
-
-log = structlog.get_logger()
 
 
 class AttachmentHandler:

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -19,10 +18,9 @@ from swarmlet.model import capabilities, causes, older_texts
 from swarmlet.model.objects import STATE_DIFFERS, NodeCause, NodeState
 from swarmlet.model.since import knows
 from swarmlet.rpc.calls import DigestRequest, DigestResponse, ResetStateRequest
+from swarmlet.runtime import log
 from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.state.commands import ChangeNodes, NodeChange
-
-log = structlog.get_logger()
 
 # Seconds between comparisons, plus this multiple of the time that the last digest took.
 INTERVAL: Final = 10.0

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, Protocol
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -59,13 +58,12 @@ from swarmlet.rpc.core.messages import (
     TrafficReport,
     UsageResponse,
 )
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Seconds, WallClock
 from swarmlet.runtime.pacing import RoundGate
 from swarmlet.state import formats
 from swarmlet.state.commands import ChangeNodes, ChangeTasks, NodeChange
 from swarmlet.state.store import ChangeSet
-
-log = structlog.get_logger()
 
 #: Reports of one agent that may wait for their commit (agents send at most REPORT_WINDOW).
 MAX_OPEN_REPORTS: Final = 2 * REPORT_WINDOW

@@ -11,7 +11,6 @@ from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
 
-import structlog
 import trio
 
 from swarmlet.control import external_proxies, forwarding, serving
@@ -29,6 +28,7 @@ from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.model.serving import ServingRule, rule_of
 from swarmlet.model.since import knows
 from swarmlet.rpc.core.messages import SessionMessage
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_step, run_steps
 from swarmlet.runtime.wakeup import Wakeup
@@ -36,7 +36,6 @@ from swarmlet.state.serving import MAX_COMPARED
 from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import StoreView, full_change_set, task_batches
 
-log = structlog.get_logger()
 T = TypeVar("T")
 
 # Rate (per second, for all nodes together) and burst of messages that carry only records. Beyond

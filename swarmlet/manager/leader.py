@@ -9,7 +9,6 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -43,6 +42,7 @@ from swarmlet.model.objects import HostShutdown, Node, NodeCause, NodeState, Nod
 from swarmlet.model.since import knows
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.rpc.core.messages import GoodbyeReason
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Instant, Rng, SteadyClock, WallClock
 from swarmlet.runtime.pacing import RateLimiter
 from swarmlet.runtime.wakeup import Wakeup
@@ -50,8 +50,6 @@ from swarmlet.security import ca_rotation
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster
 from swarmlet.state.store import ChangeSet, StoreView
-
-log = structlog.get_logger()
 
 # Seconds between checks whether all managers read a newer format.
 FORMAT_CHECK: Final = 1.0

@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Final, NoReturn
 
 import msgspec
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -20,10 +19,9 @@ from swarmlet.manager.replica import Replica
 from swarmlet.model import capabilities, ids
 from swarmlet.model.lineage import Descent, Epoch, LeaderPosition, judge_descent
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.state.commands import BeginEpoch, encode
-
-log = structlog.get_logger()
 
 # Timeout for nodes to report their position. A node that is off delays a sole manager this long.
 ANSWER_TIMEOUT: Final = 0.5

@@ -7,7 +7,6 @@ decides again on the new state. All loops work in short steps that share one tim
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -20,14 +19,12 @@ from swarmlet.manager.replica import ChangeFilter, Replica, Watch
 from swarmlet.model.objects import Task
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Instant, WallClock
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.commands import AnnotateTasks, AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
-
-log = structlog.get_logger()
-
 
 #: Tasks or slots, services, and nodes in one step: some milliseconds of work.
 STEP_ITEMS: Final = 200

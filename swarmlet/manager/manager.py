@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Final, Protocol
 
-import structlog
 import trio
 
 from swarmlet.consensus.core.replication import generation_of
@@ -53,11 +52,10 @@ from swarmlet.rpc.channel import Channel, ConnectionLost, stream_errors
 from swarmlet.rpc.core.frames import MAX_FRAME
 from swarmlet.rpc.core.messages import AgentMessage, Peer, Redirect
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Instant, Rng, WallClock
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import events
-
-log = structlog.get_logger()
 
 # Limits for callers without a certificate: joining takes one small call.
 ANONYMOUS_TIMEOUT: Final = 30.0

@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -67,6 +66,7 @@ from swarmlet.rpc.calls import (
     WithdrawRequest,
 )
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.runtime.wakeup import Wakeup
@@ -80,8 +80,6 @@ from swarmlet.state.commands import (
     PutNode,
     decode,
 )
-
-log = structlog.get_logger()
 
 # Delay in seconds before answering an anonymous caller with a wrong token or node ID.
 WRONG_TOKEN_PAUSE: Final = 0.5

@@ -11,7 +11,6 @@ from contextlib import suppress
 from typing import Final, NoReturn, TypeVar
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.consensus.interface import (
@@ -46,11 +45,10 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import AnyCommand, Outcome, Refusal, decode_outcomes, encode
-
-log = structlog.get_logger()
 
 T = TypeVar("T")
 

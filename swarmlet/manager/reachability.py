@@ -7,15 +7,13 @@ notice the fault until this manager leads.
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.consensus.interface import Consensus
 from swarmlet.errors import LET_THROUGH, SwarmletError
 from swarmlet.manager.replica import Replica
+from swarmlet.runtime import log
 from swarmlet.runtime.polling import poll_until
-
-log = structlog.get_logger()
 
 # Seconds that agents may fail to connect before the leader steps down; many need a while.
 TRANSFER_AFTER: Final = 3.0

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -27,10 +26,9 @@ from swarmlet.model import capabilities
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import CheckRoleRequest
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import WallClock
 from swarmlet.state.commands import AnyCommand, ChangeNodes, NodeChange, PutNode, encode
-
-log = structlog.get_logger()
 
 #: Seconds for a new member to catch up and become a voter.
 CATCH_UP_TIMEOUT: Final = 30.0

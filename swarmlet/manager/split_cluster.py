@@ -10,15 +10,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, Protocol
 
-import structlog
-
 from swarmlet.errors import NotAllowed
 from swarmlet.manager.replica import Replica
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
+from swarmlet.runtime import log
 from swarmlet.runtime.polling import poll_until
 from swarmlet.state.lookup import node_name
-
-log = structlog.get_logger()
 
 # Seconds between checks for a split.
 CHECK_EVERY: Final = 1.0

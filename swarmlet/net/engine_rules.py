@@ -3,12 +3,8 @@
 from contextlib import suppress
 from pathlib import Path
 
-import structlog
-
 from swarmlet.errors import ENGINE_RULES_BACK
-from swarmlet.runtime import fallback
-
-log = structlog.get_logger()
+from swarmlet.runtime import fallback, log
 
 
 class EngineRules:

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from pathlib import Path
 from typing import Final, TypeVar, TypeVarTuple
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -71,13 +70,12 @@ from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 from swarmlet.net.plan.traffic import LOG_PROBE, PacketCounts
 from swarmlet.net.repairs import Repairs
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.pacing import compute
 from swarmlet.runtime.polling import poll_until
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger()
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")

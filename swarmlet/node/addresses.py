@@ -10,16 +10,12 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-import structlog
-
 from swarmlet.agent.host_subnets import own_addresses
 from swarmlet.errors import InvalidInput
 from swarmlet.model.daemon_ports import is_host
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.plan.constants import BRIDGE_PREFIX, OUR_DEVICES
-
-log = structlog.get_logger()
-
+from swarmlet.runtime import log
 
 DEFAULT_PORT: Final = 2377
 

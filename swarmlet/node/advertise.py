@@ -8,7 +8,6 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.errors import DiskFailed, ForwardingFailed, InvalidInput
@@ -17,10 +16,8 @@ from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.node import addresses
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.rpc.core.messages import Peer
-from swarmlet.runtime import systemd
+from swarmlet.runtime import log, systemd
 from swarmlet.runtime.polling import poll_until
-
-log = structlog.get_logger()
 
 #: Seconds between two checks of the address: normally, and after the machine has lost it.
 IDLE_CHECK_EVERY: Final = 1.0

@@ -4,7 +4,6 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -62,9 +61,8 @@ from swarmlet.rpc.core.messages import (
     UsageRequest,
     UsageResponse,
 )
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng, WallClock
-
-log = structlog.get_logger()
 
 #: Seconds that an engine may be down, for a restart or an upgrade, before its node counts as lost.
 ENGINE_GRACE: Final = 15.0

@@ -8,14 +8,12 @@ deletes the old keys after the last file.
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.errors import SwarmletError
 from swarmlet.manager.manager import Manager
+from swarmlet.runtime import log
 from swarmlet.security.keyring import Keyring
-
-log = structlog.get_logger()
 
 #: Seconds between two attempts while no quorum confirms the current unlock key.
 RETRY: Final = 1.0

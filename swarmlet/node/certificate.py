@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -34,7 +33,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Instant, Rng, WallClock, format_time
 from swarmlet.runtime.polling import coarse_deadline
@@ -46,7 +45,6 @@ from swarmlet.security.identity import Identity, IdentityFiles
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
 
-log = structlog.get_logger()
 
 #: Seconds between two checks of the wall clock, which can jump.
 CHECK: Final = 10.0

@@ -6,7 +6,6 @@ The ports outlive a membership: a request to leave may arrive through one of the
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple
 
-import structlog
 import trio
 
 from swarmlet.config import DaemonConfig
@@ -18,9 +17,8 @@ from swarmlet.features.daemon_ports.messages import (
 )
 from swarmlet.model.daemon_ports import ADVERTISED, API_NAMES, OFF, BindAddress, DaemonPort
 from swarmlet.node import addresses, transport
+from swarmlet.runtime import log
 from swarmlet.runtime.wakeup import Wakeup
-
-log: Final = structlog.get_logger()
 
 #: Seconds between two attempts to bind a port that is taken.
 RETRY_SECONDS: Final = 5.0

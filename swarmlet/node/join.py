@@ -6,7 +6,6 @@ from contextlib import suppress
 from functools import partial
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.agent.last_leader import LastLeader
@@ -34,13 +33,12 @@ from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import dial
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Instant, WallClock
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.security.tls import joining_context, unsaved_context
 from swarmlet.state import formats
-
-log = structlog.get_logger()
 
 #: Timeout in seconds for a join through one manager, including the commit.
 JOIN_TIMEOUT = 10.0

@@ -6,7 +6,6 @@ import socket
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NoReturn
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -43,6 +42,7 @@ from swarmlet.node.membership_state import MembershipState
 from swarmlet.node.state_dir import NodeFile, StateDir
 from swarmlet.node.survivor import require_survivor
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.polling import poll_until
 from swarmlet.security import ca
@@ -52,8 +52,6 @@ from swarmlet.security.keyring import WrongUnlockKey
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
     from swarmlet.node.bootstrap import ClusterBootstrap
-
-log = structlog.get_logger()
 
 
 #: Timeout in seconds for a joining node to get its session, and for a manager its vote.

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -19,6 +18,7 @@ from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import AnnounceAddressRequest, CheckRequest
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import next_tick
 from swarmlet.runtime.pacing import RateLimiter
@@ -28,7 +28,6 @@ from swarmlet.state import commands
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
 
-log = structlog.get_logger()
 
 #: Seconds between two checks whether this manager's address changed, and after a failed update.
 ANNOUNCE_CHECK: Final = 1.0

@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import structlog
 import trio
 
 from swarmlet.api.backend import ManagerHealth
@@ -34,6 +33,7 @@ from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import JoinRaftRequest, LeaveRaftRequest, RemoveMemberRequest, RpcRequest
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.durable import TRY_AGAIN
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 else:
     manager_modules = LazyModule("swarmlet.node.manager_modules")
 
-log = structlog.get_logger()
 
 #: Seconds between two tries to become a Raft member.
 MEMBER_RETRY: Final = 0.25

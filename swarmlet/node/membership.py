@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.agent.host_subnets import own_addresses
@@ -44,13 +43,12 @@ from swarmlet.rpc.calls import AnnounceAddressRequest, AnnounceAddressResponse
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer, SessionSettings
 from swarmlet.rpc.one_offs import ONE_OFF, ONE_OFF_WITH_PATHS, TASK_PORT
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security.identity import Identity
 from swarmlet.state.commands import AnyCommand
-
-log = structlog.get_logger()
 
 #: Seconds without a session until a node checks whether it was removed, and between two checks.
 REMOVAL_CHECK: Final = 10.0

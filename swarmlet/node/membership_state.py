@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-import structlog
 import trio
 
 from swarmlet.agent.session import NodeRemoved
@@ -21,13 +20,13 @@ from swarmlet.errors import (
 from swarmlet.node.daemon_ports import DaemonPortKeeper, PortSettings
 from swarmlet.node.membership import Membership
 from swarmlet.node.state_dir import StateDir
+from swarmlet.runtime import log
 from swarmlet.security.identity import Identity
 from swarmlet.state.commands import AnyCommand
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
 
-log = structlog.get_logger()
 
 #: Timeout in seconds for a starting manager to load the committed state before it serves clients.
 LEARN_TIMEOUT: Final = 2.0

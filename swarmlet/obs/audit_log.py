@@ -17,17 +17,14 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.errors import DiskFailed
 from swarmlet.obs.audit_entry import AuditEntry, AuditQuery, AuditResult
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, log
 from swarmlet.runtime.checkpoints import checkpoint
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.wakeup import Wakeup
-
-log: Final = structlog.get_logger()
 
 #: The size in bytes at which a file is rotated.
 FILE_BYTES: Final = 4 << 20

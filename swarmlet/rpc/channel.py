@@ -12,6 +12,7 @@ import trio
 from swarmlet.errors import Unavailable, first_of
 from swarmlet.rpc.core.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, encode_frame
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import log
 from swarmlet.runtime.wakeup import Wakeup
 
 _In = TypeVar("_In")
@@ -86,9 +87,6 @@ class SkippedMessages:
         self._counts[kind] += 1
         count = self._counts[kind]
         if count == 10 ** (len(str(count)) - 1):
-            import structlog  # noqa: PLC0415 - swarmlet run uses this module, and logs nothing
-
-            log = structlog.get_logger()
             log.warning(
                 "message-skipped",
                 peer=self._peer,

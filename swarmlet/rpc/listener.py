@@ -8,7 +8,6 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.errors import InvalidInput, SwarmletError
@@ -22,14 +21,11 @@ from swarmlet.rpc.channel import (
     stream_errors,
 )
 from swarmlet.rpc.tls_stream import TlsStream
-from swarmlet.runtime import clock
+from swarmlet.runtime import clock, log
 from swarmlet.runtime.clock import Instant
 from swarmlet.security import dates
 from swarmlet.security.ca import subject_of_pem, validity
 from swarmlet.security.tls import AlpnProtocol, NodeContext
-
-log = structlog.get_logger()
-
 
 #: Timeout in seconds for the TCP and TLS handshakes. A LAN needs milliseconds.
 HANDSHAKE_TIMEOUT: Final = 5.0

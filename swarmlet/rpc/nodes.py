@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.errors import NotAllowed, NotSupported, SwarmletError, Unavailable
@@ -31,10 +30,9 @@ from swarmlet.rpc.core.frames import MAX_FRAME
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import HANDSHAKE_TIMEOUT, ConnectionRegistry, RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import log
 from swarmlet.runtime.pacing import RateLimiter
 from swarmlet.security.tls import AlpnProtocol
-
-log = structlog.get_logger()
 
 Request = TypeVar("Request")
 Reply = TypeVar("Reply")

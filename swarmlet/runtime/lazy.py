@@ -20,13 +20,10 @@ from types import CodeType, ModuleType
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.errors import DiskFailed, RestartNeeded
-from swarmlet.runtime import durable
-
-log = structlog.get_logger()
+from swarmlet.runtime import durable, log
 
 _PACKAGE: Final = Path(__file__).parents[1]
 

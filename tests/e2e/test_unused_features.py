@@ -18,7 +18,7 @@ HOSTS = (1, 1)
 OPTIONS = PlaygroundOptions(daemon=(sys.executable, "-m", "tests.e2e.reporting_daemon", "daemon"))
 
 LIBRARIES = {"acme", "josepy", "requests", "OpenSSL", "jinja2", "wsproto", "prometheus_client"}
-LIBRARIES |= {"yaml", "swarmlet.cli"}
+LIBRARIES |= {"rich", "yaml", "swarmlet.cli"}
 
 #: The packages and modules that must have no timer in an idle cluster.
 WITHOUT_TIMERS = (

@@ -23,7 +23,7 @@ from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.kernel import nft
 from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.facts import PortOwner
-from swarmlet.obs import log
+from swarmlet.obs import log_format
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, wall_clock
 
 from tests.forking import join_namespace
@@ -153,7 +153,7 @@ async def avoid_stalls(forwarder: Forwarder, directory: Path) -> None:
 
 
 async def serve(directory: Path, options: list[str]) -> None:
-    log.configure(form="console", level="info")
+    log_format.configure(form="console", level="info")
     if "--without-library" in options:
         nft.LIBRARY = "libnftables-is-not-here.so"
     # On a busy machine a test may outlast the minute after which keys would rotate by themselves.

@@ -8,12 +8,13 @@ import time
 from unittest import mock
 
 import pytest
-import structlog
 import trio
 from swarmlet import daemon
 from swarmlet.config import load
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import HostShutdown
+
+from tests.logs import capture_logs
 
 
 async def host_shutdown(outcome: object) -> HostShutdown | None:
@@ -82,7 +83,7 @@ def test_the_daemon_raises_its_descriptor_limit_within_the_hard_limit(limits, ra
 
 def test_settings_that_are_not_the_default_are_logged_with_their_source(tmp_path):
     configured = load({"socket": "/s"}, {"SWARMLET_LOG_LEVEL": "info"}, tmp_path / "none")
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         daemon.log_settings(configured)
     assert [(entry["name"], entry["value"], entry["source"]) for entry in logs] == [
         ("socket", "/s", "flag"),

@@ -7,7 +7,6 @@ without containers, and confirms forwarding records without applying them.
 
 import base64
 import gc
-import logging
 import random
 import sys
 from collections import Counter
@@ -19,7 +18,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 from scripts.benchmarks.hollow import remote
@@ -40,6 +38,7 @@ from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.node import join as node_join
 from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.transport import NodeTransport, bind
+from swarmlet.obs import log_format
 from swarmlet.rpc.core.messages import (
     Assignments,
     ForwardingUpdate,
@@ -371,11 +370,7 @@ def _share_decompression() -> None:
 async def main(folder: str) -> None:
     """Serve calls until the benchmark ends."""
     daemon.raise_descriptors()
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
-        processors=[structlog.processors.TimeStamper(), structlog.processors.JSONRenderer()],
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
-    )
+    log_format.configure(form="json", level="info")
     _share_decompression()
     gc.freeze()
     gc.set_threshold(100_000)  # a collection stops all nodes at once

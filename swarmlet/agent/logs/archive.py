@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -17,12 +16,10 @@ from swarmlet.agent.logs import files
 from swarmlet.agent.logs.files import ArchivedLog
 from swarmlet.model.logs.lines import GapReason, LogGap, log_time
 from swarmlet.model.logs.settings import LogSettings
-from swarmlet.runtime import checkpoints, durable
+from swarmlet.runtime import checkpoints, durable, log
 from swarmlet.runtime.clock import SECOND, WallClock
 from swarmlet.runtime.pacing import compute
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: The most logs on a node, whose index is in memory. Each takes at least this part of the limit.
 MAX_LOGS: Final = 20_000

@@ -10,7 +10,6 @@ from contextlib import aclosing, closing, suppress
 from pathlib import Path
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -36,10 +35,9 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState, slot_number
 from swarmlet.model.specs import Driver, TaskSpec
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Instant, WallClock
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: Logs that are copied at once.
 PARALLEL_COPIES: Final = 4

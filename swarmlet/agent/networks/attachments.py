@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final, NoReturn, TypeVar
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -48,11 +47,10 @@ from swarmlet.rpc.calls import (
     ReportContainersRequest,
     RpcResponse,
 )
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: The container events that must be reported to managers.
 ACTIONS: Final = ("start", "die", "destroy", "rename", "pause", "unpause")

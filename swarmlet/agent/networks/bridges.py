@@ -5,7 +5,6 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -16,8 +15,7 @@ from swarmlet.errors import EngineError, EngineRulesGone, ForwardingFailed
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.model.json_types import JsonObject
 from swarmlet.net.forwarder import Forwarder
-
-log = structlog.get_logger(__name__)
+from swarmlet.runtime import log
 
 #: The message in ``network doctor`` and in the list of problems.
 RULES_GONE: Final = (

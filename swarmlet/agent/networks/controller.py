@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping,
 from pathlib import Path
 from typing import Final, Protocol
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -45,14 +44,12 @@ from swarmlet.net.plan.planner import ForwardingPlan
 from swarmlet.net.plan.topology import Topology
 from swarmlet.net.relay.supervisor import RelaySupervisor
 from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds
 from swarmlet.runtime.durable import TRY_AGAIN
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
-
 
 # --- DNS records --------------------------------------------------------------------------------
 # The names that this node resolves for its tasks, published again whenever they change.

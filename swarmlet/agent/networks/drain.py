@@ -4,7 +4,6 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.errors import ForwardingFailed
@@ -15,10 +14,8 @@ from swarmlet.model.objects import TaskState
 from swarmlet.net.kernel.conntrack import ConnectionCounts
 from swarmlet.net.plan.topology import in_subnets
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Seconds
-
-log = structlog.get_logger(__name__)
-
 
 # --- the wait -----------------------------------------------------------------------------------
 

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
 from typing import Final, NoReturn
 
-import structlog
 import trio
 
 from swarmlet.engine.client import Engine
@@ -24,12 +23,10 @@ from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.kernel.port_owners import Sandbox, unowned_ports
 from swarmlet.net.plan.constants import bridge_name
 from swarmlet.net.plan.facts import PortMapping, PortOwner
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
-
 
 PARALLEL_INSPECTIONS: Final = 8
 

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -16,12 +15,9 @@ from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables, Networ
 from swarmlet.net.dns.files import with_encoded_tasks
 from swarmlet.net.plan.planner import is_large
 from swarmlet.rpc.core.messages import ForwardingUpdate
-from swarmlet.runtime import fallback
+from swarmlet.runtime import fallback, log
 from swarmlet.runtime.durable import OWNER_ONLY
 from swarmlet.runtime.pacing import compute
-
-log = structlog.get_logger(__name__)
-
 
 R = TypeVar("R", bound=ForwardingRecord)
 

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.agent.core.stalls import ROUND, StallDetector
@@ -19,10 +18,9 @@ from swarmlet.model.paths import NETWORK_VERSION
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.kernel.ping import EchoSocket, answering_tcp
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: Pings in a round for a node whose reply is overdue, so that lost ones do not look like a stall.
 PINGS_IN_DOUBT: Final = 3

@@ -6,7 +6,6 @@ Counters are sampled only while a task that needs them runs here. The kernel rep
 from collections.abc import Mapping
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.agent.core.traffic import TaskMeter
@@ -17,10 +16,9 @@ from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.traffic import PacketCounts
 from swarmlet.rpc.core.messages import TrafficReport
+from swarmlet.runtime import log
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: Seconds between samples, and the seconds per node in a large cluster, so that the leader gets at
 #: most 250 reports a second.

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
@@ -21,11 +20,8 @@ from swarmlet.model.paths import name_some
 from swarmlet.model.tunnels import TunnelKeys, lane_ports
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.facts import LocalTunnel
-from swarmlet.runtime import durable, fallback
+from swarmlet.runtime import durable, fallback, log
 from swarmlet.runtime.clock import Seconds, WallClock
-
-log = structlog.get_logger(__name__)
-
 
 FILE: Final = "tunnel-keys.json"
 

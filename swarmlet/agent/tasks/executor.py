@@ -5,7 +5,6 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Final, assert_never
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -47,8 +46,7 @@ from swarmlet.model.specs import Driver, Mount, VolumeOptions
 from swarmlet.model.template_expansion import TemplateContext, has_templates
 from swarmlet.model.volumes.labels import is_local_volume
 from swarmlet.rpc.core.messages import Assignment
-
-log = structlog.get_logger(__name__)
+from swarmlet.runtime import log
 
 
 class TaskExecutor:

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NoReturn
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -31,13 +30,11 @@ from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.defaults import stop_grace
 from swarmlet.model.serving import is_optional
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Instant, Rng, Seconds, WallClock
 from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
-
 
 # --- containers ---------------------------------------------------------------------------------
 

@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -13,6 +12,7 @@ from swarmlet.agent.tasks.store import TaskHandle
 from swarmlet.engine.client import Engine, run_attached
 from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, WallClock
 
 #: The engine's HTTP status for a container that is paused or stopping.
@@ -20,8 +20,6 @@ _CONFLICT: Final = 409
 
 #: Bytes of a check's output that are kept, as engines do.
 _KEPT_BYTES: Final = 4096
-
-log = structlog.get_logger(__name__)
 
 
 async def check_when_due(engine: Engine, handle: TaskHandle, container: Container) -> None:

@@ -6,13 +6,10 @@ Only these are ever removed without being asked. What a person has loaded or pul
 from pathlib import Path
 
 import msgspec
-import structlog
 import trio
 
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, log
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 
 class PulledImage(msgspec.Struct, omit_defaults=True):

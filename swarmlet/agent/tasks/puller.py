@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Protocol
 
-import structlog
 import trio
 
 from swarmlet.agent.tasks.pulled_images import PulledImages
@@ -24,8 +23,7 @@ from swarmlet.model.naming import IMAGE_ID, familiar_image_name
 from swarmlet.model.objects import ImageSource
 from swarmlet.model.specs import TaskSpec
 from swarmlet.rpc.core.messages import Assignment
-
-log = structlog.get_logger(__name__)
+from swarmlet.runtime import log
 
 #: Two parallel pulls usually saturate the network.
 PARALLEL_PULLS: Final = 2

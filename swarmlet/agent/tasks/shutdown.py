@@ -8,7 +8,6 @@ import enum
 from collections.abc import Callable
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.agent.core.lifecycle import ShutdownPhase, runs_once
@@ -21,10 +20,9 @@ from swarmlet.model.hooks import PRE_STOP, hooks_of
 from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Seconds
 from swarmlet.runtime.polling import poll_until
-
-log = structlog.get_logger(__name__)
 
 #: How long the last task of a start-first service waits until its successor is placed on another
 #: node, and then until that serves.

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
 import msgspec
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -23,13 +22,10 @@ from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volumes.labels import has_volume_label
 from swarmlet.rpc.core.messages import Assignment
-from swarmlet.runtime import fallback
+from swarmlet.runtime import fallback, log
 from swarmlet.runtime.clock import Instant, Seconds
 from swarmlet.runtime.durable import TRY_AGAIN
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
-
 
 # One file, replaced atomically: a version byte and msgpack. Registry logins are left out, so that
 # they are never on disk in plain text; a rebooted node has its images anyway. The file only caches

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.agent.core import lifecycle, sidecars
@@ -39,11 +38,9 @@ from swarmlet.errors import EngineError, EngineRulesGone, EngineUnavailable, Vol
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.sidecars import is_companion
 from swarmlet.rpc.core.messages import Assignment, Assignments, Payloads
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds, WallClock
-
-log = structlog.get_logger(__name__)
-
 
 #: Seconds that a starting node waits for a manager before it runs its tasks from disk, and the
 #: extra wait for a reachable leader, which may find that this machine is a clone of another node.

@@ -5,13 +5,10 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, log
 from swarmlet.runtime.clock import Instant
-
-log = structlog.get_logger(__name__)
 
 #: Among the protected volumes, this says that others may be missing. No volume has such a name.
 INCOMPLETE: Final = "?"

@@ -12,7 +12,6 @@ from typing import Final, NoReturn
 
 import h11
 import msgspec
-import structlog
 import trio
 
 from swarmlet.api.http.exchange import (
@@ -23,10 +22,8 @@ from swarmlet.api.http.exchange import (
     ResponseTruncated,
     response_head,
 )
+from swarmlet.runtime import log
 from swarmlet.runtime.pacing import RoundGate
-
-_log: Final = structlog.get_logger("swarmlet.api")
-
 
 HttpHandler = Callable[[Exchange], Awaitable[None]]
 
@@ -136,7 +133,7 @@ class HttpServer:
                 if exc.errno not in _RESOURCE_ERRORS:
                     raise
                 if not warned:  # once per outage, so as not to fill the log
-                    _log.error("accept-failed", reason=exc.strerror)
+                    log.error("accept-failed", reason=exc.strerror)  # noqa: TRY400 - no bug
                 warned = True
                 await trio.sleep(_ACCEPT_RETRY_DELAY)
             else:
@@ -167,10 +164,10 @@ class HttpServer:
                 await self._requests(connection)
         except ClientGone:
             self.statistics.clients_gone += 1
-        except Exception as exc:  # noqa: BLE001 - raised, it would cancel all connections
+        except Exception:
             # Outside the handler: the connection's state forbids even a 500, or this is a bug.
             self.statistics.failures += 1
-            _log.error("connection-failed", exc_info=exc)
+            log.exception("connection-failed")
         finally:
             self.statistics.connections -= 1
             # Bounded within: linger_seconds, and cancellation cuts it short.
@@ -182,7 +179,7 @@ class HttpServer:
         now = trio.current_time()
         if now - self._refusals_logged_at >= _REFUSAL_LOG_INTERVAL:
             self._refusals_logged_at = now
-            _log.warning(
+            log.warning(
                 "connections-refused",
                 open=self.statistics.connections,
                 refused=self.statistics.refused,
@@ -254,7 +251,7 @@ class HttpServer:
         except ClientGone:
             raise
         except ResponseTruncated as exc:
-            _log.warning("response-truncated", request=number, reason=str(exc))
+            log.warning("response-truncated", request=number, reason=str(exc))
             return False
         except h11.RemoteProtocolError as exc:
             await self._end_with(exchange, exc.error_status_hint, f"malformed request: {exc}")
@@ -270,7 +267,7 @@ class HttpServer:
         """Log a handler's crash, and respond with 500 and the request's number in the log."""
         self.statistics.failures += 1
         request = exchange.request
-        _log.error(
+        log.error(
             "handler-failed",
             request=number,
             method=request.method,

@@ -4,15 +4,13 @@ import ssl
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.api.http.transports import ServerTlsStream, wrap_server_tls
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.rpc.admission import HandshakeLimiter
 from swarmlet.rpc.listener import enable_keepalive, handshake
-
-log: Final = structlog.get_logger("swarmlet.api")
+from swarmlet.runtime import log
 
 #: A client gets so many seconds more for its handshake than a node. Its line may be slow, and it
 #: cannot tell a closed connection from a refusal of its certificate.

@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.api.access.containers import visible_event
@@ -26,11 +25,9 @@ from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
 from swarmlet.manager.event_log import EventLog
 from swarmlet.model.access.roles import Caller
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Instant, Seconds
 from swarmlet.state.events import ClusterEvent
-
-log = structlog.get_logger(__name__)
-
 
 # Timeout in seconds for the engine's list of past events, of which it keeps a few hundred.
 _PAST_SECONDS: Final = 10.0

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -22,6 +21,7 @@ from swarmlet.model.cluster_backups.layout import CLUSTER_TAG, SavedState
 from swarmlet.model.cluster_backups.settings import ClusterBackups
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.obs.metrics import Metric, MetricSample
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.cluster_backups import progress_of
@@ -34,8 +34,6 @@ from swarmlet.state.commands import (
 from swarmlet.state.repositories import check_of
 from swarmlet.state.store import ChangeSet, StoreView
 from swarmlet.state.tables import Table
-
-log = structlog.get_logger()
 
 #: The longest sleep in seconds before a scheduled time, since the wall clock may jump.
 _MAX_SLEEP: Final = 60.0

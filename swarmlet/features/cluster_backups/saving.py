@@ -4,7 +4,6 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
-import structlog
 from msgspec.structs import replace
 
 from swarmlet.api.core.shapes import rfc3339
@@ -22,12 +21,11 @@ from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.cluster_backups.settings import ClusterBackups
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.volumes.checks import MAX_REMEMBERED, SHORT_ID, Damage, absent, perhaps_expired
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.repositories import check_of
 from swarmlet.state.store import StoreView
-
-log = structlog.get_logger()
 
 #: What saving can fail with: restic, the disk, or an answer of restic that cannot be read.
 FAILURES: Final = (SwarmletError, OSError, msgspec.DecodeError)

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.engine.core.lines import LineSplitter
@@ -21,11 +20,10 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import USAGE
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.nodes import DIAL_BURST, DIAL_RATE
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.pacing import RateLimiter, run_steps
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: Seconds between attempts to connect to new and unreachable nodes.
 RECONNECT_EVERY: Final = 5.0

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -21,11 +20,10 @@ from swarmlet.features.dashboard.core.peaks import merge_windows, sharp_rises, s
 from swarmlet.features.dashboard.peak_files import HOUR
 from swarmlet.model.peaks import PEAK_WINDOW, PEAKS_KEPT_FOR, PeakWindow, ServicePeak
 from swarmlet.rpc.nodes import NodeMethod
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.pacing import run_paced
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: A page ends with the hour in which its lines reach this size.
 PAGE_BYTES: Final = 1 << 19

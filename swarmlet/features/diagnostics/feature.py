@@ -4,7 +4,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-import structlog
 import trio
 from msgspec import UNSET
 
@@ -31,11 +30,10 @@ from swarmlet.model.tunnels import lane_ports
 from swarmlet.rpc.calls import ConnectionsRequest
 from swarmlet.rpc.legacy import CONNECTIONS
 from swarmlet.rpc.nodes import for_each_node
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Seconds
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import lookup
-
-log = structlog.get_logger(__name__)
 
 #: Timeout in seconds for each node's connection counts. Counting takes milliseconds.
 COUNT_TIMEOUT: Final = Seconds(3.0)

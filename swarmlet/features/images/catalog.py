@@ -4,7 +4,6 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.control import roles
@@ -21,11 +20,10 @@ from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.nodes import NodeCalls, for_each_node
+from swarmlet.runtime import log
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import ChangeImages, DeleteImages, ImageChange
 from swarmlet.state.store import StoreView
-
-log = structlog.get_logger()
 
 #: Timeout in seconds for holders to free the space of deleted images.
 SWEEP_TIMEOUT: Final = 20.0

@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-import structlog
 import trio
 
 from swarmlet.agent.tasks.pulled_images import PulledImage
@@ -14,9 +13,8 @@ from swarmlet.errors import NotFound, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.images import messages
 from swarmlet.model.json_types import Json
+from swarmlet.runtime import log
 from swarmlet.runtime.pacing import run_steps
-
-log = structlog.get_logger()
 
 #: Seconds between two cleanings, and after a pull: then its release has replaced the old tasks.
 CLEAN_EVERY: Final = 600.0

@@ -4,17 +4,15 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.control.images import mirror
 from swarmlet.control.images.mirror import Download
 from swarmlet.errors import SwarmletError
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.store import StoreView
-
-log = structlog.get_logger()
 
 #: Copies an image into the store, for these architectures. Raises SwarmletError.
 Downloader = Callable[[Download, Collection[str]], Awaitable[None]]

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, TypeVar
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -25,6 +24,7 @@ from swarmlet.model.images.store import DIGEST, MAX_BLOBS, TAG, is_repository
 from swarmlet.model.objects import Service, StoredImage
 from swarmlet.model.specs import stack_of
 from swarmlet.rpc.calls import EmptyResponse
+from swarmlet.runtime import log
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
@@ -32,8 +32,6 @@ from swarmlet.state.commands import ChangeImages, ImageChange, PutImage
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import destinations
-
-log = structlog.get_logger()
 
 Progress = TypeVar("Progress", ImageProgress, messages.MirrorProgress)
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-import structlog
 import trio
 
 from swarmlet.control.images import mirror
@@ -22,6 +21,7 @@ from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import log
 from swarmlet.runtime.lazy import LazyModule
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.store import ChangeSet, StoreView
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 else:
     image_service = LazyModule("swarmlet.features.images.service")
 
-log = structlog.get_logger()
 
 #: Seconds for which a leaving node waits for copies of its images.
 HAND_OVER_TIMEOUT: Final = 60.0

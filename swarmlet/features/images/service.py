@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -52,10 +51,9 @@ from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, log
 from swarmlet.runtime.wakeup import Wakeup
 
-log = structlog.get_logger()
 T = TypeVar("T")
 
 #: Format of the store's directory.

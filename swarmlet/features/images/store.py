@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 import msgspec
-import structlog
 
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError
 from swarmlet.features.images import messages
@@ -21,8 +20,8 @@ from swarmlet.model.images.manifests import Descriptor, ImagePlatform, Manifest,
 from swarmlet.model.images.store import MAX_MANIFEST_BYTES
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Platform
+from swarmlet.runtime import log
 
-log = structlog.get_logger()
 T = TypeVar("T")
 CatalogCaller = Callable[[CatalogRequest], ImageReply]
 

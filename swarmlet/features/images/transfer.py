@@ -13,7 +13,6 @@ from contextlib import contextmanager, suppress
 from typing import BinaryIO, Final
 
 import msgspec
-import structlog
 
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.images.blobs import CHUNK, BlobStore, BlobWriter, DigestMismatch
@@ -21,9 +20,8 @@ from swarmlet.features.images.messages import BlobReply, GetBlob, ImageLocation,
 from swarmlet.model.images.store import DIGEST
 from swarmlet.rpc.core.frames import encode_frame
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng
-
-log = structlog.get_logger()
 
 #: Receivers of a blob per sender, and the size below which a redirect costs more than it saves.
 FANOUT: Final = 2

@@ -6,7 +6,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -39,12 +38,11 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState, Task, slot_number
 from swarmlet.rpc.channel import Channel, OlderPeer, stream_errors
 from swarmlet.rpc.nodes import PARALLEL_CALLS
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_step, run_steps
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
-
-log = structlog.get_logger(__name__)
 
 #: Timeouts in seconds for a connection to a node, and for each of its pages.
 CONNECT_TIMEOUT: Final = 10.0

@@ -8,7 +8,6 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.agent.logs.files import ArchivedLog, LogFileWriter
@@ -26,11 +25,10 @@ from swarmlet.model.logs.lines import (
     LogOrigin,
     log_time,
 )
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import WallClock
 from swarmlet.runtime.pacing import run_step
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: Lines are archived after these seconds, or when those of all services have these bytes.
 ARCHIVE_AFTER: Final = 900.0

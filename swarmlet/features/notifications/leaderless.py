@@ -4,7 +4,6 @@ import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-import structlog
 import trio
 
 from swarmlet.control.notifications import leaderless
@@ -17,12 +16,12 @@ from swarmlet.model.notifications.records import (
     ReportedProblem,
 )
 from swarmlet.model.problems import ClusterProblem
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
 
-log = structlog.get_logger(__name__)
 
 #: Seconds between two checks whether a silence has ended, and two tries to reach a new leader.
 TRY_EVERY: Final = 10.0

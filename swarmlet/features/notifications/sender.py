@@ -4,7 +4,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -23,14 +22,13 @@ from swarmlet.model.notifications.records import (
     ReceiverForm,
 )
 from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import RecordDelivery
 from swarmlet.state.notifications import waiting_messages
 from swarmlet.state.store import StoreView
-
-log = structlog.get_logger(__name__)
 
 #: Seconds between two messages to one receiver; Slack takes one a second.
 MESSAGE_PAUSE: Final = 1.0

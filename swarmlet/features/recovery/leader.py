@@ -3,7 +3,6 @@
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -21,12 +20,11 @@ from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.objects import StoredImage
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import AnyCommand, ChangeImages, ImageChange, PutRecovery, SetStopped
 from swarmlet.state.store import ChangeSet, StoreView
-
-log = structlog.get_logger()
 
 #: Seconds between two decisions, so that a busy cluster does not decide at each change.
 _PAUSE: Final = 0.1

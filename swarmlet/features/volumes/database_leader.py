@@ -3,7 +3,6 @@
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.control.volumes import databases, operations
@@ -16,10 +15,9 @@ from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.volumes.databases import DatabaseFinding, DatabaseOrder, DatabaseReport
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.rpc.channel import OlderPeer
+from swarmlet.runtime import log
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.store import ChangeSet, StoreView
-
-log = structlog.get_logger()
 
 #: Timeout in seconds for a report. A node answers within three even without news.
 _TIMEOUT: Final = 5.0

@@ -6,7 +6,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -45,6 +44,7 @@ from swarmlet.model.volumes.records import (
 from swarmlet.model.volumes.requests import FencedRequest, ListVolumes, TryVolumes, VolumeReply
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.pacing import run_step
 from swarmlet.runtime.wakeup import Wakeup
@@ -52,8 +52,6 @@ from swarmlet.state.commands import AnyCommand
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import ChangeSet, StoreView
 from swarmlet.state.volumes import tasks_of
-
-log = structlog.get_logger()
 
 #: Retry delays in seconds after a refused proposal, and after a node failed to list its volumes.
 _CONFLICT_PAUSE: Final = 0.05

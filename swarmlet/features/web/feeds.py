@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.display.cluster import ClusterModel, apply_board
@@ -15,9 +14,8 @@ from swarmlet.features.web.local_api import LocalApi
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.api.dashboard import ALL_PROBLEMS, STREAM_BOARD
 from swarmlet.model.dashboard import Board
+from swarmlet.runtime import log
 from swarmlet.runtime.wakeup import Wakeup
-
-log: Final = structlog.get_logger(__name__)
 
 #: Seconds for which a stream outlives its last tab, so that a reload keeps charts and events.
 LINGER: Final = 60.0

@@ -18,14 +18,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-import structlog
 import trio
 
 import swarmlet
 from swarmlet.errors import DiskFailed
 from swarmlet.net.detached import files
 from swarmlet.net.detached.files import ProcessRecord
-from swarmlet.runtime import fallback
+from swarmlet.runtime import fallback, log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
@@ -48,8 +47,6 @@ STABLE_UPTIME: Final = 10.0
 
 #: systemd's variables for the daemon, which the process must not inherit.
 _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
-
-log = structlog.get_logger(__name__)
 
 
 class ProcessSupervisor(abc.ABC):

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.errors import ForwardingFailed
@@ -28,10 +27,9 @@ from swarmlet.net.plan.network_policies.chains import COUNTER_PREFIX, counter_na
 from swarmlet.net.plan.network_policies.plan import owners
 from swarmlet.net.plan.nft_names import planned_name
 from swarmlet.net.plan.planner import ForwardingPlan
+from swarmlet.runtime import log
 from swarmlet.runtime.checkpoints import paced
 from swarmlet.runtime.pacing import compute
-
-log = structlog.get_logger()
 
 #: Seconds between the rounds of probes. By then the other end's node should have the policy too.
 _ROUND: Final = 1.0

@@ -13,16 +13,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
-import structlog
 import trio
 from msgspec.structs import replace
 
 from swarmlet.errors import ForwardingFailed, TunnelFailed
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.plan.links import Tunnel, TunnelChange, TunnelPeer
-from swarmlet.runtime import packages
-
-log = structlog.get_logger()
+from swarmlet.runtime import log, packages
 
 #: A temporary interface that tests for kernel support.
 _PROBE: Final = "swlwtry"

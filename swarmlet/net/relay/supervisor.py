@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 
 import swarmlet
@@ -19,7 +18,7 @@ from swarmlet.net.detached.supervisor import PUBLISH_TIMEOUT, ProcessSupervisor
 from swarmlet.net.kernel.monitor import watch_ipv6_addresses
 from swarmlet.net.plan.relay import RelayPort, relay_ports
 from swarmlet.net.relay import control
-from swarmlet.runtime import fallback
+from swarmlet.runtime import fallback, log
 from swarmlet.runtime.durable import TRY_AGAIN
 from swarmlet.runtime.wakeup import Wakeup
 
@@ -30,8 +29,6 @@ ADDRESS_GRACE: Final = 120.0
 ANSWER_TIMEOUT: Final = 3.0
 
 _ADDRESSES: Final = Path("/proc/net/if_inet6")
-
-log = structlog.get_logger(__name__)
 
 
 class RelaySupervisor(ProcessSupervisor):

@@ -1,6 +1,7 @@
 """Replaces a daemon's threads, clock, disk, network and host calls. The rest is real code."""
 
 import contextvars
+import logging
 import os
 import socket
 import zlib
@@ -10,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
-import structlog
 import trio
 import trio._core._run
 import trio._path
@@ -45,9 +45,10 @@ from swarmlet.rpc import listener
 from swarmlet.rpc.calls import JoinRaftRequest
 from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.messages import Hello
-from swarmlet.runtime import clock, durable, fallback, pacing, polling
+from swarmlet.runtime import clock, durable, fallback, log, pacing, polling
 from swarmlet.security import tls
 
+from tests.logs import entry_of
 from tests.sim.cluster import image_store
 from tests.sim.cluster.engine import Kernel
 from tests.sim.cluster.laptop import edges as laptop
@@ -182,11 +183,10 @@ async def _check_host(check):
     return replace(check, addresses=(here().address,))
 
 
-def _log(_logger, level: str, fields: dict):
+def _log(level: int, event: log.Event, failure=None):
     process = PROCESS.get(None)
-    if process is not None and process.is_alive and level != "debug":
-        process.machine.world.on_log(process.machine, level, fields)
-    raise structlog.DropEvent
+    if process is not None and process.is_alive and level != logging.DEBUG:
+        process.machine.world.on_log(process.machine, entry_of(event, failure))
 
 
 def _replacements(world) -> list[tuple[object, str, object]]:
@@ -198,6 +198,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         return poll(manager, timeout) if world.has_ended else []
 
     return [
+        (log, "_write", _log),
         # Threads, time and the order of tasks.
         (trio.to_thread, "run_sync", run_in_place),
         (trio._path, "run_sync", run_in_place),
@@ -290,10 +291,5 @@ def _with_parallel_calls(count: int) -> dict:
 
 @contextmanager
 def simulated_edges(world) -> Iterator[None]:
-    logging = structlog.get_config()
-    structlog.configure(processors=[_log], wrapper_class=structlog.BoundLogger)
-    try:
-        with replaced(_replacements(world)), replaced(laptop.REPLACEMENTS):
-            yield
-    finally:
-        structlog.configure(**logging)
+    with replaced(_replacements(world)), replaced(laptop.REPLACEMENTS):
+        yield

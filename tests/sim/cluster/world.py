@@ -255,10 +255,10 @@ class World:
         details = " ".join(f"{key}={value}" for key, value in fields.items())
         self.story.append(f"{self.clock.now:8.3f} {who or '--'} {event} {details}")
 
-    def on_log(self, machine: Machine, level: str, fields: dict) -> None:
+    def on_log(self, machine: Machine, fields: dict) -> None:
         event = fields.pop("event")
         is_defect = event in DEFECTS and not machine.disk.is_full
-        if level == "exception" or "exc_info" in fields or is_defect:
+        if "exc_info" in fields or is_defect:
             self.checks.fail(8, f"{machine} logs {event} {fields}\n{_traceback(fields)}")
         fields.pop("advice", None)
         self.note(machine, event, **fields)
@@ -432,11 +432,7 @@ class World:
 
 def _traceback(fields: dict) -> str:
     error = fields.get("exc_info")
-    return (
-        "".join(traceback.format_exception(error))
-        if isinstance(error, BaseException)
-        else traceback.format_exc()
-    )
+    return "".join(traceback.format_exception(error)) if error else traceback.format_exc()
 
 
 def simulate(seed: int, *, without=(), kind=World, **options) -> World:

@@ -10,7 +10,6 @@ import msgspec
 import pytest
 import trio
 import trio.testing
-from structlog.testing import capture_logs
 from swarmlet.agent.session import AgentSession, NodeRemoved, StatusReporter
 from swarmlet.errors import EngineUnavailable, IdentityInUse
 from swarmlet.model.defaults import HEARTBEAT, failure_timeouts, heartbeat_period
@@ -36,6 +35,8 @@ from swarmlet.rpc.core.messages import (
     StatusReport,
     Welcome,
 )
+
+from tests.logs import capture_logs
 
 MANAGER = Peer("m", "manager:2377")
 

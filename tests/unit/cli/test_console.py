@@ -7,8 +7,6 @@ import re
 from pathlib import Path
 
 import pytest
-import structlog
-from swarmlet.obs import log
 from swarmlet.runtime import console
 
 from tests.fakes import swarm
@@ -104,11 +102,6 @@ def test_strings_built_from_trusted_text_get_their_control_characters_escaped():
 def test_ordinary_text_of_any_script_is_unchanged():
     text = "é 世界 שלום 👩\u200d💻 \u00a0"
     assert console.join(text) == text
-
-
-def test_the_log_of_the_daemon_is_escaped_too():
-    event = log._escape_controls(None, "info", {"event": "x", "node": "\x1b[2J"})
-    assert "\x1b" not in structlog.dev.ConsoleRenderer(colors=False)(None, "info", event)
 
 
 # --- commands -----------------------------------------------------------------------------------

@@ -74,8 +74,7 @@ def test_a_list_does_not_load_the_libraries_of_other_commands(noun, libraries):
         ("stack rm", "swarmlet.host yaml"),
         ("stack deploy", "swarmlet.host swarmlet.cli.stacks.removal"),
         ("cp", "swarmlet.cli.common.completion"),
-        ("run", "structlog"),
-        ("doctor", "structlog trio"),
+        ("doctor", "trio"),
         ("upgrade", "swarmlet.cli.system.install"),
     ],
 )

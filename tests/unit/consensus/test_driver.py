@@ -13,7 +13,6 @@ import msgspec
 import pytest
 import trio
 import trio.testing
-from structlog.testing import capture_logs
 from swarmlet.consensus import driver
 from swarmlet.consensus.core import raft
 from swarmlet.consensus.core.entries import FORMAT, REGULAR, TooNew
@@ -50,6 +49,7 @@ from swarmlet.errors import (
     SwarmletError,
 )
 
+from tests.logs import capture_logs
 from tests.unit.consensus import cluster as cluster_module
 from tests.unit.consensus.cluster import Cluster, hold_disk, running
 from tests.unit.consensus.faults import KEY

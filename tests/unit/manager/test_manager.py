@@ -4,7 +4,6 @@ from random import Random
 from unittest import mock
 
 import pytest
-import structlog
 import trio
 from msgspec.structs import replace
 from swarmlet.errors import LeaderTimeout, NotAllowed, Unavailable
@@ -44,6 +43,7 @@ from swarmlet.state.commands import (
 from swarmlet.state.formats import FIRST
 
 from tests.fakes.consensus import MemoryConsensus
+from tests.logs import capture_logs
 from tests.unit.manager.rig import DESCRIPTION, Agent, Rig, now
 
 
@@ -266,7 +266,7 @@ async def test_an_unreachable_leader_marks_no_node_down(others, autojump_clock):
     if "m2" in others:
         await rig.member.add_member("m2")
     async with trio.open_nursery() as nursery:
-        with structlog.testing.capture_logs() as logs:
+        with capture_logs() as logs:
             await nursery.start(rig.manager.run)
             await trio.sleep(30)
         nursery.cancel_scope.cancel()
@@ -310,7 +310,7 @@ async def test_each_loss_of_a_managers_log_is_logged_once(autojump_clock):
     rig = ManagerRig()
     await rig.init_cluster()
     counts = []
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         async with trio.open_nursery() as nursery:
             await nursery.start(rig.manager.run)
             for regressed in (["m2"], ["m2"], [], ["m2"]):
@@ -413,7 +413,7 @@ async def test_managers_of_the_other_side_of_a_split_are_reported_and_refused(au
         await nursery.start(rig.manager.run)
         await trio.testing.wait_all_tasks_blocked()
         assert rig.manager.split_detector.describe() == ""
-        with structlog.testing.capture_logs() as logs:
+        with capture_logs() as logs:
             rig.member.others = ["m2"]
             await trio.sleep(5)
         assert [entry["event"] for entry in logs].count("split-cluster-detected") == 1

@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable
 from random import Random
 
 import pytest
-import structlog
 import trio
 from swarmlet.consensus.interface import MemberStatus, OutcomeUnknown, ProposalId
 from swarmlet.control.decision import Decision, build_decision
@@ -39,6 +38,7 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.store import ChangeSet, StoreView
 
+from tests.logs import capture_logs
 from tests.unit.consensus.cluster import running
 from tests.unit.manager.rig import NOW, Rig, now
 
@@ -185,7 +185,7 @@ async def test_a_committed_write_succeeds_although_the_local_replica_lags(autoju
     lagging = Lagging(nursery)
     await lagging.start()
     proposer = lagging.rig.proposer
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         await proposer.propose(_service("web"))
         await proposer.propose(_service("web2", "s2"))
         with pytest.raises(AlreadyExists):

@@ -3,7 +3,6 @@
 from contextlib import suppress
 
 import pytest
-import structlog
 import trio
 from swarmlet.consensus.core.entries import MAX_COMMAND_BYTES
 from swarmlet.consensus.interface import MemberStatus, NotLeader, OutcomeUnknown
@@ -34,6 +33,7 @@ from swarmlet.state.commands import DeleteTasks, PutNode, encode_outcomes
 from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 
 from tests.fakes.world import a_node
+from tests.logs import capture_logs
 from tests.unit.manager.rig import Rig
 
 WRITE = DeleteTasks(ids=())
@@ -282,7 +282,7 @@ async def test_a_call_returns_as_soon_as_the_local_replica_has_caught_up(
 
     follower.index = 2
     nursery.start_soon(catch_up)
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         await call(follower)
     assert (trio.current_time(), logs) == (1, [])
 
@@ -290,7 +290,7 @@ async def test_a_call_returns_as_soon_as_the_local_replica_has_caught_up(
 async def test_a_lag_is_logged_once_and_reported_until_all_missed_entries_are_applied(
     autojump_clock, follower
 ):
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         for follower.index in (3, 2):
             started_at = trio.current_time()
             with pytest.raises(ReplicaBehind):

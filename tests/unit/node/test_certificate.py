@@ -10,7 +10,6 @@ import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
-from structlog.testing import capture_logs
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.errors import IdentityInUse, Unavailable
@@ -36,6 +35,8 @@ from swarmlet.runtime.clock import SECOND, Instant, Nanos, WallClock
 from swarmlet.security import ca
 from swarmlet.security.dates import CertificateDates
 from swarmlet.security.identity import Identity, IdentityFiles
+
+from tests.logs import capture_logs
 
 START = Instant(1_800_000_000 * SECOND)
 DAY = Nanos(24 * 3600 * SECOND)

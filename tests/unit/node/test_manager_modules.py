@@ -40,5 +40,9 @@ def test_a_manager_imports_at_its_start_what_it_needs_to_lead(loaded):
     assert loaded["manager"] >= OF_MANAGERS
 
 
+def test_a_daemon_imports_no_other_event_loop_and_nothing_for_terminals(loaded):
+    assert not loaded["manager"] & {"asyncio", "pygments", "rich"}
+
+
 def test_libraries_of_optional_features_are_not_imported(loaded):
     assert not loaded["manager"] & {"acme", "click", "jinja2", "prometheus_client", "wsproto"}

@@ -4,11 +4,12 @@ import datetime as dt
 import shutil
 
 import pytest
-import structlog
 import trio
 from swarmlet.obs import audit_log
 from swarmlet.obs.audit_entry import AuditEntry, AuditQuery, AuditResult
 from swarmlet.obs.audit_log import AuditLog, AuditSeries
+
+from tests.logs import capture_logs
 
 CHANGES = AuditSeries.ADMIN_CHANGES
 
@@ -80,7 +81,7 @@ def test_the_log_is_private_and_continues_after_its_deletion(log):
 
 def test_outside_a_cluster_entries_go_only_to_the_daemons_log(tmp_path):
     log = AuditLog(tmp_path / "audit", has_files=lambda: False)
-    with structlog.testing.capture_logs() as lines:
+    with capture_logs() as lines:
         join = entry(1, action="swarm.join")
         assert log.begin(join)
         log.end(join, CHANGES)
@@ -113,7 +114,7 @@ async def test_batched_entries_are_written_after_a_delay_and_at_shutdown(log, au
 
 
 async def test_the_daemons_log_gets_every_change_and_few_refusals(log, mock_clock):
-    with structlog.testing.capture_logs() as lines:
+    with capture_logs() as lines:
         for second in range(100):
             log.end(entry(second, result="refused"), AuditSeries.REFUSALS)
             log.end(entry(second), CHANGES)

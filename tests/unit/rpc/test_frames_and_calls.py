@@ -8,7 +8,6 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
-from structlog.testing import capture_logs
 from swarmlet.errors import NotFound
 from swarmlet.rpc.calls import (
     CallRefused,
@@ -28,6 +27,8 @@ from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, encode_frame
 from swarmlet.rpc.core.messages import AgentMessage, Heartbeat, ManagerMessage, StatusAck
 from trio.testing import memory_stream_pair
+
+from tests.logs import capture_logs
 
 
 class AskLater(RpcBody, frozen=True, kw_only=True, tag="AskLater"):

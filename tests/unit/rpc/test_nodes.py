@@ -2,7 +2,6 @@
 
 import msgspec
 import pytest
-import structlog.testing
 import trio
 from swarmlet.errors import DiskFailed, NotAllowed, NotFound, Unavailable
 from swarmlet.model.listeners import Listener
@@ -18,6 +17,7 @@ from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.nodes import PARALLEL_CALLS, Callers, CallInterrupted, NodeMethod, for_each_node
 
 from tests.fakes.nodes import NodeNetwork
+from tests.logs import capture_logs
 
 
 class Greet(msgspec.Struct, tag=True):
@@ -121,7 +121,7 @@ async def test_a_method_without_error_replies_closes_the_connection(network):
 
 async def test_a_bug_in_a_local_handler_is_logged_and_fails_only_the_call(network):
     network.nodes["m1"].handle(GREET, replying(KeyError()))
-    with structlog.testing.capture_logs() as logs, pytest.raises(Unavailable, match="internal"):
+    with capture_logs() as logs, pytest.raises(Unavailable, match="internal"):
         await network.nodes["m1"].call("m1", GREET, Greet())
     assert [entry["event"] for entry in logs] == ["connection-handler-failed"]
 

@@ -15,7 +15,6 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 import requests
-import structlog
 from acme import challenges, client, errors, messages
 from josepy.errors import Error as JoseError
 from josepy.interfaces import JSONDeSerializable
@@ -27,10 +26,9 @@ from requests.adapters import HTTPAdapter, Retry  # type: ignore[attr-defined]
 from swarmlet import __version__
 from swarmlet.control.https.certificate_orders import AcmeProblem
 from swarmlet.features.https.certificates.acme_types import AcmeAccount, AcmeFailed, RemoteOrder
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security.https.host_certificates import acme_request, renewal_id
-
-log = structlog.get_logger()
 
 _T = TypeVar("_T")
 

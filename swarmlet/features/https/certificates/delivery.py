@@ -8,7 +8,6 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.errors import SwarmletError, Unavailable
@@ -18,12 +17,11 @@ from swarmlet.model import capabilities
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.since import is_too_old
 from swarmlet.rpc.nodes import NodeCalls
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.lookup import node_name
-
-log = structlog.get_logger()
 
 #: In seconds: the timeout of one delivery, the longest pause after a failed one, and the time
 #: between two deliveries of the same certificates, which repair what a former leader overwrote.

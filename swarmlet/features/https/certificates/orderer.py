@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -40,7 +39,7 @@ from swarmlet.model.https.certificates import (
 )
 from swarmlet.model.https.names import is_wildcard_host
 from swarmlet.rpc.channel import ConnectionLost
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Instant, WallClock
 from swarmlet.runtime.lazy import LazyModule
@@ -56,7 +55,6 @@ if TYPE_CHECKING:
 else:
     acme_client = LazyModule("swarmlet.features.https.certificates.acme_client")
 
-log = structlog.get_logger()
 
 _T = TypeVar("_T")
 

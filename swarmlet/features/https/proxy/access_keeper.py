@@ -6,14 +6,12 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Final
 
-import structlog
 import trio
 
 from swarmlet.features.https.proxy.core.access import TABLE
 from swarmlet.features.https.proxy.haproxy import HaProxy, ProxyFailed, RunningProxy
 from swarmlet.model.forwarding import ForwardingTables, NetworkPolicy, RefusalCount
-
-log = structlog.get_logger(__name__)
+from swarmlet.runtime import log
 
 #: Seconds for which the requests of a replaced process may finish after a policy was tightened.
 GRACE: Final = 2.0

@@ -7,14 +7,11 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import structlog
 from msgspec.structs import replace
 
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates
 from swarmlet.features.https.proxy.core.plan import is_host_name
-from swarmlet.runtime import fallback
-
-log = structlog.get_logger(__name__)
+from swarmlet.runtime import fallback, log
 
 #: The version of the file format, stored in the first byte.
 VERSION: Final = 1

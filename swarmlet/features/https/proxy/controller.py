@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import structlog
 import trio
 
 from swarmlet.errors import SwarmletError, Unavailable
@@ -47,11 +46,10 @@ from swarmlet.net.kernel.sockets import abort_attempts
 from swarmlet.net.plan.planner import silent_addresses
 from swarmlet.net.plan.topology import Topology
 from swarmlet.rpc.core.messages import RequestReport
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: Seconds between reloads, each of which may leave a process behind that still has connections.
 #: A few need no pause, so that a new route's certificate follows at once.

@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import structlog
 import trio
 
 from swarmlet.agent.volumes.pause import ContainerPauser, PauseExpired
@@ -18,9 +17,8 @@ from swarmlet.features.volumes.node.files import FileScan
 from swarmlet.features.volumes.node.stage import Stage
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes.labels import COMMAND, MAX_PAUSE, PAUSE, POLICY
+from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND
-
-log = structlog.get_logger(__name__)
 
 #: A clone takes time for each file. With more and smaller files, sending the changes is quicker.
 FEW_FILES: Final = 5000

@@ -6,7 +6,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppres
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -55,10 +54,8 @@ from swarmlet.rpc.channel import Channel, stream_errors
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
-from swarmlet.runtime import clock
+from swarmlet.runtime import clock, log
 from swarmlet.runtime.clock import Instant
-
-log = structlog.get_logger(__name__)
 
 #: Limit of parallel transfers, and of parallel backups. A drain may request dozens.
 PARALLEL: Final = 4

@@ -16,7 +16,6 @@ import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
-from structlog.testing import capture_logs
 from swarmlet.agent.networks import controller
 from swarmlet.agent.networks import diagnostics as networks_diagnostics
 from swarmlet.agent.networks.controller import NetworkManager
@@ -51,6 +50,7 @@ from swarmlet.runtime import fallback
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.fakes.fake_podman import FakePodman
+from tests.logs import capture_logs
 from tests.rig import task
 from tests.small_disk import unwritable
 from tests.unit.net.clusters import large_service

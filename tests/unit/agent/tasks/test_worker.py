@@ -12,7 +12,6 @@ import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
-from structlog.testing import capture_logs
 from swarmlet.agent.core import lifecycle
 from swarmlet.agent.tasks import monitor, prober, start_checks, store, worker
 from swarmlet.agent.tasks.store import StoredTask, TaskStorage
@@ -26,6 +25,7 @@ from swarmlet.rpc.core.messages import Assignment, Assignments
 from tests.fakes.fake_engine import Dropped, Refusal
 from tests.fakes.fake_podman import FakePodman
 from tests.fakes.world import named
+from tests.logs import capture_logs
 from tests.rig import NoPlaces, Rig, running, task, wanting
 from tests.waiting import PATIENCE, eventually
 

@@ -5,12 +5,12 @@ import errno
 
 import h11
 import pytest
-import structlog
 import trio
 import trio.testing
 from swarmlet.api.http.exchange import Exchange, RequestTooLarge, RequestTooSlow
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
 
+from tests.logs import capture_logs
 from tests.unit.api.http_client import Client, connected
 
 
@@ -312,7 +312,7 @@ async def test_accept_is_retried_when_file_descriptors_run_out(autojump_clock):
             return await super().accept()
 
     server, listener = HttpServer(echo), Exhausted()
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         async with trio.open_nursery() as nursery:
             scope = await nursery.start(_serve, server, listener)
             reply = await Client(await listener.connect()).ask("GET", "/")
@@ -324,7 +324,7 @@ async def test_accept_is_retried_when_file_descriptors_run_out(autojump_clock):
 async def test_many_refused_connections_cause_few_log_entries(autojump_clock):
     """A flood of connections must not flood the log; each entry has the count."""
     server = HttpServer(echo, limits=HttpLimits(connections=0))
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         for _ in range(100):
             await exchange_bytes(server, b"")
         await trio.sleep(60)
@@ -375,7 +375,7 @@ async def test_a_crashed_handler_gives_500_with_the_request_number_from_the_log(
         raise ZeroDivisionError(exchange.request.target)
 
     server = HttpServer(broken)
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         async with connected(server) as client:
             reply = await client.ask("GET", "/")
     assert reply.status == 500
@@ -392,7 +392,7 @@ async def test_a_handler_that_crashes_midway_truncates_its_response():
         await exchange.send(b"half")
         raise ZeroDivisionError
 
-    with structlog.testing.capture_logs():
+    with capture_logs():
         async with connected(HttpServer(broken)) as client:
             await client.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))
             with pytest.raises(h11.RemoteProtocolError):
@@ -409,7 +409,7 @@ async def test_a_connection_with_a_broken_http_state_does_not_affect_others():
 
     server = HttpServer(broken)
     listener = MemoryListener()
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         async with trio.open_nursery() as nursery:
             scope = await nursery.start(_serve, server, listener)
             other = Client(await listener.connect())

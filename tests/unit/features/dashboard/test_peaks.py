@@ -8,7 +8,6 @@ import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
-from structlog.testing import capture_logs
 from swarmlet.agent.core.counters import UsageCounters, most_memory_between
 from swarmlet.agent.usage import TaskStep, UsageStep
 from swarmlet.features.dashboard import peak_files, peak_recorder
@@ -23,6 +22,7 @@ from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.nodes import NodeNetwork, feature_context
+from tests.logs import capture_logs
 from tests.unit.agent.test_usage import START, Bench, running
 from tests.unit.api.access.stacks import DEPLOYER, VIEWER, VIEWER_OF_ALL
 from tests.unit.api.http_client import ask, ask_as

@@ -3,7 +3,6 @@
 from types import SimpleNamespace
 
 import pytest
-import structlog.testing
 import trio
 from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.errors import FailedPrecondition, NoQuorum
@@ -13,6 +12,7 @@ from swarmlet.rpc.channel import ConnectionLost
 from trio.testing import wait_all_tasks_blocked
 
 from tests.fakes.nodes import NodeNetwork, feature_context
+from tests.logs import capture_logs
 
 NO_QUORUM = NoQuorum(reachable=1, needed=2)
 NO_CONNECTION = ConnectionLost("connection refused")
@@ -52,7 +52,7 @@ async def leave(tmp_path, nursery, mock_clock):
         nodes.call_manager = call_manager
         if has_image:
             (folder / "layer").touch()
-        with structlog.testing.capture_logs() as logs:
+        with capture_logs() as logs:
             await images.before_leave(force=force)
         return [entry["event"] for entry in logs]
 

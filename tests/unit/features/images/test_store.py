@@ -13,7 +13,6 @@ from unittest import mock
 from unittest.mock import AsyncMock
 
 import pytest
-import structlog.testing
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.tasks.puller import ImagePuller
@@ -33,6 +32,7 @@ from trio.testing import wait_all_tasks_blocked
 from tests.fakes.images import attested, image_blobs
 from tests.fakes.nodes import NodeNetwork, feature_context, leader_context
 from tests.fakes.world import a_service
+from tests.logs import capture_logs
 from tests.waiting import eventually
 
 LAYER = Random(1).randbytes(1_200_000)
@@ -474,7 +474,7 @@ async def test_two_failed_hand_overs_of_a_missing_blob_do_not_crash_the_store(ri
     (rig.store("m1") / "blobs" / DIGEST).unlink()
     rig.stop(other)
     rig.view.put_node(replace(rig.view.node(other), status=NodeStatus(state=NodeState.DOWN)))
-    with structlog.testing.capture_logs() as logs:
+    with capture_logs() as logs:
         for _ in range(2):
             assert (await rig.nodes["m1"].await_hand_over(other)).problem
         await trio.sleep(1)

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Final
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.engine.client import Engine
@@ -34,11 +33,10 @@ from swarmlet.model.volumes.databases import (
     volume_of,
 )
 from swarmlet.rpc.nodes import NodeCalls
+from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: Seconds between two looks at the database's files, for its container, and at its settings.
 _TICK: Final = 0.5

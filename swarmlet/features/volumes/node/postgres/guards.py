@@ -8,7 +8,6 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 import msgspec
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -22,10 +21,8 @@ from swarmlet.features.volumes.node.postgres.server import find_container, find_
 from swarmlet.features.volumes.node.postgres.shipper import LogShipper
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes.databases import DatabaseOrder, DatabaseReport, volume_of
-from swarmlet.runtime import durable
+from swarmlet.runtime import durable, log
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 FILE: Final = "databases.json"
 

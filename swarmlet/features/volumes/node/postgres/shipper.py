@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
-import structlog
 import trio
 
 from swarmlet.errors import FailedPrecondition, SwarmletError
@@ -26,11 +25,9 @@ from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import log_pieces, wal
 from swarmlet.model.volumes.databases import DatabaseOrder, LogPlace, volume_of
 from swarmlet.model.volumes.log_pieces import LogBase, LogPiece
-from swarmlet.runtime import clock
+from swarmlet.runtime import clock, log
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.wakeup import Wakeup
-
-log = structlog.get_logger(__name__)
 
 #: Seconds between two pieces; and for a log that does not change, to show that it is still saved.
 PERIOD: Final = 30.0

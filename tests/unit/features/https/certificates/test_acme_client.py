@@ -11,7 +11,6 @@ from acme.client import _renewal_info_path_component
 from cryptography import x509
 from josepy.b64 import b64decode, b64encode
 from josepy.jwk import JWKEC
-from structlog.testing import capture_logs
 from swarmlet.features.https.certificates.acme_client import AcmeSession
 from swarmlet.features.https.certificates.acme_types import AcmeAccount, AcmeFailed
 from swarmlet.model.https.certificates import HOUR
@@ -20,6 +19,8 @@ from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime.clock import SECOND, wall_clock
 from swarmlet.security import ca
 from swarmlet.security.https import host_certificates
+
+from tests.logs import capture_logs
 
 DATE, DATE_AT = "Tue, 01 Jan 2030 00:00:00 GMT", 1_893_456_000 * SECOND
 CLUSTER = Cluster(

@@ -1,12 +1,12 @@
-"""Structured logs: events in kebab-case with key-value pairs, on stderr, for people or as JSON."""
+"""Writes the daemon's log to stderr, for people or as JSON."""
 
+import json
 import logging
 import sys
+from datetime import UTC, datetime
 from typing import Final
 
-import structlog
-
-from swarmlet.runtime.plain_text import escape_controls
+from swarmlet.runtime.log import LOGGER, Event
 
 #: The names that events had in earlier releases. People search and alert by them, so such an event
 #: carries its old name in the field ``formerly``.
@@ -66,43 +66,42 @@ FORMER_NAMES: Final = {
 }
 
 
-def configure(*, form: str, level: str) -> None:
-    """Set up logging for the daemon. ``form`` is ``console`` or ``json``."""
-    renderer: structlog.typing.Processor = (
-        structlog.processors.JSONRenderer()
-        if form == "json"
-        # Plain: rich's tracebacks print local variables, and those may hold keys and tokens.
-        else structlog.dev.ConsoleRenderer(
-            colors=sys.stderr.isatty(), exception_formatter=structlog.dev.plain_traceback
-        )
-    )
-    structlog.configure(
-        processors=[
-            structlog.contextvars.merge_contextvars,
-            _add_former_name,
-            structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            structlog.processors.format_exc_info if form == "json" else _escape_controls,
-            renderer,
-        ],
-        wrapper_class=structlog.make_filtering_bound_logger(
-            logging.getLevelNamesMapping()[level.upper()]
-        ),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
-        cache_logger_on_first_use=True,
-    )
+class _ConsoleFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        line = f"{_timestamp(record)} [{record.levelname.lower():9}] {_event(record)}"
+        return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
 
 
-def _add_former_name(
-    _logger: object, _method: str, event: structlog.typing.EventDict
-) -> structlog.typing.EventDict:
-    if former := FORMER_NAMES.get(event["event"]):
-        event["formerly"] = former
+class _JsonFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        event = _event(record)
+        line = {
+            **event.fields,
+            "event": event.name,
+            "level": record.levelname.lower(),
+            "timestamp": _timestamp(record),
+        }
+        if record.exc_info:
+            line["exception"] = self.formatException(record.exc_info)
+        return json.dumps(line, default=repr)
+
+
+def _event(record: logging.LogRecord) -> Event:
+    event = record.msg
+    assert isinstance(event, Event)
+    if former := FORMER_NAMES.get(event.name):
+        return Event(event.name, {**event.fields, "formerly": former})
     return event
 
 
-def _escape_controls(
-    _logger: object, _method: str, event: structlog.typing.EventDict
-) -> structlog.typing.EventDict:
-    """Escape control characters: the console renderer prints text without spaces verbatim."""
-    return {key: escape_controls(v) if isinstance(v, str) else v for key, v in event.items()}
+def _timestamp(record: logging.LogRecord) -> str:
+    return datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
+def configure(*, form: str, level: str) -> None:
+    """Set up logging for the daemon. ``form`` is ``console`` or ``json``."""
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(_JsonFormatter() if form == "json" else _ConsoleFormatter())
+    LOGGER.addHandler(handler)
+    LOGGER.setLevel(level.upper())
+    LOGGER.propagate = False  # a library may add a handler to the root, which would repeat lines
