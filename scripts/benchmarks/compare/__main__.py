@@ -1,9 +1,9 @@
 """Compare what the same work costs in this checkout and in the last release.
 
 Each version gets a cluster of three managers in one playground, and they take turns. The figures
-are function calls, processor time, commits, requests and imported modules, which other work on the
-machine moves little. MORE marks one that has grown. An idle minute is always measured, because
-idling is subtracted from the other works.
+are function calls, processor time, commits, requests, imported modules and memory, which other work
+on the machine moves little. MORE marks one that has grown. An idle minute is always measured,
+because idling is subtracted from the other works.
 """
 
 import argparse
@@ -61,7 +61,7 @@ def two_clusters(commit: str) -> Iterator[tuple[Cluster, Cluster]]:
 
 def compare_idling(earlier: Cluster, checkout: Cluster) -> Comparison:
     """Measure an idle minute, and tell each cluster what to subtract from its later trials."""
-    comparison = Comparison(works.DAEMONS)
+    comparison = Comparison((*works.DAEMONS, costs.DAEMON_MEMORY))
 
     def idle() -> None:
         with earlier.trial(), checkout.trial():
@@ -73,7 +73,10 @@ def compare_idling(earlier: Cluster, checkout: Cluster) -> Comparison:
         for cluster, trials in ((earlier, comparison.earlier), (checkout, comparison.checkout)):
             second = cluster.cost.times(1 / cluster.seconds)
             cluster.idle_second[counts_calls] = second
-            trials.append(second.times(60))
+            minute = second.times(60)
+            if not counts_calls:  # the counts would add to it
+                minute.figures[costs.DAEMON_MEMORY] = cluster.megabytes()
+            trials.append(minute)
     return comparison
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
+from scripts.benchmarks import memory
 from scripts.benchmarks.calls import Calls
 from scripts.benchmarks.compare import costs
 from scripts.benchmarks.compare.costs import Cost
@@ -74,6 +75,10 @@ class Cluster:
     def api(self) -> Calls:
         """The API of the leader."""
         return Calls(self._leader)
+
+    def megabytes(self) -> float:
+        """The resident memory of the daemons, as if each had a machine of its own."""
+        return sum(memory.megabytes([pid]) for pid in self._pids)
 
     def wait_running(self, label: str, count: int) -> None:
         """Wait for the containers with a label. Asking the daemons would add to their cost."""

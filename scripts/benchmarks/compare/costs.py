@@ -10,6 +10,7 @@ from scripts.benchmarks.figures import number
 
 DAEMON_CALLS: Final = "daemons: calls"
 DAEMON_TIME: Final = "daemons: processor, ms"
+DAEMON_MEMORY: Final = "daemons: memory, MB"
 COMMITS: Final = "commits"
 REQUESTS: Final = "requests"
 COMMAND_CALLS: Final = "command: calls"

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from scripts.benchmarks import image, net
+from scripts.benchmarks import image, memory, net
 from scripts.benchmarks.calls import Calls
 from scripts.benchmarks.lab import (
     COMMAND,
@@ -32,7 +32,6 @@ from scripts.benchmarks.lab import (
     first_success,
     until,
 )
-from scripts.benchmarks.peers import memory
 from scripts.benchmarks.peers.deploy import deploy, page
 from scripts.benchmarks.peers.hosts import LABEL, Hosts
 from scripts.benchmarks.peers.nomad import Nomad

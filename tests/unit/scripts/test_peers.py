@@ -7,7 +7,8 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
-from scripts.benchmarks.peers import memory, table
+from scripts.benchmarks import memory
+from scripts.benchmarks.peers import table
 from scripts.benchmarks.peers.__main__ import Comparison
 from scripts.benchmarks.peers.hosts import Hosts
 from scripts.benchmarks.peers.nomad import agent_config
