@@ -1,11 +1,13 @@
 """Collects what the containers of a stack get, so that they can run without the cluster."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
+from swarmlet.control import running_jobs
+from swarmlet.control.stacks.turns import services_with_one_offs
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.stacks import ExportedReplica, ExportedService, StackExport
 from swarmlet.model.constraints import normalize_architecture
-from swarmlet.model.objects import Config, Node, Secret, Service
+from swarmlet.model.objects import Config, Node, Secret, Service, TaskState
 from swarmlet.model.secret_files import files_of
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import (
@@ -17,6 +19,7 @@ from swarmlet.model.template_expansion import (
 from swarmlet.model.templates import BadTemplate
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
+from swarmlet.state.task_claims import has_completed
 
 
 def stack_export(view: StoreView, services: Sequence[Service]) -> StackExport:
@@ -24,16 +27,58 @@ def stack_export(view: StoreView, services: Sequence[Service]) -> StackExport:
 
     Raises FailedPrecondition.
     """
+    with_one_offs = set(services_with_one_offs(view))
+    for service in services:
+        if running_jobs.is_deployed_job(view, service):
+            _require_not_at_work(view, service, with_one_offs)
     targets = {each.target for service in services for each in service.spec.effective_networks}
     found = {target: view.network(target) or view.network_by_name(target) for target in targets}
     ordered = sorted(services, key=lambda service: service.spec.name)
     return StackExport(
-        services=tuple(_exported(view, service) for service in ordered),
+        services=tuple(_exported(view, service, with_one_offs) for service in ordered),
         networks={target: network.spec for target, network in found.items() if network},
     )
 
 
-def _exported(view: StoreView, service: Service) -> ExportedService:
+def _require_not_at_work(view: StoreView, job: Service, with_one_offs: Collection[str]) -> None:
+    """Refuse a running job, which may be a migration. It can outlive its deployment."""
+    name = job.spec.name
+    if job.id in with_one_offs:
+        raise FailedPrecondition(
+            f"somebody runs the job {name} by hand, so the export could get half changed data",
+            advice="export again when that one-off has ended",
+        )
+    if any(running_jobs.tasks_at_work(view, job)):
+        raise FailedPrecondition(
+            f"the job {name} is at work, so the export could get half changed data",
+            advice=f"wait for {running_jobs.describe_wait(name)}",
+        )
+
+
+def _is_unfinished_job(view: StoreView, service: Service) -> bool:
+    if not running_jobs.is_deployed_job(view, service) or has_completed(view, service):
+        return False
+    # A rollback gives a job a version that has never run, so only its last run counts.
+    return _state_of_last_run(view, service) not in {None, TaskState.COMPLETE}
+
+
+def _is_failing(view: StoreView, service: Service) -> bool:
+    last = _state_of_last_run(view, service)
+    if service.spec.is_job or last is TaskState.COMPLETE:
+        return False
+    wanted = list(view.active_tasks(service.id))
+    none_comes_up = bool(wanted) and not any(task.is_up for task in wanted)
+    return last is TaskState.FAILED or none_comes_up
+
+
+def _state_of_last_run(view: StoreView, service: Service) -> TaskState | None:
+    """The state of the newest task whose program has started; None if there is none."""
+    ends = (TaskState.COMPLETE, TaskState.FAILED)
+    runs = [t for t in view.tasks_of_service(service.id) if t.running_at or t.status.state in ends]
+    return max(runs, key=lambda task: task.created_at).status.state if runs else None
+
+
+def _exported(view: StoreView, service: Service, with_one_offs: Collection[str]) -> ExportedService:
     container = service.spec.template.container
     stored: dict[str, Secret | Config] = {}
     for file in files_of(container):
@@ -61,6 +106,9 @@ def _exported(view: StoreView, service: Service) -> ExportedService:
         spec=service.spec,
         replicas=replicas[:1] if are_equal else replicas,
         architecture=normalize_architecture(contexts[0].platform.architecture),
+        is_unfinished_job=_is_unfinished_job(view, service),
+        is_failing=_is_failing(view, service),
+        has_one_off=service.id in with_one_offs,
     )
 
 

@@ -141,10 +141,10 @@ def awaited_one_offs(view: StoreView, plan: Plan) -> list[str]:
             jobs[service.id] = service.spec.name
     if not jobs:
         return []  # a short cut for most plans: no container need be read
-    return sorted(jobs[service_id] for service_id in jobs.keys() & _services_with_one_offs(view))
+    return sorted(jobs[service_id] for service_id in jobs.keys() & services_with_one_offs(view))
 
 
-def _services_with_one_offs(view: StoreView) -> Iterator[str]:
+def services_with_one_offs(view: StoreView) -> Iterator[str]:
     """The IDs of the services of which a one-off runs."""
     for node in view.nodes():
         if node.id in view.down_nodes():

@@ -139,6 +139,12 @@ class ExportedService(ApiBody, frozen=True, kw_only=True):
     replicas: tuple[ExportedReplica, ...]
     #: The CPU architecture of a node that has run it; "" if none has.
     architecture: str = ""
+    #: It is a job that has begun its work, and has failed or was stopped.
+    is_unfinished_job: bool = False
+    #: It is no job, and its last task has failed, or none of its tasks comes up.
+    is_failing: bool = False
+    #: A container of ``run`` exists with its settings.
+    has_one_off: bool = False
 
 
 class StackExport(ApiBody, frozen=True, kw_only=True):

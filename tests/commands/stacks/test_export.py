@@ -9,9 +9,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 import yaml
+from swarmlet.control.stacks import export
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import capture, files
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
+from swarmlet.rpc.channel import ConnectionLost
 
 from tests.commands.outages import take_down
 from tests.commands.stacks.shop import Shop
@@ -106,15 +108,7 @@ def test_a_failure_after_the_last_byte_of_an_archive_leaves_no_folder(shop, monk
 
 @pytest.mark.usefixtures("data")
 def test_an_unfinished_export_has_no_compose_file_and_fails_if_the_stack_changes(shop):
-    held = []
-
-    def hold(command, request):
-        if not held and "volumes/shop_data/export" in request.path:
-            held.append(request)
-            command.suspend()
-
-    first = shop.cluster.start("export", "shop", "out", on_request=hold)
-    shop.cluster.until(lambda: held)
+    first = start_held_export(shop)
     assert [path.name for path in OUT.iterdir()] == ["unfinished-export"]
     assert "has not finished" in shop.run("export shop out", 2).err
     shop.run("service update --no-resolve-image --env-add VERSION=2 shop_db")
@@ -135,6 +129,18 @@ def test_an_export_of_a_failed_update_says_that_it_lacks_the_version_that_worked
     shop.run("export shop again")
 
 
+def test_a_second_try_of_a_failed_update_does_not_make_its_export_whole(shop, deploy):
+    broken = f"crashes:1@sha256:{'b' * 64}"
+    shop.cluster.add_images(broken)
+    deploy()
+    for _ in range(2):
+        shop.deploy({"services": {"db": {"image": broken}}}, status=9)
+    shop.cluster.until(lambda: not shop.containers())
+    assert "shop_db: a version that works" in shop.run("export shop out", 1).err
+    shop.run("stack stop shop")
+    assert "shop_db: a version that works" in shop.run("export shop stopped", 1).err
+
+
 def test_an_export_is_refused_during_a_migration_and_warns_after_its_failure(shop):
     def file(version, migration):
         after = {"migrate": {"condition": "service_completed_successfully"}}
@@ -153,6 +159,59 @@ def test_an_export_is_refused_during_a_migration_and_warns_after_its_failure(sho
     assert "the last deployment of shop has failed" in shop.run("export shop out").err
 
 
+QUICK_JOB, SLOW_JOB = (f"{name}:1@sha256:{'c' * 64}" for name in ("completes", "serves"))
+
+
+@pytest.fixture
+def with_job(shop):
+    """The file of a deployed stack with a volume, whose job has completed."""
+    shop.cluster.add_images(IMAGE, QUICK_JOB, SLOW_JOB)
+    once = {"mode": "replicated-job", "restart_policy": {"condition": "none"}}
+    services = {
+        "db": {"image": IMAGE, "volumes": ["data:/data"]},
+        "migrate": {"image": QUICK_JOB, "deploy": once},
+    }
+    file = {"services": services, "volumes": {"data": {}}}
+    shop.deploy(file)
+    return file
+
+
+def test_an_export_is_refused_while_a_job_outlives_its_deployment_and_warns_if_it_is_cut(
+    shop, with_job
+):
+    assert "not completed" not in shop.run("export shop whole").err
+    with_job["services"]["migrate"]["image"] = SLOW_JOB
+    shop.deploy(with_job, "--detach")
+    shop.cluster.until(lambda: shop.containers("migrate"))
+    assert "the job shop_migrate is at work" in shop.run("export shop out", 1).err
+    assert not OUT.exists()
+    shop.run("stack stop shop")
+    assert "the job shop_migrate has not completed" in shop.run("export shop out").err
+    assert "shop_migrate has not completed" in (OUT / "README.md").read_text()
+
+
+def test_an_export_fails_if_a_job_has_run_again_meanwhile_with_the_same_spec(shop, with_job):
+    first = start_held_export(shop)
+    shop.deploy(with_job)
+    first.resume()
+    shop.cluster.until(lambda: first.has_ended)
+    assert "has changed during the export" in first.err
+    assert not OUT.exists()
+
+
+@pytest.mark.usefixtures("with_job")
+def test_an_export_is_refused_during_a_one_off_of_a_job_and_warns_of_any_other(shop, monkeypatch):
+    def run_by_hand(name):
+        """A real one-off needs sockets and an event loop of its own."""
+        service_id = shop.service(name)["ID"]
+        monkeypatch.setattr(export, "services_with_one_offs", lambda _: [service_id])
+
+    run_by_hand("migrate")
+    assert "runs the job shop_migrate by hand" in shop.run("export shop out", 1).err
+    run_by_hand("db")
+    assert "a one-off of shop_db was running" in shop.run("export shop out").err
+
+
 def test_an_export_names_the_volume_and_its_node_if_that_is_down(make_cluster):
     shop = Shop(make_cluster(workers=1))
     shop.cluster.add_images(IMAGE)
@@ -160,8 +219,17 @@ def test_an_export_names_the_volume_and_its_node_if_that_is_down(make_cluster):
     db = {"image": IMAGE, "volumes": ["data:/data"], "deploy": {"placement": placement}}
     shop.deploy({"services": {"db": db}, "volumes": {"data": {}}})
     take_down(shop.cluster, "n2")
-    assert "volume shop_data has not arrived from node n2" in shop.run("export shop out", 6).err
+    error = " ".join(shop.run("export shop out", 6).err.split())
+    assert "volume shop_data has not arrived from node n2" in error
+    assert "if that node is lost for good, swarmlet status" in error
     assert not OUT.exists()
+
+
+@pytest.mark.usefixtures("data")
+def test_an_export_names_the_volume_if_the_connection_to_its_node_is_lost(shop):
+    lost = {"message": "connection to node n1: timed out", "code": ConnectionLost.code}
+    shop.cluster.script("GET /swarmlet/volumes/shop_data/export", (503, lost))
+    assert "volume shop_data has not arrived" in shop.run("export shop out", 6).err
 
 
 def test_extended_attributes_and_acls_are_unpacked_with_the_data(shop, data):
@@ -184,6 +252,20 @@ def test_extended_attributes_and_acls_are_unpacked_with_the_data(shop, data):
     rows = OUT / "volumes/shop_data/rows"
     assert {name: os.getxattr(rows, name) for name in attributes} == attributes
     assert "user.swarmlet.other" not in os.listxattr(rows.parent)
+
+
+def start_held_export(shop):
+    """Start an export, and suspend it when it asks for the volume."""
+    held = []
+
+    def hold(command, request):
+        if not held and "volumes/shop_data/export" in request.path:
+            held.append(request)
+            command.suspend()
+
+    command = shop.cluster.start("export", "shop", "out", on_request=hold)
+    shop.cluster.until(lambda: held)
+    return command
 
 
 def fill_disk(monkeypatch):

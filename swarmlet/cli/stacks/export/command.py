@@ -2,9 +2,9 @@
 
 import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -22,8 +22,9 @@ from swarmlet.cli.stacks.export.volumes import have_attributes, save_volumes
 from swarmlet.cli.stacks.turn import describe, read_turns
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask
-from swarmlet.model.api.stacks import EXPORT_STACK, STACK_HISTORY
+from swarmlet.model.api.stacks import EXPORT_STACK, STACK_HISTORY, StackExport
 from swarmlet.model.objects import UpdateState
+from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ContainerSpec
 from swarmlet.model.stacks import DeploymentState
 
@@ -43,19 +44,19 @@ def export(app: App, stack: str, folder: str) -> None:
     if not folder:
         raise BadValue("FOLDER is empty", advice="name a new folder")
     require_empty(Path(folder))
-    before = _containers(app, stack)
+    before = _versions(app, stack)
+    _require_no_deployment(app, stack)
     too_old = CliError("this manager's release cannot export a stack", advice="upgrade it first")
     with if_route_is_unknown(too_old):
         exported = ask(app.client, EXPORT_STACK, name=stack)
-    _require_no_deployment(app, stack)
-    on_versions = _remarks_on_versions(app, stack)
+    on_versions = _remarks_on_versions(app, stack, exported)
     with drafting(Path(folder)) as draft:
         images, missing_images = save_images(app, exported, draft)
         volumes, missing_volumes = save_volumes(app, volumes_to_save(exported), draft)
         # A migration may have changed the data, which the saved images would not understand.
-        if _containers(app, stack) != before:
+        if _versions(app, stack) != before:
             raise CliError(f"stack {stack} has changed during the export", advice="export it again")
-        _require_no_deployment(app, stack)  # it may have run a job again, with the same spec
+        _require_no_deployment(app, stack)
         contents = Contents(
             images, missing_images, volumes, missing_volumes, have_attributes(draft)
         )
@@ -66,7 +67,7 @@ def export(app: App, stack: str, folder: str) -> None:
                 f"a secret or config of {stack} cannot be unpacked", why=str(exc)
             ) from exc
         project.remarks.missing += on_versions.missing
-        project.remarks.differences += on_versions.differences
+        project.remarks.differences += [*on_versions.differences, *_doubts_about_data(exported)]
         steps = [f"docker load -i {IMAGES_FILE}"] if images else []
         steps.append("docker compose up -d")
         _write_project(draft, project, _readme(stack, steps, project.remarks))
@@ -83,10 +84,23 @@ def export(app: App, stack: str, folder: str) -> None:
     app.out("  " + " && ".join([f"cd {shlex.quote(folder)}", *steps]))
 
 
-def _containers(app: App, stack: str) -> dict[str, ContainerSpec]:
-    """The container spec of each service of a stack, by name. Raises NoSuchObject."""
-    services = require_stack_services(app, stack)
-    return {each.spec.name: each.spec.task_template.container for each in services}
+class _Version(NamedTuple):
+    container: ContainerSpec
+    #: It grows when a job runs again, which it may do with the same spec.
+    job_run: int
+
+
+def _versions(app: App, stack: str) -> dict[str, _Version]:
+    """The version of each service of a stack. Raises NoSuchObject.
+
+    They go by ID, because a service that was removed and created again may have new volumes.
+    """
+    versions = {}
+    for service in require_stack_services(app, stack):
+        job = service.job_status if is_unscheduled_job(service.spec) else None
+        job_run = job.job_iteration.index if job else 0
+        versions[service.id] = _Version(service.spec.task_template.container, job_run)
+    return versions
 
 
 def _require_no_deployment(app: App, stack: str) -> None:
@@ -99,7 +113,7 @@ def _require_no_deployment(app: App, stack: str) -> None:
         )
 
 
-def _remarks_on_versions(app: App, stack: str) -> Remarks:
+def _remarks_on_versions(app: App, stack: str, exported: StackExport) -> Remarks:
     """Why the stored specs, which are exported, may not be those that have worked."""
     remarks = Remarks()
     open_states = {state.value for state in UpdateState if state.in_progress or state.paused}
@@ -110,13 +124,31 @@ def _remarks_on_versions(app: App, stack: str) -> Remarks:
                 "succeeded; finish that or roll it back, and export again"
             )
     history = ask(app.client, STACK_HISTORY, name=stack)
-    # Only a warning, because its services may all have come up since.
-    if history and history[0].state == DeploymentState.FAILED and not remarks.missing:
+    if remarks.missing or not history or history[0].state != DeploymentState.FAILED:
+        return remarks
+    # Any later write, such as a second try, clears the state of the update that has failed.
+    remarks.missing += (
+        f"{service.spec.name}: a version that works, because the last deployment has failed and "
+        "this one does not run; mend it or roll the stack back, and export again"
+        for service in exported.services
+        if service.is_failing
+    )
+    if not remarks.missing:  # only a warning, because the services have all come up since
         remarks.differences.append(
             f"the last deployment of {stack} has failed, so the project may not start, or may mix "
             f"two versions; see swarmlet stack history {stack}"
         )
     return remarks
+
+
+def _doubts_about_data(exported: StackExport) -> Iterator[str]:
+    """Warnings about migrations that may be half done. The cluster's data is no better."""
+    for service in exported.services:
+        name = service.spec.name
+        if service.is_unfinished_job:
+            yield f"the job {name} has not completed, so it may have left the data half changed"
+        if service.has_one_off:
+            yield f"a one-off of {name} was running; if it changes data, export again after its end"
 
 
 def _write_project(folder: Path, project: ExportedProject, readme: str) -> None:

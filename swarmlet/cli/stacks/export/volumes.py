@@ -69,11 +69,14 @@ def _naming(volume: str, node: str) -> Generator[None]:
     try:
         yield
     except SwarmletError as error:
-        is_unavailable = isinstance(error, RemoteError) and error.remote_code == Unavailable.code
+        is_unavailable = isinstance(error, RemoteError) and error.status == Unavailable.http_status
         if is_unavailable or isinstance(error, ResponseInterrupted):
             error.why = error.why or error.message
             error.message = f"volume {volume} has not arrived from node {node}"
-            error.advice = f"export again when swarmlet node ls shows {node} and the managers ready"
+            error.advice = (
+                f"export again when swarmlet node ls shows {node} and the managers ready; if that "
+                "node is lost for good, swarmlet status says how to go on"
+            )
         raise
 
 
