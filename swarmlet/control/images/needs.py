@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE, OFFICIAL_LEGO
+from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE, OFFICIAL_LEGO, PINNED_LEGO
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.naming import IMAGE_ID
 from swarmlet.model.specs import ServiceSpec
@@ -35,7 +35,10 @@ class ImageUse(NamedTuple):
 def image_uses(view: StoreView) -> Iterator[ImageUse | None]:
     """All uses of images. Yields None between short steps, where the state may change."""
     if DNS.read(view.cluster_labels):  # or a prune between two renewals could end them
-        yield ImageUse(LEGO_IMAGE.get(view.cluster_labels, OFFICIAL_LEGO), DNS.flag, is_recent=True)
+        lego = LEGO_IMAGE.get(view.cluster_labels, OFFICIAL_LEGO)
+        yield ImageUse(lego, DNS.flag, is_recent=True)
+        if lego == OFFICIAL_LEGO:
+            yield ImageUse(PINNED_LEGO, DNS.flag, is_recent=True)
     versions = defaultdict[str, list[str]](list)  # by service, the newest first
     for service in list(view.services()):
         earlier = (change.before for change in spec_changes(view, service))

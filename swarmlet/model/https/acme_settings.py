@@ -38,6 +38,10 @@ _SECRET_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}"  # noqa: S105 - no pas
 INSTALL_LEGO: Final = "sudo apt-get install lego, or put its own release into /usr/local/bin"
 #: The image that managers run if their installed lego cannot serve a setting.
 OFFICIAL_LEGO: Final = "docker.io/goacme/lego:v5.3.1"
+#: The index of that tag. The image gets DNS credentials, and its publisher could move the tag.
+PINNED_LEGO: Final = (
+    "docker.io/goacme/lego@sha256:f4fd80df0ef94d2f536cc2e7fb5bdbd090fb0aa81b3595226b9fe814bb9a2bfe"
+)
 LEGO_RESOLVERS: Final = "LEGO_DNS_RESOLVERS"
 LEGO_SKIP_CHECK: Final = "LEGO_DNS_PROPAGATION_DISABLE_ANS"
 _LEGO_SETTINGS: Final = (

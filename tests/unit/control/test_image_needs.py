@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from swarmlet.control.images import mirror, needs, tags
 from swarmlet.control.images import store as images
 from swarmlet.manager.core.assignments import build_assignment
+from swarmlet.model.https.acme_settings import DNS, OFFICIAL_LEGO, PINNED_LEGO
 from swarmlet.model.images.store import OCI_INDEX
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author, NodeState, StoredImage
@@ -173,6 +174,14 @@ def test_later_releases_do_not_replace_a_pushed_tag_or_the_parts_of_a_kept_index
 def needed(world, names, pulled):
     uses = list(filter(None, needs.image_uses(world.store)))
     return needs.needed_in_engine(world.store, uses, names, pulled)
+
+
+def test_an_engine_keeps_legos_image_by_its_tag_and_by_its_digest(world):
+    cluster = world.store.cluster
+    spec = replace(cluster.spec, labels={DNS.name: "example.com=rfc2136:key"})
+    world.ok(PutCluster(cluster=replace(cluster, spec=spec), expect=cluster.version))
+    names = {OFFICIAL_LEGO, PINNED_LEGO}
+    assert needed(world, names, pulled=names) == names
 
 
 def test_an_engine_keeps_an_old_image_only_if_it_cannot_be_pulled_again(world):

@@ -17,7 +17,7 @@ import trio
 from swarmlet.engine.client import read_output
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext
-from swarmlet.model.https.acme_settings import LEGO_IMAGE, OFFICIAL_LEGO
+from swarmlet.model.https.acme_settings import LEGO_IMAGE, OFFICIAL_LEGO, PINNED_LEGO
 from swarmlet.model.https.certificates import Confidential
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
@@ -150,8 +150,11 @@ class ContainerLego:
 
     async def _fetch(self) -> Json:
         """The engine's description of the image, which is pulled if the engine lacks it."""
-        with suppress(NotFound):
-            return await self._engine.image(self.image)
+        source = PINNED_LEGO if self.image == OFFICIAL_LEGO else self.image
+        # The tag counts too, because an image from ``docker load`` has no digest.
+        for name in (source, self.image):
+            with suppress(NotFound):
+                return await self._engine.image(name)
         manager = self._node.manager()
         stored = manager.replica.view.images.resolve(self.image) if manager else None
         # A deployer may move a tag in the store, and would get the credentials with it.
@@ -164,8 +167,8 @@ class ContainerLego:
             store = await self._node.agent.open_images()
             await store.pull(ImageSource(stored.id), "")
             return await self._engine.image(f"{store.address}/{stored.id}")
-        await self._engine.pull(self.image, begin_within=REGISTRY_PATIENCE)
-        return await self._engine.image(self.image)
+        await self._engine.pull(source, begin_within=REGISTRY_PATIENCE)
+        return await self._engine.image(source)
 
     async def _remove_leftovers(self) -> None:
         """Remove the lego containers that an earlier daemon has created and never started.

@@ -12,7 +12,7 @@ from swarmlet.features.https.certificates.lego_programs import (
     InstalledLego,
     LegoOutput,
 )
-from swarmlet.model.https.acme_settings import OFFICIAL_LEGO, LegoVerdict
+from swarmlet.model.https.acme_settings import OFFICIAL_LEGO, PINNED_LEGO, LegoVerdict
 from swarmlet.runtime.clock import wall_clock
 
 from tests.fakes.nodes import feature_context
@@ -81,3 +81,18 @@ async def test_an_image_pushed_to_the_cluster_is_not_run_as_lego_with_the_dns_cr
     verdict = await check([ContainerLego(node, image)], USABLE, wall_clock())
     assert words in verdict.problem
     assert not node.agent.open_images.called
+
+
+@pytest.mark.parametrize(
+    ("present", "pulled"), [("", [PINNED_LEGO]), (PINNED_LEGO, []), (OFFICIAL_LEGO, [])]
+)
+async def test_the_official_image_is_pulled_by_its_digest_unless_the_engine_has_it(present, pulled):
+    async def image(name):
+        if name != present:
+            raise NotFound("no such image")
+        return {"Id": "sha256:1"}
+
+    node = feature_context(engine=mock.AsyncMock(image=image), agent=mock.AsyncMock())
+    node.engine.create.side_effect = NotFound("the test ends here")
+    await check([ContainerLego(node, OFFICIAL_LEGO)], USABLE, wall_clock())
+    assert [call.args[0] for call in node.engine.pull.call_args_list] == pulled
