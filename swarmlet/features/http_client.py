@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, supp
 from functools import cache
 from typing import Final
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urljoin, urlsplit
-from urllib.request import getproxies, proxy_bypass
+from urllib.request import getproxies, proxy_bypass_environment  # type: ignore[attr-defined]
 
 import h11
 import trio
@@ -67,6 +67,8 @@ class Response:
         #: The URL that has answered, after any redirects.
         self.url = ""
         self.headers: dict[str, str] = {}
+        #: Each ``WWW-Authenticate`` header. ``headers`` has only the first of a name.
+        self.challenges: list[str] = []
         #: The part of the body that has arrived. Clear it to read a large body in pieces.
         self.body = bytearray()
         self._stream = stream
@@ -97,6 +99,9 @@ class Response:
         self.headers = {
             name.decode(): text.decode("latin-1") for name, text in reversed(event.headers)
         }
+        self.challenges = [
+            text.decode("latin-1") for name, text in event.headers if name == b"www-authenticate"
+        ]
 
     async def _next_event(self) -> object:
         while (event := self._protocol.next_event()) is h11.NEED_DATA:
@@ -121,12 +126,13 @@ async def request(  # noqa: PLR0913 - options by keyword
     body: bytes = b"",
     public: bool = False,
     tls: ssl.SSLContext | None = None,
+    proxies: Mapping[str, str] = {},
 ) -> AsyncIterator[Response]:
     """Send a request, and yield the response after its head. Errors call the server ``peer``.
 
     Only a request for ``public`` data follows redirects and obeys ``HTTPS_PROXY``, ``HTTP_PROXY``
     and ``NO_PROXY``. Any other goes directly to the server that the user has named. ``tls``
-    takes the place of the system's CAs.
+    takes the place of the system's CAs, and ``proxies`` that of the three variables.
 
     Credentials in ``headers`` and ``body`` never follow a redirect to another server.
     ``authorize`` returns the ``Authorization`` header for each URL on the way, or "" for none.
@@ -134,9 +140,8 @@ async def request(  # noqa: PLR0913 - options by keyword
     for _ in range(MAX_REDIRECTS + 1):
         async with AsyncExitStack() as streams:
             with _errors(peer):
-                stream, target, fields = await _connect(
-                    streams, urlsplit(url), peer, tls, public=public
-                )
+                proxy = proxy_for(url, proxies or getproxies()) if public else None
+                stream, target, fields = await _connect(streams, urlsplit(url), peer, tls, proxy)
                 response = Response(stream, peer)
                 response.url = url
                 if authorization := authorize(url):
@@ -161,8 +166,7 @@ async def _connect(
     url: SplitResult,
     peer: str,
     tls: ssl.SSLContext | None,
-    *,
-    public: bool,
+    proxy: SplitResult | None,
 ) -> tuple[trio.abc.Stream, str, dict[str, str]]:
     """Return a stream for a request, with the target and the headers that suit its proxy."""
     if url.scheme not in _PORTS or not url.hostname:
@@ -170,7 +174,6 @@ async def _connect(
     authority = url.netloc.rpartition("@")[2]
     target = (url.path or "/") + (f"?{url.query}" if url.query else "")
     fields = {"Host": authority, **_HEADERS}
-    proxy = _proxy_for(url) if public else None
     server = proxy or url
     with trio.fail_after(IDLE_TIMEOUT):
         port = server.port or _PORTS.get(server.scheme, 80)
@@ -194,11 +197,13 @@ async def _connect(
     return stream, target, fields
 
 
-def _proxy_for(url: SplitResult) -> SplitResult | None:
-    proxy = getproxies().get(url.scheme)
-    if not proxy or proxy_bypass(url.netloc):
+def proxy_for(url: str, proxies: Mapping[str, str]) -> SplitResult | None:
+    """The proxy for a URL, if any. The keys of ``proxies`` are ``http``, ``https`` and ``no``."""
+    parts = urlsplit(url)
+    proxy = proxies.get(parts.scheme)
+    if not proxy or proxy_bypass_environment(parts.netloc, proxies):
         return None
-    return urlsplit(proxy if "://" in proxy else f"{url.scheme}://{proxy}")
+    return urlsplit(proxy if "://" in proxy else f"{parts.scheme}://{proxy}")
 
 
 def _login(proxy: SplitResult) -> dict[str, str]:

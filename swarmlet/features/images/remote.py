@@ -1,9 +1,9 @@
-"""Reads from an outside registry, using the engine's settings for mirrors and certificates."""
+"""Reads from an outside registry, using the engine's settings for mirrors, CAs and proxies."""
 
 import base64
 import ipaddress
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
@@ -31,6 +31,9 @@ _ACCEPT: Final = ", ".join((*INDEX_TYPES, *manifests.MANIFEST_TYPES))
 #: The servers that may ask for a token in one request: a registry, and those it redirects to.
 _MAX_CHALLENGES: Final = 3
 
+#: The keys of an engine's ``/info`` that say which proxy it uses.
+_PROXY_KEYS: Final = {"http": "HttpProxy", "https": "HttpsProxy", "no": "NoProxy"}
+
 
 class RegistryRefusal(ConnectionLost):
     """A registry has answered, but with an error."""
@@ -43,11 +46,29 @@ class RegistryAddress(NamedTuple):
     tls: ssl.SSLContext | None = None
     #: A mirror must not see the login for the registry that it mirrors.
     is_mirror: bool = False
+    #: The engine's proxies. Without them, those of the daemon's environment are used.
+    proxies: Mapping[str, str] = {}
 
 
 async def find_endpoints(registry: str, engine_info: Json) -> list[RegistryAddress]:
-    """The addresses at which an engine with this ``/info`` looks for a registry, in its order."""
-    config = engine_info.get("RegistryConfig") or {}
+    """The addresses at which an engine with this ``/info`` looks for a registry, in its order.
+
+    If the engine has a proxy, they follow once more through that. Often nobody has told the daemon.
+    """
+    endpoints = await _own_endpoints(registry, engine_info.get("RegistryConfig") or {})
+    proxies = {scheme: engine_info.get(key) or "" for scheme, key in _PROXY_KEYS.items()}
+    proxied = [each._replace(proxies=proxies) for each in endpoints if _has_proxy(each, proxies)]
+    return [*endpoints, *proxied]
+
+
+def _has_proxy(endpoint: RegistryAddress, proxies: Mapping[str, str]) -> bool:
+    with suppress(ValueError):
+        proxy = http_client.proxy_for(endpoint.url, proxies)
+        return proxy is not None and not proxy.username  # the engine does not show a proxy's login
+    return False
+
+
+async def _own_endpoints(registry: str, config: Json) -> list[RegistryAddress]:
     if registry != HUB:
         return await _endpoints_of_host(registry, config)
     mirrors = []
@@ -179,6 +200,7 @@ class RemoteRepository:
                 authorize=self._authorization_for,
                 public=True,
                 tls=self._endpoint.tls,
+                proxies=self._endpoint.proxies,
             ) as response:
                 if response.status < 300:
                     yield response
@@ -202,10 +224,10 @@ class RemoteRepository:
         login = self._login if is_registry else _Login()
         if login.registrytoken:
             return f"Bearer {login.registrytoken}"
-        header = refusal.headers.get("www-authenticate", "")
-        if not header.lower().startswith("bearer "):
+        bearers = [text for text in refusal.challenges if text.lower().startswith("bearer ")]
+        if not bearers:
             return login.basic
-        challenge = _challenge_parameters(header)
+        challenge = _challenge_parameters(bearers[0])
         scope = f"repository:{self._path}:pull"
         if refusal.url != url:  # the repository may have another name there
             scope = challenge.get("scope", scope)
@@ -227,7 +249,14 @@ class RemoteRepository:
             url = f"{realm}{'&' if '?' in realm else '?'}{urlencode(fields)}"
             headers = {"Authorization": login.basic} if login.basic else {}
         async with http_client.request(
-            method, url, peer=peer, headers=headers, body=body, public=True, tls=self._endpoint.tls
+            method,
+            url,
+            peer=peer,
+            headers=headers,
+            body=body,
+            public=True,
+            tls=self._endpoint.tls,
+            proxies=self._endpoint.proxies,
         ) as response:
             await response.read_body(MAX_MANIFEST_BYTES)
         try:
@@ -257,7 +286,8 @@ async def first_answer(
 def _challenge_parameters(challenge: str) -> dict[str, str]:
     """The parameters behind the scheme of a ``WWW-Authenticate`` header (RFC 9110, 11.6.1)."""
     items = parse_http_list(challenge.partition(" ")[2])
-    return parse_keqv_list([item for item in items if "=" in item[:-1]])  # it needs a value
+    parameters = parse_keqv_list([item for item in items if "=" in item[:-1]])  # it needs a value
+    return {name.lower(): value for name, value in parameters.items()}
 
 
 def _scheme(url: str) -> str:

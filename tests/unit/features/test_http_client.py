@@ -87,6 +87,32 @@ async def test_a_registry_behind_a_redirect_gets_its_own_token_and_never_the_log
     assert not any(b"Authorization" in request for request in at_tokens + at_named)
 
 
+async def test_a_token_is_fetched_if_any_challenge_asks_for_one_in_any_case(nursery):
+    tokens, _ = await serve(nursery, b'HTTP/1.1 200 OK\r\n\r\n{"token": "anonymous"}')
+    challenges = ('Basic realm="all"', f'bearer Realm="http://{tokens}/"')
+    lines = "".join(f"WWW-Authenticate: {challenge}\r\n" for challenge in challenges)
+    server, requests = await serve(nursery, f"HTTP/1.1 401 \r\n{lines}\r\n".encode(), OK)
+    await open_manifest(remote.RegistryAddress(f"http://{server}"))
+    assert b"Authorization: Bearer anonymous" in requests[1]
+
+
+async def test_a_registry_that_only_the_engines_proxy_reaches_is_read_through_it(nursery):
+    blocked, _ = await serve(nursery, b"no HTTP\r\n\r\n")
+    proxy, proxied = await serve(nursery, OK)
+    info = {"RegistryConfig": {"IndexConfigs": {blocked: {"Secure": False}}}, "HttpProxy": proxy}
+    await remote.first_answer(await remote.find_endpoints(blocked, info), open_manifest)
+    assert proxied[0].startswith(f"GET http://{blocked}/v2/".encode())
+    for unusable in ({"NoProxy": "127.0.0.1"}, {"HttpProxy": f"http://xxxxx:xxxxx@{proxy}"}):
+        endpoints = await remote.find_endpoints(blocked, info | unusable)
+        assert not any(endpoint.proxies for endpoint in endpoints)
+
+
+async def open_manifest(endpoint):
+    repository = remote.RemoteRepository(endpoint, ImageReference.parse("registry.test/db:1"), "")
+    async with repository.open("manifests/1") as response:
+        assert response.status == 200
+
+
 def test_a_private_ca_is_not_held_to_the_strict_rules_of_newer_pythons(monkeypatch, tmp_path):
     def as_in_python_3_13():
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
