@@ -1,7 +1,7 @@
 """The IPv4 subnets that a machine relies on: its routes, addresses, gateways and resolvers.
 
-Networks and nodes avoid them. They are read from files, without a subprocess. Those in /proc have a
-line for each node and task that this node forwards to; those lines are skipped unparsed.
+Networks and nodes avoid them. They are read without a subprocess. The kernel has a route for each
+node and task that this node forwards to; those routes are skipped unparsed.
 """
 
 import fcntl
@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.model.networks import LAN_LENGTH, NODE_ADDRESSES, is_address
+from swarmlet.net.kernel.rtnetlink import foreign_gateways
 from swarmlet.net.plan.constants import BRIDGE_PREFIX, DEVICE, OUR_DEVICES
 
 _ROUTES: Final = Path("/proc/net/route")
@@ -70,9 +71,18 @@ def own_subnets() -> tuple[str, ...]:
         routes,
         trie,
         resolv_conf="\n".join(map(_read, _RESOLVER_FILES)),
+        gateways=_gateways(),
         # A bridge that is being added or removed briefly has an address but no route.
         overlay_addresses=before | _overlay_addresses(),
     )
+
+
+def _gateways() -> set[str]:
+    """All gateways. /proc has only those of the main table, and only the first of each route."""
+    try:
+        return foreign_gateways()
+    except OSError:
+        return set()
 
 
 def _overlay_addresses() -> set[ipaddress.IPv4Address]:
@@ -122,6 +132,7 @@ def parse_subnets(
     trie: str,
     *,
     resolv_conf: str = "",
+    gateways: Collection[str] = (),
     overlay_addresses: Collection[ipaddress.IPv4Address] = (),
 ) -> tuple[str, ...]:
     """Parse the machine's subnets from ``/proc/net/route``, ``/proc/net/fib_trie`` and resolv.conf.
@@ -133,7 +144,7 @@ def parse_subnets(
     return _used_subnets(
         lines,
         tuple(islice(_routes_of_other_tables(trie), _LINES)),
-        frozenset((*_local_addresses(trie), *resolvers)),
+        frozenset((*_local_addresses(trie), *resolvers, *gateways)),
         frozenset(overlay_addresses),
     )
 

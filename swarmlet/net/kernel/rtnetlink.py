@@ -13,6 +13,7 @@ from swarmlet.errors import ForwardingFailed
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.plan.links import LinkCommand
 from swarmlet.net.plan.netlink import (
+    DONE,
     ERROR,
     HEADER,
     MAX_DATAGRAM,
@@ -20,8 +21,10 @@ from swarmlet.net.plan.netlink import (
     encode_attribute,
     encode_link_commands,
     encode_request,
+    encode_route_dump,
     encode_route_query,
     parse_attributes,
+    parse_foreign_gateways,
     parse_messages,
     parse_route_type,
 )
@@ -94,6 +97,19 @@ def lookup_route_type(address: str) -> RouteType:
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as sock:
         sock.send(encode_route_query(address))
         return parse_route_type(sock.recv(MAX_DATAGRAM))
+
+
+def foreign_gateways() -> set[str]:
+    """The IPv4 gateways in all routing tables, except swarmlet's own. Raises OSError."""
+    gateways = set[str]()
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as sock:
+        sock.settimeout(SOCKET_TIMEOUT)
+        sock.send(encode_route_dump())
+        while True:
+            for message in parse_messages(sock.recv(MAX_DATAGRAM)):
+                if message.kind in {DONE, ERROR}:
+                    return gateways
+                gateways.update(parse_foreign_gateways(message.body))
 
 
 async def namespace_ids(runner: CommandRunner, descriptors: Sequence[int]) -> list[int]:

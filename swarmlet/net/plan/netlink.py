@@ -21,6 +21,7 @@ from swarmlet.runtime.checkpoints import paced
 # linux/netlink.h
 NETFILTER: Final = 12
 ERROR: Final = 2
+DONE: Final = 3
 CREATE: Final = 0x400
 _REQUEST: Final = 1
 
@@ -107,11 +108,13 @@ _NEW_ROUTE: Final = 24
 _DELETE_ROUTE: Final = 25
 _GET_ROUTE: Final = 26
 _REPLACE: Final = 0x100
+_DUMP: Final = 0x300
 _DESTINATION: Final = 1
 _DEVICE: Final = 4
 _GATEWAY: Final = 5
 _SOURCE: Final = 7
 _METRICS: Final = 8
+_MULTIPATH: Final = 9
 _MTU: Final = 2
 
 #: struct rtmsg for our /32 routes in the main table: to add an onlink route, and to delete any.
@@ -120,6 +123,11 @@ _NEW: Final = _ROUTE.pack(2, 32, 0, 0, 254, PROTOCOL, 0, 1, 4)
 _OLD: Final = _ROUTE.pack(2, 32, 0, 0, 254, PROTOCOL, 255, 0, 0)
 
 _ANY: Final = _ROUTE.pack(2, 32, 0, 0, 0, 0, 0, 0, 0)
+
+#: The offset of the protocol in struct rtmsg.
+_ROUTE_PROTOCOL: Final = 5
+#: struct rtnexthop, of which only the length is read. Its attributes follow.
+_NEXT_HOP: Final = struct.Struct("=H6x")
 
 # linux/neighbour.h
 _NEW_NEIGHBOUR: Final = 28
@@ -203,6 +211,27 @@ def parse_route_type(answer: bytes) -> RouteType:
         message.body[_TYPE] for message in parse_messages(answer) if message.kind == _NEW_ROUTE
     )
     return {1: RouteType.ELSEWHERE, 2: RouteType.LOCAL}.get(next(kinds, 0), RouteType.OTHER)
+
+
+def encode_route_dump() -> bytes:
+    """Encode a request for the IPv4 routes of all tables."""
+    return encode_request(_GET_ROUTE, _DUMP, _ROUTE.pack(2, 0, 0, 0, 0, 0, 0, 0, 0))
+
+
+def parse_foreign_gateways(route: bytes) -> Iterator[str]:
+    """Parse the gateways in the body of a route's message, unless swarmlet has made the route."""
+    if route[_ROUTE_PROTOCOL] == PROTOCOL:
+        return
+    attributes = dict(parse_attributes(route[_ROUTE.size :]))
+    hops = [attributes]
+    paths = attributes.get(_MULTIPATH, b"")
+    while paths:
+        [length] = _NEXT_HOP.unpack_from(paths)
+        hops.append(dict(parse_attributes(paths[_NEXT_HOP.size : length])))
+        paths = paths[_align(length) :]
+    for hop in hops:
+        if gateway := hop.get(_GATEWAY):
+            yield ".".join(map(str, gateway))
 
 
 def _mac(mac: str) -> bytes:
