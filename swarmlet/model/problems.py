@@ -155,7 +155,7 @@ _KINDS: Final = {
         "0.4",
         _WARNING,
         "{} takes a port from a program of its host",
-        f"if it should keep it: swarmlet service update --label-add {OVERRIDE.name}=true {{}}",
+        f"to keep it: swarmlet service update --label-add {OVERRIDE.name}=true {{}}",
     ),
     ProblemKind.OUT_OF_MEMORY: _Declared(
         "0.4",

@@ -179,7 +179,7 @@ def test_doctor_has_a_line_for_each_problem_and_passes_no_route_that_has_one(out
 @pytest.fixture
 def taken_port(cluster):
     """The problem of a service at whose published port a program of the host listens."""
-    ports = {"Ports": [{"TargetPort": 80, "PublishedPort": 22}]}
+    ports = {"Ports": [{"TargetPort": 80, "PublishedPort": number} for number in (22, 8080)]}
     cluster.create(service_spec("web", "serves:1", EndpointSpec=ports))
     with replaced([(listeners, "list_listeners", lambda: [Listener("tcp", 22, "sshd")])]):
         yield until_listed(cluster, "port-taken")
@@ -203,6 +203,13 @@ def test_doctor_shows_a_listed_problem_under_its_check(cli, request, check, trou
     finding = json.loads(cli("doctor", "--only", check, "--format", "json").out)
     assert finding["Detail"] == f"{problem['Title']}; {problem['Reason']}"
     assert finding["Fix"] == problem["Advice"]
+
+
+def test_the_advice_for_a_taken_port_gives_it_back(cluster, taken_port):
+    command = taken_port["Advice"].removeprefix("to give it back: swarmlet ").partition(";")[0]
+    cluster.ok(*command.split())
+    ports = cluster.get("/services/web")["Endpoint"]["Ports"]
+    assert [port["PublishedPort"] for port in ports] == [8080]
 
 
 def test_status_fetches_only_the_stopped_services(cluster):

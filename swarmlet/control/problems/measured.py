@@ -28,11 +28,11 @@ from swarmlet.model.problems import (
 )
 from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.model.quantities import format_age, format_bytes
-from swarmlet.model.specs import Role
+from swarmlet.model.specs import Role, stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.state.stopping import is_stopped
-from swarmlet.state.store import StoreView, ingress_ports
+from swarmlet.state.store import PortKey, StoreView, ingress_ports
 
 #: A disk is nearly full below this share of free bytes or inodes, unless AMPLE_SPACE is free.
 LOW_SHARE: Final = 0.10
@@ -156,8 +156,27 @@ def port_problem(service: Service, hosts: Collection[HostListeners]) -> ClusterP
     labels = service.spec.labels
     ports = () if OVERRIDE.name in labels else set(ingress_ports(service.ports))
     conflicts = service_conflicts(labels, ports, hosts)
-    reason = "; ".join(map(str, conflicts))
-    return service_problem(ProblemKind.PORT_TAKEN, service, reason) if reason else None
+    if not conflicts:
+        return None
+    problem = service_problem(ProblemKind.PORT_TAKEN, service, "; ".join(map(str, conflicts)))
+    taken = {(conflict.protocol, conflict.port) for conflict in conflicts}
+    advice = f"to give it back: {_how_to_give_back(service, taken)}; {problem.advice}"
+    return replace(problem, advice=advice)
+
+
+def _how_to_give_back(service: Service, taken: Collection[PortKey]) -> str:
+    if stack_of(service.spec):  # after an update, the next deployment would take the port again
+        return "change ports in the stack's file, and deploy again"
+    targets = {port.target_key for port in service.ports if port.key in taken}
+    options = [f"--publish-rm {target}/{protocol}" for protocol, target in sorted(targets)]
+    # That option removes every port with the same target, so the harmless ones are added again.
+    options += [
+        f"--publish-add published={port.published_port},target={port.target_port},"
+        f"protocol={port.key[0]},mode={port.publish_mode or 'ingress'}"
+        for port in service.ports
+        if port.target_key in targets and port.key not in taken
+    ]
+    return f"swarmlet service update {' '.join(options)} {service.spec.name}"
 
 
 def quorum_problems(
