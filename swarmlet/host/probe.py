@@ -22,8 +22,8 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core import dialect
 from swarmlet.engine.folders import data_folders
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
+from swarmlet.host import listeners
 from swarmlet.host.core.checks import PROGRAMS, VOLUME_PROGRAMS, WIREGUARD
-from swarmlet.host.listeners import listening_sockets, socket_owners
 from swarmlet.model.api.host_facts import DiskFacts, EngineFacts, HostFacts, PortFacts
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.disks import DiskSpace
@@ -152,6 +152,20 @@ async def _engine_facts(engine: Engine) -> EngineFacts:
     )
 
 
+async def services_on_ssh_port(tables: ForwardingTables) -> tuple[str, ...]:
+    """The names of the services that publish a port of this host's ssh server at all addresses."""
+    names = {
+        (port.protocol, port.published): service.name
+        for service in tables.services.values()
+        for group in service.port_groups
+        if not group.publish_address
+        for port in group.ports
+    }
+    listening = await trio.to_thread.run_sync(listeners.list_listeners) if names else ()
+    ssh_ports = {(each.protocol, each.port) for each in listening if each.is_ssh}
+    return tuple(sorted({name for port, name in names.items() if port in ssh_ports}))
+
+
 def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> HostFacts:
     missing = _missing_programs((*PROGRAMS, *WIREGUARD, *VOLUME_PROGRAMS, "lego"))
     return HostFacts(
@@ -247,12 +261,12 @@ async def _firewalls(
 
 def _owner(protocol: str, number: int) -> str:
     """The program that uses a port, or "". VXLAN devices share their ports, and do not count."""
-    sockets = listening_sockets(protocol, or_connected=protocol == "udp")
+    sockets = listeners.listening_sockets(protocol, or_connected=protocol == "udp")
     inode = next((sock.inode for sock in sockets if sock.port == number), "")
     if not inode:
         return ""
     unknown = "" if protocol == "udp" else "another program"
-    return socket_owners([inode], _process_name).get(inode, unknown)
+    return listeners.socket_owners([inode], _process_name).get(inode, unknown)
 
 
 def _process_name(process: Path) -> str:

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import (
     LAN_LENGTH,
     LINK_LENGTH,
@@ -116,3 +117,11 @@ def network_conflicts(
             for used in parsed:
                 if used.prefixlen >= min(LINK_LENGTH, taken.prefixlen) and used.overlaps(taken):
                     yield AddressConflict(used=str(used), taken=subnet, network=name)
+
+
+def worst_conflict(subnets: tuple[str, ...], tables: ForwardingTables) -> AddressConflict | None:
+    """A conflict of a node's subnets with its cluster; a harmful one if there is any."""
+    nodes = ((peer.hostname or peer.id, peer.number) for peer in tables.peers.values())
+    networks = ((network.name, network.subnet) for network in tables.networks.values())
+    conflicts = (*node_conflicts(subnets, nodes), *network_conflicts(subnets, networks))
+    return max(conflicts, key=lambda conflict: conflict.is_harmful, default=None)

@@ -36,6 +36,7 @@ class Fault(enum.StrEnum):
     API_SOCKET = "api-socket"
     CERTIFICATE = "certificate"
     ADDRESS = "address"
+    HIDDEN_ADDRESS = "hidden-address"
     SPLIT_CLUSTER = "split-cluster"
 
 
@@ -104,6 +105,7 @@ _OF_DAEMON: Final = {
     ),
     Fault.CERTIFICATE: ("node {} cannot renew its certificate", "swarmlet doctor --cluster"),
     Fault.ADDRESS: ("other nodes may have a wrong address of node {}", _DOCTOR),
+    Fault.HIDDEN_ADDRESS: ("the cluster uses an address that the machine of {} needs", _DOCTOR),
     Fault.SPLIT_CLUSTER: ("manager {} has found that the cluster is split in two", _DOCTOR),
 }
 

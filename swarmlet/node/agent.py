@@ -37,6 +37,7 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.model import paths
+from swarmlet.model.address_conflicts import worst_conflict
 from swarmlet.model.logs.settings import read_log_settings
 from swarmlet.model.objects import HostShutdown, NodeDescription, TaskStatus
 from swarmlet.model.specs import Role
@@ -323,6 +324,15 @@ class Agent:
     async def probe_readiness(self, node_id: str, addr: str) -> bool:
         """Whether another node's daemon answers at an address, and can run tasks."""
         return bool(await self._transport.probe_readiness(node_id, addr))
+
+    def hidden_address(self) -> str:
+        """What this machine relies on and the cluster hides from it; "" for nothing.
+
+        A join refuses such a machine, but a reboot or a VPN can bring new routes.
+        """
+        subnets = self._description.subnets if self._description else ()
+        conflict = worst_conflict(subnets, self.networking.tables)
+        return conflict.message if conflict and conflict.is_harmful else ""
 
     async def describe(self) -> NodeDescription:
         """Describe this node, from a cache in an outage. Raises EngineUnavailable, EngineError."""

@@ -216,6 +216,7 @@ class Membership:
             Fault.CERTIFICATE: self._renewer.problem,
             Fault.DAEMON_PORT: self._ports.problem,
             Fault.ADDRESS: self.advertiser.problem or self.role_manager.addresses.problem,
+            Fault.HIDDEN_ADDRESS: self.agent.hidden_address(),
             Fault.API_SOCKET: self._viewer_sockets.remount_problem,
         }
 

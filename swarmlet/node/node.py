@@ -27,10 +27,10 @@ from swarmlet.features.https.certificates.lego_check import LegoChecker
 from swarmlet.host import probe
 from swarmlet.manager.event_log import EventLog
 from swarmlet.model import ids
-from swarmlet.model.address_conflicts import AddressConflict, network_conflicts, node_conflicts
+from swarmlet.model.address_conflicts import worst_conflict
 from swarmlet.model.api.host_facts import HostFacts, LegoFacts, MembershipFacts
 from swarmlet.model.dashboard import RaftStatus
-from swarmlet.model.forwarding import ForwardingTables, ServiceRecord
+from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.https import acme_settings
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT
@@ -287,11 +287,13 @@ async def _gather_facts(
     )
     if membership:
         plan, _ = await membership.agent.networking.desired_plan()
+        tables = membership.agent.networking.tables
         facts = replace(
             facts,
             past_firewall=await probe.services_past_firewall(plan.tables),
             blocks_transit=plan.host.blocks_transit,
-            address_conflict=_worst_conflict(facts.subnets, membership.agent.networking.tables),
+            address_conflict=worst_conflict(facts.subnets, tables),
+            on_ssh_port=await probe.services_on_ssh_port(tables),
             lego=await _lego_facts(membership),
         )
     manager = membership.role_manager.manager if membership else None
@@ -304,13 +306,6 @@ async def _gather_facts(
         reach=await membership.reachability.facts() if membership else facts.reach,
         member=replace(_membership(membership_state, local), set_aside=tuple(map(str, set_aside))),
     )
-
-
-def _worst_conflict(subnets: tuple[str, ...], tables: ForwardingTables) -> AddressConflict | None:
-    nodes = ((peer.hostname or peer.id, peer.number) for peer in tables.peers.values())
-    networks = ((network.name, network.subnet) for network in tables.networks.values())
-    conflicts = (*node_conflicts(subnets, nodes), *network_conflicts(subnets, networks))
-    return max(conflicts, key=lambda conflict: conflict.is_harmful, default=None)
 
 
 async def _lego_facts(membership: Membership) -> dict[str, LegoFacts]:

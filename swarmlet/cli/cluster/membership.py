@@ -283,7 +283,7 @@ def _report_network(app: App, command: str) -> None:
             "not encrypted. To encrypt them: swarmlet update --encrypt"
         )
     context = checks.CheckContext(facts, Instant(0), "")
-    names = ("addresses", "advertised", "peers", "encryption")
+    names = ("ssh-port", "addresses", "advertised", "peers", "encryption")
     for verdict in checks.run_checks(context, selected=names if command == "join" else ("peers",)):
         if verdict.result != checks.OK:
             app.warn(f"{verdict.detail}; {verdict.fix}")

@@ -485,6 +485,18 @@ def _ipv6_clients(context: CheckContext) -> CheckOutcome:
     return WARNING, detail, fix
 
 
+def _ssh_port(context: CheckContext) -> CheckOutcome:
+    """A deployment refuses the ssh ports of nodes, but this machine may have joined later."""
+    if not (names := context.facts.on_ssh_port):
+        return None
+    detail = (
+        f"service {name_some(names)} publishes the ssh port of this machine, so new ssh "
+        "connections over IPv4 reach the service instead"
+    )
+    fix = "stay logged in until sshd or the service has another port"
+    return WARNING, detail, fix
+
+
 def _firewall_fix(names: str, ports: Sequence[str]) -> str:
     if "ufw" in names:
         return " && ".join(f"sudo ufw allow {port}" for port in ports)
@@ -842,6 +854,7 @@ CHECKS: Final[Mapping[str, Callable[[CheckContext], CheckOutcome]]] = {
     "lego": _lego,
     "control-port": _control_port,
     "data-port": _data_port,
+    "ssh-port": _ssh_port,
     "firewall": _firewall,
     "ipv6-clients": _ipv6_clients,
     "addresses": _addresses,

@@ -180,6 +180,8 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     subnets: tuple[str, ...] = ()
     #: The worst overlap of ``subnets`` with this node's cluster. Daemons before 0.6 omit it.
     address_conflict: AddressConflict | None = None
+    #: The services that publish a port of this machine's ssh server. Daemons before 0.6 omit it.
+    on_ssh_port: tuple[str, ...] = ()
     pools: tuple[str, ...] = ()
     daemon: str | None = None
     remains: bool = False

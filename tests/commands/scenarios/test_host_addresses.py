@@ -4,12 +4,14 @@ from collections import defaultdict
 
 import pytest
 from swarmlet.agent import description
-from swarmlet.host import probe
+from swarmlet.host import listeners, probe
 from swarmlet.model.api.host_facts import HostFacts
+from swarmlet.model.listeners import Listener
 from swarmlet.node import join_checks, lifecycle
 
 from tests.commands.scenarios.nodes import info, join, join_token, listed_nodes, refusal
 from tests.sim.cluster.edges import here
+from tests.sim.cluster.users import service_spec
 
 
 @pytest.fixture
@@ -72,3 +74,28 @@ def test_init_avoids_the_addresses_of_its_machine_or_refuses_the_pool(cluster, s
     assert "relies on 192.168.1.0/24" in error
     cluster.ok("init", on="n2")
     cluster.ok("doctor", "--only", "addresses", on="n2")
+
+
+def test_status_lists_a_conflict_that_arises_after_the_join_until_it_is_gone(cluster, subnets):
+    def is_listed():
+        cluster.sleep(10)
+        return "an address that the machine of n2 needs" in cluster.run("status").out
+
+    join(cluster, "n2")
+    subnets["n2"] = ("10.76.0.0/24",)
+    assert any(is_listed() for _ in range(9))
+    subnets["n2"] = ("10.76.0.0/16",)  # the machine may use none of the network's addresses
+    assert not all(is_listed() for _ in range(9))
+
+
+@pytest.mark.usefixtures("subnets")
+def test_a_joining_machine_is_warned_if_a_service_publishes_its_ssh_port(cluster):
+    ports = {"Ports": [{"TargetPort": 22, "PublishedPort": 2222}]}
+    cluster.create(service_spec("git", "serves:1", EndpointSpec=ports))
+    words = ("join", "--token", join_token(cluster), cluster.machines["n1"].address)
+    assert "ssh port" not in cluster.run(*words, on="n3").err
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(listeners, "list_listeners", lambda: [Listener("tcp", 2222, "sshd")])
+        joined = cluster.run(*words, on="n2")
+    assert joined.status == 0
+    assert "service git publishes the ssh port of this machine" in " ".join(joined.err.split())

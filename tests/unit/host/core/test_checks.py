@@ -92,7 +92,8 @@ def test_doctor_judges_lego_by_a_test_run_and_not_by_whether_it_is_installed():
 
 def test_on_a_healthy_machine_every_check_is_ok_and_has_a_detail():
     results = results_of(replace(WELL, member=replace(MANAGER, needs_lego=True)))
-    assert set(results) == CHECKS.keys() - {"root", "roles", "peers", "encryption", "ipv6-clients"}
+    silent = {"root", "roles", "peers", "encryption", "ipv6-clients", "ssh-port"}
+    assert set(results) == CHECKS.keys() - silent
     assert {outcome.result for outcome in results.values()} == {OK}
     assert not [outcome for outcome in results.values() if outcome.fix or not outcome.detail]
     assert results["certificate"].detail.startswith("it is valid for another 80 days")
