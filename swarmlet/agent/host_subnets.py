@@ -12,7 +12,7 @@ import socket
 import struct
 import sys
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -80,7 +80,8 @@ def own_subnets() -> tuple[str, ...]:
 def _gateways() -> set[str]:
     """All gateways. /proc has only those of the main table, and only the first of each route."""
     try:
-        return foreign_gateways()
+        with closing(foreign_gateways()) as gateways:
+            return set(islice(gateways, _LINES))
     except OSError:
         return set()
 

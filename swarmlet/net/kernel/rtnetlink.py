@@ -4,7 +4,7 @@ import contextlib
 import functools
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from typing import Final
 
 import trio
@@ -99,17 +99,16 @@ def lookup_route_type(address: str) -> RouteType:
         return parse_route_type(sock.recv(MAX_DATAGRAM))
 
 
-def foreign_gateways() -> set[str]:
-    """The IPv4 gateways in all routing tables, except swarmlet's own. Raises OSError."""
-    gateways = set[str]()
+def foreign_gateways() -> Generator[str]:
+    """The IPv4 gateway of each route in all tables, except swarmlet's own. Raises OSError."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as sock:
         sock.settimeout(SOCKET_TIMEOUT)
         sock.send(encode_route_dump())
         while True:
             for message in parse_messages(sock.recv(MAX_DATAGRAM)):
                 if message.kind in {DONE, ERROR}:
-                    return gateways
-                gateways.update(parse_foreign_gateways(message.body))
+                    return
+                yield from parse_foreign_gateways(message.body)
 
 
 async def namespace_ids(runner: CommandRunner, descriptors: Sequence[int]) -> list[int]:
