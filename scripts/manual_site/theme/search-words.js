@@ -51,8 +51,9 @@ const TRANSLATIONS = `
   credential: secret, password
   auth authentication login: login, password
   sso oauth oidc: single sign
-  user account teammate: colleague, client
+  user account teammate coworker: colleague, client
   permission rbac: role, rights, access
+  readonly: viewer
   whitelist: allowlist
   cron cronjob crontab: schedule
   healthcheck liveness probe: health check
