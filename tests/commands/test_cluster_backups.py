@@ -115,7 +115,10 @@ def test_status_names_each_new_volume_until_it_has_a_backup(cluster, store):
     rows = cluster.ok("volume", "ls", "--format", "{{.Name}} {{.BackedUpAt}}").out.splitlines()
     assert {row.split()[0] for row in rows if "never" in row} == {"added", "other"}
     assert "lacks added" in cluster.ok("backup", "ls").out
+    assert "; added has no backup yet" in cluster.run("service", "why", "db-data").out
+    assert "; added has no backup yet" in cluster.ok("volume", "inspect", "added").out
     cluster.ok("backup", "now")
+    assert "no backup yet" not in cluster.run("service", "why", "db-data").out
     assert "no-backup" not in cluster.run("status").err
 
 

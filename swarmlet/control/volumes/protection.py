@@ -11,6 +11,7 @@ from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import NANOS, format_age, format_duration
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup, VolumeOperation
@@ -200,7 +201,11 @@ def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
         backup = "dated in the future"
     if is_misdated(group.verified_at, now):
         verified = "at a date in the future"
-    return f"{copy}, newest backup {backup}, verified {verified}"
+    line = f"{copy}, newest backup {backup}, verified {verified}"
+    # A volume that was added since would seem to be in that backup.
+    if added := [name for name in group.unsaved_names if not is_anchor(name)]:
+        line += f"; {name_first(added)} {'has' if len(added) == 1 else 'have'} no backup yet"
+    return line
 
 
 # --- problems -------------------------------------------------------------------------------------
