@@ -16,6 +16,7 @@ from swarmlet.control.access import (
     client_rights,
     confinement,
     fields,
+    missing_grants,
     pushes,
     quota,
     references,
@@ -95,6 +96,7 @@ def warnings(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Iterator[
             confinement.alias_warnings(view, spec) if old and view.confined.get(old.id) else ()
         )
         yield from client_rights.new_stack_warnings(view, stack_of(spec))
+        yield from missing_grants.lockout_warnings(view, spec, old)
         return
     if not call.query.get("deployment"):
         yield from confinement.alias_warnings(view, spec)

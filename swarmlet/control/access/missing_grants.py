@@ -1,4 +1,4 @@
-"""Tells an admin which grants a new deployer lacks for the services that run already."""
+"""Tells an admin which grants a stack's deployers lack, since only an admin can add them."""
 
 import shlex
 from collections import defaultdict
@@ -9,9 +9,10 @@ from swarmlet.control.access.denials import Denial
 from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import GrantKind
 from swarmlet.model.access.roles import ClientRole
-from swarmlet.model.objects import ApiClient
+from swarmlet.model.objects import ApiClient, Service
 from swarmlet.model.paths import name_some
-from swarmlet.model.specs import stack_of
+from swarmlet.model.specs import ServiceSpec, stack_of
+from swarmlet.state.access import has_deployer
 from swarmlet.state.store import StoreView
 
 
@@ -34,6 +35,23 @@ def warnings(view: StoreView, client: ApiClient) -> Iterator[str]:
         if others := [denial for denial in denials if denial.grant is None]:
             names = name_some(sorted({denial.subject for denial in others}))
             yield f"{client.name} cannot deploy {names} with the present settings; {others[0]}"
+
+
+def lockout_warnings(view: StoreView, spec: ServiceSpec, old: Service | None) -> Iterator[str]:
+    """Warn an admin whose change takes a service beyond the grants of a stack with deployers."""
+    stack = stack_of(spec)
+    if not has_deployer(view, stack):
+        return
+    if old and verdict.judge_spec(view, old.spec):
+        return  # they are locked out already, perhaps on purpose
+    denials = verdict.judge_spec(view, spec)
+    effect = f"the deployers of {stack} can neither deploy nor enter {spec.name} after this"
+    # Without a grant for one of the settings, those for the others would not help.
+    if admin_only := [denial for denial in denials if denial.grant is None]:
+        yield f"{effect}; {admin_only[0]}"
+    elif denials:
+        command = f"swarmlet grant add {shlex.quote(stack)} {_grant_options(denials)}"
+        yield f"{effect}; to allow it: {command}"
 
 
 def _grant_options(denials: Sequence[Denial]) -> str:

@@ -1,6 +1,7 @@
 """``client create``, ``ls`` and ``rm``: certificates for using the API from other machines."""
 
 import datetime as dt
+import json
 import shlex
 
 import pytest
@@ -174,3 +175,21 @@ def test_the_admin_gets_the_one_command_that_lets_a_new_deployer_deploy_a_runnin
     folder = {"Mounts": [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]}
     cluster.create(service_spec("shop_files", "serves:1", container=folder) | in_shop)
     assert "di cannot deploy shop_files" in cluster.ok("client", "create", "di", *DEPLOYER).err
+
+
+def test_an_admin_is_told_when_a_change_locks_the_deployers_of_a_stack_out(cluster, tmp_path):
+    def deploy(stack, **settings):
+        file = tmp_path / "compose.yml"
+        file.write_text(json.dumps({"services": {"web": {"image": "serves:1", **settings}}}))
+        return cluster.ok("stack", "deploy", "-c", str(file), stack).err
+
+    cluster.ok("client", "create", "bob", *DEPLOYER)
+    assert "deployers" not in deploy("blog", ports=["8080:80"])
+    assert "deployers" not in deploy("shop")
+    assert "swarmlet grant add shop --port 8000\n" in deploy("shop", ports=["8000:80"])
+    assert "deployers" not in deploy("shop", ports=["8000:80"], environment={"A": "1"})
+    cluster.ok("grant", "add", "shop", "--port", "8000")
+    by_hand = cluster.ok("service", "update", "--publish-add", "8001:80", "shop_web").err
+    assert "swarmlet grant add shop --port 8001\n" in by_hand
+    cluster.ok("grant", "add", "shop", "--port", "8001")
+    assert "only an admin can deploy this" in deploy("shop", volumes=["/srv:/srv:ro"])
