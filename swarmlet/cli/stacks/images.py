@@ -59,10 +59,15 @@ def resolve_images(
     queries = {image: _query(image, users[image], loaded, stack) for image in users}
     answers = registry.resolve_digests(app, {image: headers[image] for image in users}, queries)
     for image, answer in answers.items():
-        if registry.full_name(image) in loaded.unnamed and not _is_pushed(answer):
+        is_unnamed = registry.full_name(image) in loaded.unnamed
+        if is_unnamed and not _is_pushed(answer):
             _require_earlier_build(users[image])
             continue  # a registry's image of that name would be a stranger's
-        _accept(app, image, answer, users[image], found)
+        _accept(app, answer, users[image], found)
+        # The store is the only place of such an image. The usual note would advise removing it.
+        if not is_unnamed or _is_kept(answer):
+            keeps_digest = all(service.has_digest for service in users[image])
+            registry.report(app, image, answer, keeps_digest=keeps_digest)
     return found
 
 
@@ -76,6 +81,10 @@ def _query(
 
 def _is_pushed(answer: registry.DigestResult) -> bool:
     return isinstance(answer, registry.PinnedImage) and answer.is_pushed
+
+
+def _is_kept(answer: registry.DigestResult) -> bool:
+    return isinstance(answer, registry.PinnedImage) and answer.is_kept
 
 
 def _needs_answer(service: DesiredService, when: str, loaded: LoadedStack) -> bool:
@@ -104,12 +113,11 @@ def _require_earlier_build(services: Collection[DesiredService]) -> None:
 
 def _accept(
     app: App,
-    image: str,
     answer: registry.DigestResult,
     services: Collection[DesiredService],
     found: StackImages,
 ) -> None:
-    """Store an image's look-up for its services, and report it. Raises FailedPrecondition."""
+    """Store an image's look-up for its services. Raises FailedPrecondition."""
     for service in services:
         name = service.spec.name
         found.answers[name] = answer
@@ -122,5 +130,3 @@ def _accept(
         registry.require_no_release(app, answer, pinned, option=option)
         if answer.is_login_refused:
             found.logins[name] = {}  # the stored login may still work
-    keeps_digest = all(service.has_digest for service in services)
-    registry.report(app, image, answer, keeps_digest=keeps_digest)

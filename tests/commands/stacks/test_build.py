@@ -165,7 +165,7 @@ def test_without_build_a_service_that_names_no_image_runs_only_one_built_for_its
     with shop.unchanged():
         assert "was never built" in shop.run(line, 8).err
     own = push("shop")
-    shop.run(line)
+    assert "swarmlet image rm" not in shop.run(line).err  # no registry has a better one
     assert shop.images() == {"web": own}
     push("staging")
     shop.run(line)
