@@ -185,8 +185,11 @@ class TrafficCheck:
 
     def _clean_up(self) -> None:
         machines = list(self._machines.values())
-        for _, error in try_each(machines, lambda machine: machine.request("clean_up")):
-            self._app.warn(f"{traffic.NAME} stays until the next run: {error.message}")
+        # Each manager removes the services that it finds. If several did so at the same time, the
+        # audit log would show failed removals.
+        for together in (machines[:1], machines[1:]):
+            for _, error in try_each(together, lambda machine: machine.request("clean_up")):
+                self._app.warn(f"{traffic.NAME} stays until the next run: {error.message}")
 
 
 def _create_services(manager: Machine, containers: Mapping[str, Json]) -> dict[str, int]:

@@ -85,6 +85,21 @@ def test_the_traffic_check_connects_through_every_machine_on_unused_ports(client
     assert (clients.ports, sorted(clients.cleaned)) == ([61002, 61003], ["n1", "n2"])
 
 
+def test_one_manager_removes_the_test_services_before_the_others_clean_up(clients, monkeypatch):
+    """Two managers that remove the same service would leave a failure in the audit log."""
+    rounds = []
+
+    def try_each(machines, step, real=traffic.try_each):
+        before = len(clients.cleaned)
+        errors = real(machines, step)
+        rounds.append(clients.cleaned[before:])
+        return errors
+
+    monkeypatch.setattr(traffic, "try_each", try_each)
+    clients.check("n2", "n1")
+    assert list(filter(None, rounds)) == [["n1"], ["n2"]]
+
+
 def test_a_drained_node_gets_no_test_task_but_clients_still_connect_through_it(clients):
     clients.cluster.ok("node", "drain", "n1")
     result = clients.check("n1", "n2")
