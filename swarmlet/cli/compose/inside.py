@@ -107,7 +107,7 @@ def copy(app: App, /, source: str, destination: str, **how: Unpack[_CopyOptions]
     """Copy a file or a folder into a running container, or out of it.
 
     Write the container's side as SERVICE:PATH. Of several replicas, one gets the copy; under
-    as-docker, all do.
+    as-docker, all do. To copy out of a backup, use swarmlet cp --backup.
     """
 
     def in_full(argument: str) -> list[str]:
