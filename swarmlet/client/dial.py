@@ -126,6 +126,17 @@ class DaemonTimeout(DaemonUnreachable):
             )
 
 
+class MachineUnreachable(DaemonUnreachable):
+    """No packet reaches a manager's machine, so nothing is known about its port."""
+
+    def __init__(self, address: DaemonAddress, why: str) -> None:
+        super().__init__(address, why)
+        self.advice = (
+            "if the manager is restarting, try again; else check that its machine is up, that you "
+            "are in its network, and that no firewall blocks its port"
+        )
+
+
 _TRUNCATED: Final = "the connection ended in the middle of an answer"
 
 
@@ -161,10 +172,11 @@ class NoneReachable(DaemonUnreachable):
         addresses, errors = list(failed), list(failed.values())
         super().__init__(addresses[0], "; ".join(f"{p}: {e.why}" for p, e in failed.items()))
         self.message = f"cannot reach any of {len(addresses)} managers"
-        # A host that is no manager, or is switched off, says least about what would help.
+        # A host that answers without being a manager says least about what would help.
         refusals = [error for error in errors if isinstance(error, CertificateRefused)]
         timeouts = [error for error in errors if isinstance(error, DaemonTimeout)]
-        self.advice = [*refusals, *timeouts, *errors][0].advice
+        absent = [error for error in errors if isinstance(error, MachineUnreachable)]
+        self.advice = [*refusals, *timeouts, *absent, *errors][0].advice
 
 
 class SocketDenied(NotAllowed):
@@ -207,8 +219,12 @@ def connection_errors(address: DaemonAddress, timeout: float) -> Generator[None]
     except http.client.IncompleteRead as exc:
         raise ResponseInterrupted(address) from exc
     except (OSError, http.client.HTTPException) as exc:
+        if isinstance(exc, OSError) and exc.errno in _NO_ROUTE:
+            raise MachineUnreachable(address, failure_reason(exc)) from exc
         raise DaemonUnreachable(address, failure_reason(exc)) from exc
 
+
+_NO_ROUTE: Final = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
 
 _REASONS: Final = {
     errno.ENOENT: "the socket does not exist: the daemon does not run, or it uses another socket",

@@ -1,5 +1,6 @@
 """Common failures: each prints a few lines with advice, and has its own exit status."""
 
+import errno
 import os
 import socket
 import ssl
@@ -78,6 +79,19 @@ def test_the_first_advice_for_a_manager_that_may_be_slow_is_to_try_again(address
     assert "try again" in advice.partition(";")[0]
     assert "--remote-access" not in advice
     assert "restore" not in advice
+
+
+@pytest.mark.parametrize("code", [errno.EHOSTUNREACH, errno.ENETUNREACH])
+def test_a_manager_that_is_off_is_not_taken_for_one_without_remote_access(code):
+    demoted, off = dial.TlsAddress("a", 2376, Path()), dial.TlsAddress("b", 2376, Path())
+    failed = {}
+    for address, failure in ((demoted, ConnectionRefusedError()), (off, OSError(code, "no route"))):
+        with pytest.raises(DaemonUnreachable) as caught, dial.connection_errors(address, 1):
+            raise failure
+        failed[address] = caught.value
+    for error in (failed[off], dial.NoneReachable(failed)):
+        assert "machine is up" in error.advice
+        assert "--remote-access" not in error.advice
 
 
 def test_advice_mentions_systemctl_only_if_the_unit_is_installed(tmp_path, monkeypatch):
