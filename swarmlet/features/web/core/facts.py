@@ -1,6 +1,7 @@
 """Selects and groups the dashboard's rows for the templates."""
 
 import datetime as dt
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Any, Final, NamedTuple
@@ -21,6 +22,11 @@ from swarmlet.runtime.clock import SECOND
 
 #: The most tiles of the map. Beyond them, one tile stands for a service's tasks in one state.
 MAX_TILES: Final = 400
+
+#: A command in an advice. It begins a clause, or follows "and" or "run", and ends with its clause.
+_COMMAND: Final = re.compile(
+    r"(?:^|(?<=[:;] )|(?<=\b(?:and|run) ))((?:sudo|swarmlet|docker) .*?)(?=[,;] |$)"
+)
 
 
 def is_allowed(caller: Caller, action: str) -> bool:
@@ -199,6 +205,14 @@ def log_command(place: PagePlace) -> list[str]:
 def iso_time(instant: int) -> str:
     """An instant as the browser reads it. The browser shows it in its own time zone."""
     return dt.datetime.fromtimestamp(instant // SECOND, dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def advice_parts(advice: str) -> list[tuple[str, bool]]:
+    """Split an advice into words and commands; the second value says whether a part is a command.
+
+    People copy whatever looks like code into a shell, so words must not look like it.
+    """
+    return [(text, place % 2 == 1) for place, text in enumerate(_COMMAND.split(advice)) if text]
 
 
 def sentence_parts(cluster: ClusterModel, text: str, length: int) -> Iterator[str | int]:

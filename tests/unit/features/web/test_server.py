@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import replace
 from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.features.web import server
+from swarmlet.features.web.core import facts
 from swarmlet.features.web.core.facts import by_urgency
 from swarmlet.features.web.core.places import parse_place
 from swarmlet.features.web.core.view_reads import reads_by_view
@@ -125,7 +126,24 @@ async def test_tabs_share_one_stream_and_their_number_is_limited(browser, backen
 async def test_the_overview_shows_the_risks_with_their_commands(browser):
     await browser.log_in()
     async with browser.tab() as tab:
-        await tab.view("/", "swarmlet status --accept no-backup")
+        html = await tab.view("/", "swarmlet status --accept no-backup")
+    assert "<code>swarmlet notify add URL</code>, and <code>swarmlet notify add --heart" in html
+
+
+@pytest.mark.parametrize(
+    ("advice", "commands"),
+    [
+        ("on c: sudo swarmlet doctor", ["sudo swarmlet doctor"]),
+        ("start c; if lost: swarmlet node rm c; or wait", ["swarmlet node rm c"]),
+        ("swarmlet a, or if it is not needed: docker b", ["swarmlet a", "docker b"]),
+        ("swarmlet a && swarmlet b", ["swarmlet a && swarmlet b"]),
+        ("upgrade swarmlet there", []),
+    ],
+)
+def test_only_the_commands_of_an_advice_are_shown_as_code(advice, commands):
+    parts = facts.advice_parts(advice)
+    assert [text for text, is_command in parts if is_command] == commands
+    assert "".join(text for text, _ in parts) == advice
 
 
 def test_the_daemon_imports_no_library_of_the_page_while_it_is_off():
@@ -230,7 +248,7 @@ async def test_the_overview_counts_each_problem_and_begins_with_the_worst(browse
     async with browser.tab() as tab:
         html = await tab.view("/", '<h1 class="status bad">3 problems')
     texts = [text for p in finder.problems for text in (p.reason, p.advice)]
-    assert sorted(texts, key=html.index) == texts
+    assert sorted(texts, key=re.sub("</?code>", "", html).index) == texts
     levels = [int(level) for level in re.findall(r"<h(\d)", html)]
     assert all(after <= before + 1 for before, after in pairwise(levels))
 
