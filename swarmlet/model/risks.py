@@ -20,6 +20,7 @@ class RiskKind(enum.StrEnum):
     EMPTY_VOLUME = "empty-volume"
     ONE_DISK = "one-disk"
     UNMANAGED_DATA = "unmanaged-data"
+    LOCKED_OUT = "locked-out"
 
     @property
     def concerns_stacks(self) -> bool:

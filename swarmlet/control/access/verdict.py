@@ -142,6 +142,11 @@ def judge_stored(view: StoreView, service: Service, task: Task | None = None) ->
     return list(dict.fromkeys(d for spec in specs for d in judge_spec(view, spec)))
 
 
+def is_barred_by_its_data(view: StoreView, service: Service) -> bool:
+    """Whether a deployer may not store a service as it is, because its data is on a manager."""
+    return any(_data_on_manager_denials(StackScope.of(view, service.spec), service))
+
+
 def _manager_denials(scope: StackScope) -> Denials:
     """Refuse constraints that only managers meet; the scheduler handles all others."""
     constraints = scope.spec.task_template.effective_placement.constraints

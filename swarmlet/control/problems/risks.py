@@ -10,10 +10,12 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.control.access import confinement, verdict
 from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.volumes import databases, default_policy, notes, settings
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model import budgets
+from swarmlet.model.access.grants import MANAGERS
 from swarmlet.model.access.roles import Caller
 from swarmlet.model.api.anonymous_files import AnonymousFiles
 from swarmlet.model.notifications.receiver_urls import parse_receiver_url
@@ -29,6 +31,7 @@ from swarmlet.model.volumes.default_policy import SETTING as DEFAULT_POLICY
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
+from swarmlet.state.access import has_deployer
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
@@ -104,6 +107,7 @@ def find_risks(
             _empty_volume(data.may_start_empty),
             _one_disk(view, data.managed),
             _unmanaged(view, data.unmanaged),
+            _locked_out(view, stack, data.managed, is_admin=caller.is_admin),
         )
         for risk in filter(None, risks):
             is_accepted = bool(accepting_selectors(accepted, risk.kind, stack))
@@ -428,3 +432,37 @@ def _managing_advice(view: StoreView, found: Sequence[tuple[Service, Mount]]) ->
         return advice  # to opt out would also end the backups of its managed volumes
     opt_out = _update(service, f"{labels.REPOSITORY.flag} {labels.NO_BACKUP}")
     return f"{advice}; if it needs no backup: {opt_out}"
+
+
+# --- access ---------------------------------------------------------------------------------------
+
+
+def _locked_out(
+    view: StoreView, stack: str, data: Sequence[_Data], *, is_admin: bool
+) -> Risk | None:
+    """The risk that a stack's deployers cannot release a fix, because its data is on a manager.
+
+    This begins with the cluster's first worker, a move or a failover, and not with a change of the
+    stack. So no deployment warns of it, and only the deployers would see their refusal.
+    """
+    on_managers = [each for each in data if confinement.is_manager(view.node(each.group.primary))]
+    if not on_managers or not has_deployer(view, stack):
+        return None
+    barred = [
+        each
+        for each in on_managers
+        if any(verdict.is_barred_by_its_data(view, service) for service in each.services)
+    ]
+    if not barred:
+        return None
+    title = (
+        f"the deployers of {stack} cannot deploy it: their tasks must run on workers, but "
+        f"{_volumes(barred, 'is', 'are')} on a manager"
+    )
+    advice = (
+        f"move the data to a worker: swarmlet volume move {barred[0].group.id} NODE; or allow "
+        f"managers: swarmlet grant add {shlex.quote(stack)} {MANAGERS.option('true')}"
+    )
+    if not is_admin:
+        advice = f"ask an admin to {advice}"
+    return Risk(kind=RiskKind.LOCKED_OUT, title=title, advice=advice)

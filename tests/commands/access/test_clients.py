@@ -193,3 +193,25 @@ def test_an_admin_is_told_when_a_change_locks_the_deployers_of_a_stack_out(clust
     assert "swarmlet grant add shop --port 8001\n" in by_hand
     cluster.ok("grant", "add", "shop", "--port", "8001")
     assert "only an admin can deploy this" in deploy("shop", volumes=["/srv:/srv:ro"])
+
+
+def test_status_tells_the_admin_that_the_first_worker_has_locked_deployers_out(make_cluster):
+    cluster = make_cluster(managers=2)
+    in_shop = {"Labels": {"com.docker.stack.namespace": "shop"}}
+    data = {"Mounts": [{"Type": "volume", "Source": "shop_data", "Target": "/data"}]}
+    cluster.ok("node", "drain", "n2")
+    cluster.create(service_spec("shop_db", "serves:1", container=data) | in_shop)
+    cluster.ok("node", "activate", "n2")
+    cluster.ok("client", "create", "bob", *DEPLOYER)
+    assert "locked-out" not in cluster.run("status").err
+    cluster.ok("node", "demote", "n2")
+    assert "locked-out (shop)" in cluster.run("status").err
+    details = cluster.ok("doctor", "--only", "risks").out
+    assert "swarmlet volume move shop_data NODE" in details
+    assert "swarmlet grant add shop --managers" in details
+
+    cluster.ok("grant", "add", "shop", "--managers")
+    assert "locked-out" not in cluster.run("status").err
+    cluster.ok("grant", "rm", "shop", "--managers")
+    cluster.ok("client", "rm", "bob")
+    assert "locked-out" not in cluster.run("status").err
