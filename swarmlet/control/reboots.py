@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from swarmlet.control import planned_work, scheduler
+from swarmlet.control.access.confinement import is_manager, needs_workers
 from swarmlet.control.autoscaling.sleepers import has_unmanaged_data
 from swarmlet.control.budgets import Gate, member_count
 from swarmlet.control.nodeset import NodeSet
@@ -12,6 +13,7 @@ from swarmlet.control.restart import runs_once
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Node, Service, Task
 from swarmlet.model.reboots import Gap, GapKind, Outlook, Reboot, turn_of
+from swarmlet.model.specs import stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
 from swarmlet.state.budgets import serving_slots
@@ -54,6 +56,8 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
 
         if is_held or not _can_leave(view, nodes, here[0]):
             down_until_return += here
+            if here[0].slot and _lacks_other_worker(view, service, node):
+                result.stacks_without_worker.add(stack_of(service.spec))
             if serves_only_here:
                 _add_gap(result, service, GapKind.UNTIL_RETURN)
             continue
@@ -142,6 +146,12 @@ def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
     needs = scheduler.requirements(view, nodes.policies, as_unplaced(view, task))
     others = (load for load in nodes.loads.values() if load.node.id != task.node_id)
     return any(needs.failed_filter(load) is None for load in others)
+
+
+def _lacks_other_worker(view: StoreView, service: Service, node: Node) -> bool:
+    """Whether a deployer's service must run on workers, and no other one takes tasks."""
+    others = (other for other in view.nodes() if other.schedulable and other.id != node.id)
+    return needs_workers(view, service) and all(map(is_manager, others))
 
 
 def _unrecovered_services(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:

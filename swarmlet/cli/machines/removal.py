@@ -3,6 +3,7 @@
 The node's record is deleted last, so that a repeated command can finish an interrupted one.
 """
 
+import shlex
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from typing import Final
@@ -169,6 +170,8 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
     lines: list[str] = []
     if node.is_ready:
         outlook = reports.reboot_outlook(app, node.id) or Outlook()
+        if outlook.stacks_without_worker and not force:
+            raise _last_worker(node, sorted(outlook.stacks_without_worker))
         if outlook.staying and not force:
             raise FailedPrecondition(
                 f"data or constraints keep {', '.join(sorted(outlook.staying))} on {node.hostname}",
@@ -184,6 +187,15 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
         lines.append(f"without it, {plan.describe_quorum([n for n in nodes if n != node])}")
     for line in lines:
         app.note(one_line(f"{node.hostname}: {line}"))
+
+
+def _last_worker(node: ClusterNode, stacks: list[str]) -> FailedPrecondition:
+    grants = " && ".join(f"swarmlet grant add {shlex.quote(stack)} --managers" for stack in stacks)
+    return FailedPrecondition(
+        f"no other worker can take the tasks of {', '.join(stacks)} from {node.hostname}",
+        why="a deployer's tasks do not run on managers",
+        advice=f"add or activate another worker, or allow managers: {grants}",
+    )
 
 
 def _effects_of_drain(app: App, node: ClusterNode, outlook: Outlook) -> Iterator[str]:

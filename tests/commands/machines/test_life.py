@@ -8,6 +8,7 @@ from swarmlet.cli.diagnostics import ChecksFailed
 from swarmlet.cli.machines.machine import Machine
 from swarmlet.cli.machines.traffic import TrafficCheck
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
+from swarmlet.model.access.roles import Caller, ClientRole
 
 from tests.commands.outages import restart_daemon, take_down
 from tests.sim.cluster.image_store import push_to_store
@@ -212,6 +213,20 @@ def test_uninstall_by_ssh_login_cleans_a_former_node_and_spares_a_node_with_its_
     for _ in ("with its old state", "without any"):
         assert logins.run(*UNINSTALL, "root@n3").status == 0
     assert (logins.steps, names(cluster)) == (["uninstall n3"] * 2, ["n1", "n2"])
+
+
+def test_uninstall_says_that_a_deployers_tasks_need_the_last_worker(make_logins):
+    cluster, logins = make_logins(workers=1)
+    cluster.ok("client", "create", "bob", "--role=deployer", "--stack=shop")
+    bob = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("shop",))
+    create = ("service", "create", "--name=shop_web", "--label=com.docker.stack.namespace=shop")
+    cluster.ok(*create, "serves:1", caller=bob)
+    refused = logins.run(*UNINSTALL, "n2")
+    assert (refused.status, "volume" in refused.err) == (1, False)
+    assert "swarmlet grant add shop --managers" in refused.err
+    cluster.ok("grant", "add", "shop", "--managers")
+    assert logins.run(*UNINSTALL, "n2").status == 0
+    cluster.until(cluster.machines["n1"].engine.running)
 
 
 def test_uninstall_first_repairs_a_daemon_that_cannot_start(make_logins, monkeypatch):
