@@ -170,7 +170,8 @@ def killed_backup(cluster: Cluster) -> Iterator[Verdict]:
     worker.run("mkdir /srv/backups")
     options = ["--detach", "--to=/srv/backups", "--secret=restic"]
     cluster.swarmlet("volume", "backup", *options, "app_rows")
-    find = "until pid=$(pgrep -xf 'restic init'); do sleep 0.2; done; cat /proc/$pid/cgroup"
+    init = "restic init( --repository-version=1)?"
+    find = f"until pid=$(pgrep -xf '{init}'); do sleep 0.2; done; cat /proc/$pid/cgroup"
     cgroup = worker.run(f"{find}; echo f >/proc/sysrq-trigger")
     yield Verdict("swarmletd" not in cgroup, "restic runs outside the daemon's reserves", cgroup)
     victim = worker.run("until dmesg | tail -5 | grep 'Killed process'; do sleep 1; done")
