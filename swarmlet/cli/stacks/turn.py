@@ -24,6 +24,7 @@ from swarmlet.model.api.plan_routes import (
     StackTurns,
     TurnRequest,
 )
+from swarmlet.model.api.work import WorkSubject, work_id
 from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
 from swarmlet.model.stack_plans import PlanKind, PlanState
 
@@ -127,8 +128,9 @@ class Turn:
 
     @property
     def ways_on(self) -> str:
-        stack = self.stack
-        return f"follow it: swarmlet work follow {stack}; cancel it: swarmlet work cancel {stack}"
+        # By its ID: a moment later, the stack's name may already mean a colleague's plan.
+        ident = work_id(WorkSubject.STACK, self.stack, self.id)
+        return f"follow it: swarmlet work follow {ident}; cancel it: swarmlet work cancel {ident}"
 
     def _wait(self, timeout: float | None) -> None:
         app = self._app
@@ -149,10 +151,11 @@ class Turn:
             if self.ahead[0].id != shown:
                 shown = self.ahead[0].id
                 app.note(f"{self.stack}: waiting for {self._describe_line()}")
+        other = work_id(WorkSubject.STACK, self.stack, shown) if shown else self.stack
         raise DidNotConverge(
             f"{self.stack} was busy for {timeout:.0f} s; nothing was changed by this command",
             why=f"it waited for {self._describe_line()}" if self.ahead else "",
-            advice=f"repeat the command, or end the other one: swarmlet work cancel {self.stack}",
+            advice=f"repeat the command, or end the other one: swarmlet work cancel {other}",
         )
 
     def _describe_line(self) -> str:

@@ -693,6 +693,8 @@ def _peers(context: CheckContext) -> CheckOutcome:
         if not is_public(reach.data_address) and set(reach.silent) & set(reach.public):
             fix = f"{GIVE_PUBLIC}; otherwise {fix}"
         detail = f"packets of networks do not pass between this node and {names}"
+        # A node that is off or stalls is just as silent, and needs no change of a firewall.
+        fix = f"if the other side is running: {fix}"
         return PROBLEM, detail, f"{fix}; swarmlet network doctor, on a manager, says more"
     faults: dict[str, str] = {}
     for name, why in reach.obstacles.items():

@@ -1,5 +1,6 @@
 """The leader finishes a deployment, and a stack has one writer."""
 
+import re
 from unittest import mock
 
 import pytest
@@ -98,9 +99,23 @@ def test_an_interrupted_deployment_goes_on_and_says_so(site):
     command = site.migrating(2)
     command.interrupt()
     assert site.status_of(command) == 130
-    assert "goes on in the cluster; follow it: swarmlet work follow shop" in command.err
+    assert "goes on in the cluster; follow it: swarmlet work follow " in command.err
     site.end_migration()
     site.until_runs(web=2, worker=2)
+
+
+def test_the_advice_after_an_interrupt_cannot_cancel_a_colleagues_later_deployment(site):
+    command = site.migrating(2)
+    command.interrupt()
+    assert site.status_of(command) == 130
+    follow, cancel = re.findall(r"swarmlet (work \w+ \w+)", command.err)
+    site.end_migration()
+    site.run(follow)
+
+    colleague = site.migrating(3)
+    assert site.cluster.run(*cancel.split()).status != 0
+    site.end_migration()
+    assert site.status_of(colleague) == 0
 
 
 def test_a_new_leader_finishes_a_deployment(make_cluster):
