@@ -37,6 +37,9 @@ if TYPE_CHECKING:
 SURVEY_EVERY: Final = 20.0
 TIMEOUT: Final = 4.0
 
+#: Seconds after which a node whose findings have not come is asked for its disks alone.
+DISKS_ALONE_AFTER: Final = 1.5
+
 #: Seconds for which a request is in the figures of its route.
 COUNTED_FOR: Final = 60.0
 
@@ -73,8 +76,6 @@ class NodeSurvey:
         self._unserved_at: dict[str, float] = {}
         self._memory_kills: dict[str, int] = {}
         self._hosts: dict[str, HostListeners] = {}
-        #: The nodes whose findings in the last survey came with their disks, which saves a call.
-        self._reporting_disks: set[str] = set()
         self._misdirected = Misdirected()
         self._down = frozenset[str]()
         self._due_at = -math.inf
@@ -145,23 +146,32 @@ class NodeSurvey:
         down = view.down_nodes()
         nodes = [node for node in view.nodes() if node.id not in down]
         has_ports = any(service.ports for service in view.services())
-        reporting_disks = self._reporting_disks
-        self._reporting_disks = set()
+        with_disks: set[str] = set()
 
-        async def check(node: Node) -> None:
+        async def check_findings(node: Node, ended: trio.Event) -> None:
             with suppress(SwarmletError):
-                # Findings that hang or fail must not hide a full disk, so its own call comes first.
-                if node.id not in reporting_disks:
-                    disks = await call(node.id, DISK_SPACE, None)
-                    self._store_disks(node, disks)
                 findings = await call(node.id, NODE_FINDINGS, None)
                 self._store_findings(view, node, findings)
                 if findings.disks is not None:
                     self._store_disks(node, findings.disks)
-                    self._reporting_disks.add(node.id)
-                if has_ports:
-                    ports = await call(node.id, LISTENERS, None)
-                    self._hosts[node.id] = HostListeners(node.display_name, node.status.addr, ports)
+                    with_disks.add(node.id)
+            ended.set()
+
+        async def check(node: Node) -> None:
+            findings_ended = trio.Event()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(check_findings, node, findings_ended)
+                # Findings that hang or fail must not hide a full disk, which may be their cause.
+                with trio.move_on_after(DISKS_ALONE_AFTER):
+                    await findings_ended.wait()
+                with suppress(SwarmletError):
+                    if node.id not in with_disks:
+                        disks = await call(node.id, DISK_SPACE, None)
+                        self._store_disks(node, disks)
+                    if has_ports:
+                        ports = await call(node.id, LISTENERS, None)
+                        name = node.display_name
+                        self._hosts[node.id] = HostListeners(name, node.status.addr, ports)
 
         def check_ports(service: Service) -> None:
             ident = ProblemKind.PORT_TAKEN.id_for(service.spec.name)

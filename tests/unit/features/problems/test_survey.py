@@ -1,5 +1,6 @@
 """The leader's measured problems end only by an answer of the node."""
 
+import math
 from unittest import mock
 
 import pytest
@@ -11,7 +12,7 @@ from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.core.proxies import ProxyCheck
 from swarmlet.features.https.status.core.survey import RouteSurvey
 from swarmlet.features.https.status.node import RouteChecker
-from swarmlet.features.problems.survey import DISK_SPACE, SURVEY_EVERY, NodeSurvey
+from swarmlet.features.problems.survey import DISK_SPACE, SURVEY_EVERY, TIMEOUT, NodeSurvey
 from swarmlet.model.disks import DiskSpace
 from swarmlet.model.https.requests import RequestCounts, RouteLoad, RouteLoads
 from swarmlet.model.listeners import Listener
@@ -27,11 +28,14 @@ from tests.fakes.routes import route_labels, routed, routing_world
 from tests.fakes.world import World, a_network, a_node, a_service
 
 
-def surveyor(world, measure, *parts, findings=NodeFindings, listeners=tuple, loads=None):
+def surveyor(world, measure, *parts, findings=NodeFindings, delay=int, listeners=tuple, loads=None):
     async def call(_node, method, _request):
         if method is LISTENERS:
             return listeners()
-        return await measure() if method is DISK_SPACE else findings()
+        if method is DISK_SPACE:
+            return await measure()
+        await trio.sleep(delay())
+        return findings()
 
     parts = (*parts, mock.Mock(RouteStatistics, fetch=mock.AsyncMock(return_value=loads)))
     context = feature_context(nodes=mock.Mock(call=call), now=lambda: world.now, parts=parts)
@@ -192,13 +196,37 @@ async def test_a_node_whose_findings_name_its_disks_gets_no_further_call_for_the
     answers = [NodeFindings(disks=tuple(disks(free))) for free in (50, 5, 50)]
     problems = surveyor(world, measure, findings=mock.Mock(side_effect=answers))
     assert [len(await problems()) for _ in answers] == [0, 1, 0]
-    assert measure.call_count == 1
+    measure.assert_not_called()
 
 
-async def test_a_full_disk_is_listed_although_the_node_no_longer_gives_findings(autojump_clock):
+@pytest.mark.parametrize("seconds", [0, math.inf], ids=["fail", "hang"])
+async def test_a_full_disk_is_listed_by_the_first_survey_in_which_findings_hang_or_fail(
+    seconds, autojump_clock
+):
+    """Without receivers or dashboards, the survey before may be that of yesterday's status."""
     world = World()
     world.nodes(a_node("a"))
-    measure = mock.AsyncMock(side_effect=[disks(50), disks(5)])
-    answers = [NodeFindings(disks=tuple(disks(50))), Unavailable("no"), Unavailable("no")]
-    problems = surveyor(world, measure, findings=mock.Mock(side_effect=answers))
-    assert [len(await problems()) for _ in answers] == [0, 0, 1]
+    answers = [NodeFindings(disks=tuple(disks(50))), Unavailable("no")]
+    problems = surveyor(
+        world,
+        mock.AsyncMock(return_value=disks(5)),
+        findings=mock.Mock(side_effect=answers),
+        delay=mock.Mock(side_effect=[0, seconds]),
+    )
+    assert [len(await problems()) for _ in answers] == [0, 1]
+
+
+@pytest.mark.parametrize("seconds", [0, TIMEOUT - 1], ids=["quick", "slow"])
+async def test_the_findings_of_a_node_count_although_it_cannot_name_its_disks(
+    seconds, autojump_clock
+):
+    """Its engine has not answered since the daemon started."""
+    world = World()
+    world.nodes(a_node("a"))
+    problems = surveyor(
+        world,
+        mock.AsyncMock(side_effect=Unavailable("no engine")),
+        findings=lambda: NodeFindings(policy_problem="nft is missing"),
+        delay=lambda: seconds,
+    )
+    assert [problem.kind for problem in await problems()] == ["policy-unenforced"]
