@@ -283,12 +283,14 @@ class IdleConnections:
         self, address: DaemonAddress, timeout: float, *, needs_manager: bool = False
     ) -> tuple[http.client.HTTPConnection, DuplexStream]:
         """Like :func:`dial_duplex`, but use a login that :meth:`begin` has started."""
-        if address not in self._begun:
-            return dial_duplex(address, timeout, needs_manager=needs_manager)
-        connection = self.dial(address, timeout, needs_manager=needs_manager)
-        duplex = DuplexStream(connection.sock)
-        connection.sock = duplex
-        return connection, duplex
+        if address in self._begun:
+            # That login began before a build. Its failure says nothing about the daemon now.
+            with suppress(DaemonUnreachable):
+                connection = self.dial(address, timeout, needs_manager=needs_manager)
+                duplex = DuplexStream(connection.sock)
+                connection.sock = duplex
+                return connection, duplex
+        return dial_duplex(address, timeout, needs_manager=needs_manager)
 
     def keep(self, connection: http.client.HTTPConnection) -> None:
         assert isinstance(connection, _SshConnection)

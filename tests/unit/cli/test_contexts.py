@@ -313,6 +313,17 @@ def test_an_upgraded_request_takes_the_ssh_connection_that_was_opened_in_advance
                 assert stream.makefile("rb").read() == b"hello"
 
 
+def test_an_upgraded_request_connects_anew_if_the_login_in_advance_has_failed(lab, ssh, tmp_path):
+    """A build lies between the two, and the manager may be back after it."""
+    lab.on("POST /exec/x/start", Upgraded(lambda sock: sock.sendall(b"hello")))
+    popen = subprocess.Popen
+    with closing(App(SshAddress("lab-1", path=tmp_path / "lab.sock"))) as app:
+        with mock.patch("subprocess.Popen", lambda _, **options: popen(["false"], **options)):
+            app.begin_connecting()
+        with app.client.upgrade("/exec/x/start", {}) as stream:
+            assert stream.makefile("rb").read() == b"hello"
+
+
 def test_a_failed_early_ssh_login_is_reported_at_the_first_request_and_not_repeated(ssh, tmp_path):
     with closing(App(SshAddress("lab-1", path=tmp_path / "none.sock"))) as app:
         app.begin_connecting()
