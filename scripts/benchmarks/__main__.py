@@ -168,7 +168,9 @@ def main() -> int:
     parser.add_argument(
         "--trials", type=runs.positive, help="how often, instead of each one's own number"
     )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write all values to FILE")
+    parser.add_argument(
+        "--json", type=runs.result_file, metavar="FILE", help="also write all values to FILE"
+    )
     distribution.add_options(parser)
     options = parser.parse_args()
     if unknown := [name for name in options.names if not any(map(partial(_means, name), BENCHES))]:

@@ -20,6 +20,16 @@ def positive(text: str) -> int:
     return int(text)
 
 
+def result_file(text: str) -> Path:
+    """Parse the name of a file for results. It is written last, when a mistake would lose them."""
+    file = Path(text)
+    if file.is_dir():
+        raise argparse.ArgumentTypeError(f"{file} is a folder")
+    if not file.parent.is_dir():
+        raise argparse.ArgumentTypeError(f"the folder {file.parent} does not exist")
+    return file
+
+
 def machine() -> dict[str, Any]:
     """Return the processor, kernel, Python version and load of this machine."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()

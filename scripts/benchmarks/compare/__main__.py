@@ -128,7 +128,10 @@ def _options() -> argparse.Namespace:
     )
     parser.add_argument("--trials", type=runs.positive, default=2, help="how often (default: 2)")
     parser.add_argument(
-        "--json", type=Path, metavar="FILE", help="write all trials, with each function's calls"
+        "--json",
+        type=runs.result_file,
+        metavar="FILE",
+        help="write all trials, with each function's calls",
     )
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in WORKS]:

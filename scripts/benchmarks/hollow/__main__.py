@@ -17,7 +17,7 @@ from scripts.benchmarks.__main__ import Run, report
 from scripts.benchmarks.hollow.cluster import ClusterSize, HollowCluster
 from scripts.benchmarks.hollow.scenarios import JOIN, SCENARIOS, START, HollowScenario
 from scripts.benchmarks.lab import say
-from scripts.benchmarks.runs import exit_on_signals, machine
+from scripts.benchmarks.runs import exit_on_signals, machine, result_file
 from swarmlet.errors import SwarmletError
 
 MAX_NODES = 4000
@@ -73,7 +73,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--overlay", action="store_true", help="put the service of start in an overlay network")
     add("--publish", action="store_true", help="give the service of start a published port")
     add("--profile", type=Path, metavar="DIR", help="write profiles of the leader and logs to DIR")
-    add("--json", type=Path, metavar="FILE", help="also write all values to FILE")
+    add("--json", type=result_file, metavar="FILE", help="also write all values to FILE")
     return parser
 
 

@@ -144,13 +144,11 @@ def parse_arguments() -> argparse.Namespace:
         type=runs.positive,
         help="trials of each system, instead of each line's own number",
     )
-    add("--json", type=Path, metavar="FILE", help="also write all values to FILE")
+    add("--json", type=runs.result_file, metavar="FILE", help="also write all values to FILE")
     add("--write", type=Path, metavar="PAGE", help="replace the table in PAGE after a whole run")
     options = parser.parse_args()
     if unknown := [step for step in options.steps if step not in STEPS]:
         parser.error(f"no line is called {', '.join(unknown)}; there are {', '.join(STEPS)}")
-    if options.json and not options.json.parent.is_dir():
-        parser.error(f"--json: the folder {options.json.parent} does not exist")
     if options.write:
         if options.steps or options.peer:
             parser.error("--write needs a whole run: name no line and no peer")

@@ -3,6 +3,7 @@
 from collections import Counter
 
 import pytest
+from scripts.benchmarks.compare import __main__ as compare
 from scripts.benchmarks.compare.costs import (
     COMMITS,
     DAEMON_CALLS,
@@ -43,3 +44,15 @@ def test_the_report_names_the_functions_that_are_called_more_often():
         "more calls for a write:",
         "        60  parse",
     ]
+
+
+@pytest.mark.parametrize(("name", "reason"), [("none/a.json", "does not exist"), ("", "a folder")])
+def test_a_file_that_cannot_take_the_results_is_refused_before_the_run(
+    name, reason, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr("sys.argv", ["compare", "--json", str(tmp_path / name)])
+    monkeypatch.setattr(compare.releases, "find_commit", str)
+    monkeypatch.setattr(compare.runs, "require_playground", lambda: pytest.fail("it has begun"))
+    with pytest.raises(SystemExit):
+        compare.main()
+    assert reason in capsys.readouterr().err
