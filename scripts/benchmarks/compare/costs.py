@@ -2,7 +2,7 @@
 
 import statistics
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -22,7 +22,10 @@ COUNT_MARGIN: Final = 1.05
 TIME_MARGIN: Final = 1.2
 
 #: The functions that are named for a work whose calls have grown.
-_NAMED_FUNCTIONS: Final = 8
+_NAMED_FUNCTIONS: Final = 12
+
+#: Ends the name of the function that imports a module.
+_IMPORT: Final = ": <module>"
 
 
 class Cost(msgspec.Struct):
@@ -86,11 +89,23 @@ def report(earlier_name: str, works: Mapping[str, Comparison]) -> str:
             rows.append(("" if index else title, figure, *_cells(work, figure)))
         if any(map(work.has_grown, {DAEMON_CALLS, COMMAND_CALLS}.intersection(work.figures))):
             causes.append(f"\nmore calls for {title}:")
-            for function, calls in work.added_calls().most_common(_NAMED_FUNCTIONS):
-                causes.append(f"{number(calls):>10}  {function}")
+            causes += _causes(work)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     return "\n".join([*lines, *causes])
+
+
+def _causes(work: Comparison) -> Iterator[str]:
+    """The modules that only the checkout imports, and the functions that it calls more often."""
+    added = work.added_calls()
+    earlier = _mean_calls(work.earlier)
+    imports = sorted(name for name in added if name.endswith(_IMPORT) and name not in earlier)
+    if imports:
+        yield f"  new imports: {', '.join(name.removesuffix(_IMPORT) for name in imports)}"
+    # Compiled functions such as len grow most with any added work, and do not say where it is.
+    in_python = Counter({name: calls for name, calls in added.items() if not name.startswith("<")})
+    for function, calls in in_python.most_common(_NAMED_FUNCTIONS):
+        yield f"{number(calls):>10}  {function}"
 
 
 def _cells(work: Comparison, figure: str) -> tuple[str, str, str, str]:

@@ -56,3 +56,15 @@ def test_a_file_that_cannot_take_the_results_is_refused_before_the_run(
     with pytest.raises(SystemExit):
         compare.main()
     assert reason in capsys.readouterr().err
+
+
+def test_the_report_names_a_new_import_and_no_compiled_function():
+    earlier = Counter({"cli/main.py: <module>": 1, "<built-in method builtins.len>": 10})
+    added = Counter({"model/objects.py: <module>": 1, "<built-in method builtins.len>": 900})
+    before, after = (
+        [Cost(Counter({DAEMON_CALLS: calls.total()}), calls)]
+        for calls in (earlier, earlier + added)
+    )
+    text = report("old", {"ls": Comparison([DAEMON_CALLS], before, after)})
+    assert "new imports: model/objects.py\n" in text
+    assert "builtins.len" not in text
