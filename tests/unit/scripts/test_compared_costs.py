@@ -3,6 +3,7 @@
 from collections import Counter
 
 import pytest
+from scripts.benchmarks.compare import __main__ as compare
 from scripts.benchmarks.compare.costs import (
     COMMITS,
     DAEMON_CALLS,
@@ -43,3 +44,27 @@ def test_the_report_names_the_functions_that_are_called_more_often():
         "more calls for a write:",
         "        60  parse",
     ]
+
+
+@pytest.mark.parametrize(("name", "reason"), [("none/a.json", "does not exist"), ("", "a folder")])
+def test_a_file_that_cannot_take_the_results_is_refused_before_the_run(
+    name, reason, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr("sys.argv", ["compare", "--json", str(tmp_path / name)])
+    monkeypatch.setattr(compare.releases, "find_commit", str)
+    monkeypatch.setattr(compare.runs, "require_playground", lambda: pytest.fail("it has begun"))
+    with pytest.raises(SystemExit):
+        compare.main()
+    assert reason in capsys.readouterr().err
+
+
+def test_the_report_names_a_new_import_and_no_compiled_function():
+    earlier = Counter({"cli/main.py: <module>": 1, "<built-in method builtins.len>": 10})
+    added = Counter({"model/objects.py: <module>": 1, "<built-in method builtins.len>": 900})
+    before, after = (
+        [Cost(Counter({DAEMON_CALLS: calls.total()}), calls)]
+        for calls in (earlier, earlier + added)
+    )
+    text = report("old", {"ls": Comparison([DAEMON_CALLS], before, after)})
+    assert "new imports: model/objects.py\n" in text
+    assert "builtins.len" not in text
