@@ -189,6 +189,7 @@ class Membership:
         listeners = await bind(*addresses.split_host_port(await self.advertiser.listen_addr()))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._serve_port, listeners)
+            nursery.start_soon(self.nodes.kept.run)
             if await self._is_clone():
                 refusal = IdentityInUse(self.identity.node_id)
                 self.problem = f"{refusal.message}; {refusal.advice}"

@@ -88,7 +88,8 @@ class NodeTransport:
         self._manager_connections.retain(lambda _: False)
 
     def reload(self) -> None:
-        """Drop the cached TLS contexts, so that new connections use a renewed certificate."""
+        """Drop the cached TLS contexts, so that new connections and calls use a new identity."""
+        self.nodes.kept.end_leases()
         self._server = None
         self._clients.clear()
 

@@ -2,6 +2,7 @@
 
 A caller does not know which version another node runs, so these methods always use the protocol
 that all versions speak. Their handlers and the check of the caller are those of :mod:`.nodes`.
+Each of their calls has a connection of its own.
 """
 
 import re
@@ -17,6 +18,7 @@ from swarmlet.rpc import calls
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
 from swarmlet.rpc.core.frames import FrameDecoder, RemoteProtocolError, encode_frame
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.kept import KeptConnections
 from swarmlet.rpc.listener import HANDSHAKE_TIMEOUT, RemoteNode
 from swarmlet.rpc.nodes import (
     Callers,
@@ -26,6 +28,7 @@ from swarmlet.rpc.nodes import (
     Reply,
     Request,
     closed_on_error,
+    interrupting_call,
 )
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.tls import AlpnProtocol
@@ -107,7 +110,9 @@ class _NumberedCall(NodeMethod[Request, Reply]):
 
     protocol: AlpnProtocol = AlpnProtocol.PROBE
 
-    async def call(self, dial: Dialer, node: Peer, request: Request) -> Reply:
+    async def call(
+        self, dial: Dialer, kept: KeptConnections, node: Peer, request: Request
+    ) -> Reply:
         with trio.move_on_after(CALL_TIMEOUT):
             stream = await dial(node, self.protocol)
             try:
@@ -147,6 +152,11 @@ class _EngineStream(NodeMethod[None, Reply]):
                     if await stream.receive_some(len(_HTTP_OK)) != _HTTP_OK:
                         raise Unavailable(f"node {node.id} does not answer {self.name}")
         return stream
+
+    async def call(self, dial: Dialer, kept: KeptConnections, node: Peer, request: None) -> Reply:
+        async with await self.open(dial, node, request) as stream:
+            with interrupting_call():
+                return await self.read_reply(stream, node.addr)
 
     async def read_reply(self, stream: trio.abc.Stream, peer: str) -> Reply:
         body = bytearray()

@@ -1,14 +1,18 @@
 """Calls and streams from one node to another, with one check of the caller.
 
-A :class:`NodeMethod` declares a request, its reply and who may send it. Each call has a connection
-of its own. The caller names the method, the other node accepts it with one byte, and the caller
-sends the request in one frame. A call then gets one frame back, and is cancelled if the caller
-disconnects. A stream is handed to its handler. Older protocols are in :mod:`.legacy`.
+A :class:`NodeMethod` declares a request, its reply and who may send it. The caller names the
+method, the other node accepts it with one byte, and the caller sends the request in one frame. A
+call then gets one frame back, and is cancelled if the caller disconnects. A stream is handed to its
+handler. Older protocols are in :mod:`.legacy`.
+
+A connection carries one call at a time, and is kept for the next (:mod:`.kept`). If the node does
+not accept that one there, the caller connects anew. It has sent no request yet, so none is sent
+twice. Releases before 0.6 close the connection after each call.
 """
 
 import enum
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, cast
 
@@ -29,6 +33,7 @@ from swarmlet.rpc.channel import (
 )
 from swarmlet.rpc.core.frames import MAX_FRAME
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.kept import CallConnection, KeptConnections, Lease
 from swarmlet.rpc.listener import HANDSHAKE_TIMEOUT, ConnectionRegistry, RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.pacing import RateLimiter
@@ -52,6 +57,10 @@ PARALLEL_CALLS: Final = 32
 MANAGER_TIMEOUT: Final = 30.0
 MANAGER_RETRY: Final = 0.5
 
+#: Seconds in which a node must accept a call on a kept connection. A firewall may have forgotten
+#: that connection, and most callers wait only a few seconds for their reply.
+KEPT_TIMEOUT: Final = 1.0
+
 _ACCEPTED: Final = b"!"
 _NAME_BYTES: Final = 64
 _SAME_VERSION: Final = "run the same version of swarmlet on all nodes"
@@ -62,6 +71,15 @@ Dialer = Callable[[Peer, AlpnProtocol], Awaitable[TlsStream]]
 
 class CallInterrupted(ConnectionLost):
     """The connection broke after the node had accepted the call, so the handler may have run."""
+
+
+@contextmanager
+def interrupting_call() -> Iterator[None]:
+    """Convert ConnectionLost to :class:`CallInterrupted`, in a block that waits for a reply."""
+    try:
+        yield
+    except ConnectionLost as exc:
+        raise CallInterrupted(exc.message) from exc
 
 
 def failure_reason(error: SwarmletError | trio.TooSlowError) -> str:
@@ -103,23 +121,43 @@ class NodeMethod(Generic[Request, Reply]):
     async def open(self, dial: Dialer, node: Peer, request: Request) -> Any:  # noqa: ANN401
         """Connect, send the request and return the stream. Raises ConnectionLost."""
         stream = await dial(node, AlpnProtocol.BULK)
+        await self._propose(stream, node, HANDSHAKE_TIMEOUT)
         async with closed_on_error(stream):
-            with stream_errors(node.addr), trio.fail_after(HANDSHAKE_TIMEOUT):
+            await Channel[object](stream, object, peer=node.addr).send(request)
+        return stream
+
+    async def call(
+        self, dial: Dialer, kept: KeptConnections, node: Peer, request: Request
+    ) -> Reply:
+        """Send the request and return the reply. Raises the node's refusal, or Unavailable."""
+        connection = await self._connect(dial, kept, node)
+        async with closed_on_error(connection.stream):
+            await Channel[object](connection.stream, object, peer=node.addr).send(request)
+            with interrupting_call():
+                reply = await self.read_reply(connection.stream, node.addr)
+        await kept.keep(connection)
+        return reply
+
+    async def _connect(self, dial: Dialer, kept: KeptConnections, node: Peer) -> CallConnection:
+        """A connection on which the node has accepted this method. Raises ConnectionLost."""
+        if connection := kept.take(node):
+            with suppress(ConnectionLost):
+                await self._propose(connection.stream, node, KEPT_TIMEOUT)
+                return connection
+        lease = kept.new_lease()  # before the dial, during which the certificate may be renewed
+        stream = await dial(node, AlpnProtocol.BULK)
+        await self._propose(stream, node, HANDSHAKE_TIMEOUT)
+        return CallConnection(node, stream, lease)
+
+    async def _propose(self, stream: trio.abc.Stream, node: Peer, seconds: float) -> None:
+        """Name this method. Closes the stream and raises ConnectionLost unless it is accepted."""
+        async with closed_on_error(stream):
+            with stream_errors(node.addr), trio.fail_after(seconds):
                 await stream.send_all(self.name.encode())  # one TLS record, so it arrives whole
                 if await stream.receive_some(1) != _ACCEPTED:
                     raise OlderPeer(
                         f"{node.addr} refused a stream for {self.name}", advice=_SAME_VERSION
                     )
-            await Channel[object](stream, object, peer=node.addr).send(request)
-        return stream
-
-    async def call(self, dial: Dialer, node: Peer, request: Request) -> Reply:
-        """Send the request and return the reply. Raises the node's refusal, or Unavailable."""
-        async with await self.open(dial, node, request) as stream:
-            try:
-                return await self.read_reply(stream, node.addr)
-            except ConnectionLost as exc:
-                raise CallInterrupted(exc.message) from exc
 
     async def read_reply(self, stream: trio.abc.Stream, peer: str) -> Reply:
         """Read one reply from a stream. Raises the node's refusal, or Unavailable."""
@@ -169,6 +207,7 @@ class NodeCalls:
     def __init__(self, node_id: str, directory: NodeDirectory, dial: Dialer) -> None:
         self.node_id = node_id
         self.directory = directory
+        self.kept = KeptConnections()
         self._dial_now = dial
         self._dials = RateLimiter(rate=DIAL_RATE, burst=DIAL_BURST)
         self._handlers: dict[str, list[_Handler]] = {}
@@ -184,7 +223,7 @@ class NodeCalls:
         The node may be this one. Raises the node's refusal, or Unavailable.
         """
         if not method.in_process or (node if isinstance(node, str) else node.id) != self.node_id:
-            return await method.call(self._dial, await self.locate(node), request)
+            return await method.call(self._dial, self.kept, await self.locate(node), request)
         try:
             return cast("Reply", await self._function(method)(request, self.node_id))
         except SwarmletError as exc:
@@ -296,9 +335,26 @@ class NodeCalls:
 
     async def serve(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
         """Serve one connection. Raises SwarmletError if it must be closed without a reply."""
+        lease = self.kept.new_lease()
+        with stream_errors(caller.host), trio.fail_after(HANDSHAKE_TIMEOUT):
+            name = await _receive_name(stream)
+        while await self._serve_method(name, stream, caller):
+            name = await self._next_name(stream, caller, lease)
+            if not name:
+                return
+
+    async def _next_name(self, stream: trio.abc.Stream, caller: RemoteNode, lease: Lease) -> str:
+        """Wait for the method of a further call; "" if the connection or its lease has ended."""
+        with stream_errors(caller.host), trio.move_on_at(lease.ends_at):
+            name = await _receive_name(stream)
+            if self.kept.is_valid(lease):
+                return name
+        return ""
+
+    async def _serve_method(self, name: str, stream: trio.abc.Stream, caller: RemoteNode) -> bool:
+        """Serve one call or stream. Returns whether the connection can take a further call."""
         with stream_errors(caller.host):
             with trio.fail_after(HANDSHAKE_TIMEOUT):
-                name = (await stream.receive_some(_NAME_BYTES)).decode(errors="replace")
                 if (handlers := self._handlers.get(name)) is None:
                     raise NotSupported(f"this node has no method {name!r}")
                 if not any(self._may_call(handler.method, caller) for handler in handlers):
@@ -309,7 +365,8 @@ class NodeCalls:
                 handler, request = _decode(await channel.receive(), handlers)
             if handler.is_stream:
                 await self.dispatch(handler.method, request, caller, stream)
-                return
+                return False
+        is_answered = False
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_on_disconnect, channel, nursery.cancel_scope)
             try:
@@ -318,8 +375,16 @@ class NodeCalls:
                 if not handler.method.sends_errors:
                     raise
                 reply = ErrorResponse(code=exc.code, message=exc.message, advice=exc.advice)
-            await channel.send(reply)
+            is_answered = True
             nursery.cancel_scope.cancel()
+        # Only now, or the watch for a disconnect could read the name of the next call.
+        if is_answered:
+            await channel.send(reply)
+        return is_answered
+
+
+async def _receive_name(stream: trio.abc.Stream) -> str:
+    return (await stream.receive_some(_NAME_BYTES)).decode(errors="replace")
 
 
 def _decode(frame: msgspec.Raw, handlers: Iterable[_Handler]) -> tuple[_Handler, object]:

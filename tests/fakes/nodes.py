@@ -51,6 +51,10 @@ class PlainStream(trio.abc.Stream):
     async def receive_some(self, max_bytes=None):
         return await self._stream.receive_some(max_bytes)
 
+    @property
+    def is_closed(self):
+        return self._stream.socket.fileno() < 0
+
     def allow_stalls(self):
         """A plain socket has no timeout."""
 
@@ -72,6 +76,8 @@ class NodeNetwork:
         self.members = list(members)
         self.manager_ids = [name for name in members if name.startswith("m")]
         self.nodes = {}
+        #: The caller's end of each connection so far, and the called node's.
+        self.connections = []
 
     def add(self, node_id):
         """Start or replace a node, and return its NodeCalls."""
@@ -95,8 +101,10 @@ class NodeNetwork:
             near, (far, _) = socket.create_connection(listener.getsockname()), listener.accept()
         role = Role.MANAGER if caller_id.startswith("m") else Role.WORKER
         caller = RemoteNode(caller_id, role, "c1", caller_id)
-        self._nursery.start_soon(_serve, self.nodes[peer.id], protocol, PlainStream(far), caller)
-        return PlainStream(near)
+        outgoing, incoming = PlainStream(near), PlainStream(far)
+        self.connections.append((outgoing, incoming))
+        self._nursery.start_soon(_serve, self.nodes[peer.id], protocol, incoming, caller)
+        return outgoing
 
 
 async def _serve(nodes, protocol, stream, caller):

@@ -1,6 +1,7 @@
 """NodeTransport: which connections a node admits, and where it routes them."""
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -14,7 +15,9 @@ from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import CheckRequest, CheckResponse, RpcRequest, RpcResponse, call_once
 from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.rpc.nodes import Callers, NodeMethod
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.security import ca
@@ -210,4 +213,21 @@ async def test_clone_detects_the_original_node_at_its_address(tmp_path):
         addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"
         assert not await node.has_address_conflict("m1", addr)
         assert await copy.has_address_conflict("m1", addr)
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_kept_connection_takes_no_call_once_the_callers_ca_is_no_longer_trusted(tmp_path):
+    method = NodeMethod("test", None, None, Callers.ANY_CERTIFICATE)
+    first, second = _node(tmp_path, "m1", begins=0), _node(tmp_path, "m2", begins=0)
+    second.nodes.handle(method, mock.AsyncMock(return_value=None))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(first.nodes.kept.run)
+        [listener] = await transport.bind("127.0.0.1", 0)
+        nursery.start_soon(second.serve, listener)
+        peer = Peer("m2", f"127.0.0.1:{listener.socket.getsockname()[1]}")
+        await first.nodes.call(peer, method, None)
+        (tmp_path / "m2" / "ca.pem").write_text(ca.create_root(NOW).cert)
+        second.reload()
+        with pytest.raises(ConnectionLost):
+            await first.nodes.call(peer, method, None)
         nursery.cancel_scope.cancel()
