@@ -65,6 +65,10 @@ TARGET_RECHECK: Final = 10 * SECOND
 #: The interval between checks of a repository that another group uses, or of a node's session.
 REPOSITORY_RECHECK: Final = SECOND
 
+#: The same for scheduled work. It waits in a queue, whose first group is planned again as soon as
+#: the repository is free. This interval only keeps a group that hangs from holding up the others.
+QUEUE_RECHECK: Final = 60 * SECOND
+
 #: How long restic may take to create a repository.
 CREATION_TIME: Final = 10 * SECOND
 
@@ -91,6 +95,8 @@ class VolumePlan(NamedTuple):
     commands: tuple[AnyCommand, ...] = ()
     runnable: tuple[VolumeOperation, ...] = ()
     delay: int | None = None
+    #: The repositories for which scheduled work waits, until :func:`admits_scheduled` holds.
+    queues: frozenset[str] = frozenset()
 
 
 def stop_tasks(
@@ -140,6 +146,30 @@ def plan(view: StoreView, group: VolumeGroup, inputs: PlannerInput) -> VolumePla
     return _Planner(view, group, inputs).plan()
 
 
+def admits_scheduled(view: StoreView, repository: str) -> bool:
+    """Whether a scheduled backup, verification or check of any group may take a repository."""
+    # A scheduled verification shares it with nobody, or many would start on one node at once.
+    if volumes.repository_user(view, repository, to_read=False):
+        return False
+    # Else the schedules of many groups could keep a user's restore waiting.
+    return not _has_queued_request(view, repository)
+
+
+def _has_queued_request(view: StoreView, repository: str, kind: Kind | None = None) -> bool:
+    """Whether a user's request for a repository, of any or of one kind, has yet to begin."""
+    return any(
+        user.requested
+        and kind in {None, user.requested.kind}
+        and user.requested.repository == repository
+        and not any(other.request_id for other in user.operations)
+        for user in volumes.related_groups(view, repository)
+    )
+
+
+def _is_scheduled(op: VolumeOperation) -> bool:
+    return op.kind in {Kind.BACKUP, Kind.VERIFY, Kind.CHECK} and not op.request_id
+
+
 def _has_backup_in(group: VolumeGroup, key: str) -> bool:
     return any(repository_key(record.repository) == key for record in group.backups)
 
@@ -155,6 +185,7 @@ class _Planner:
         self._wanted_copies = labels.COPIES.get(self._labels, 1) - 1
         self._every = labels.EVERY.get(self._labels, labels.DEFAULT_EVERY)
         self._delays: list[int] = []
+        self._queues: set[str] = set()
 
     def plan(self) -> VolumePlan:
         """Plan one step. Nodes are called only when nothing is left to commit."""
@@ -165,7 +196,8 @@ class _Planner:
             commands = tuple(self._stop_tasks())
         if not commands:
             runnable = tuple(filter(self._is_runnable, self._group.operations))
-        return VolumePlan(commands, runnable, min(self._delays, default=None))
+        delay = min(self._delays, default=None)
+        return VolumePlan(commands, runnable, delay, frozenset(self._queues))
 
     def _next_write(self) -> ReplaceVolumeGroups | None:
         """The most urgent change of the group's record. Each rule relies on those before it."""
@@ -453,7 +485,7 @@ class _Planner:
         if not op.repository:
             return False
         self._delays.append(REPOSITORY_RECHECK)
-        return self._has_queued_request(op.repository)
+        return _has_queued_request(self._view, op.repository)
 
     def _holds_up_restore(self, op: VolumeOperation) -> bool:
         """Whether a scheduled backup to the shared repository delays another volume's restore.
@@ -464,17 +496,7 @@ class _Planner:
         if op.backup is None or op.backup.secret_id != CLUSTER_KEY:
             return False
         self._delays.append(REPOSITORY_RECHECK)
-        return self._has_queued_request(op.repository, Kind.RESTORE)
-
-    def _has_queued_request(self, repository: str, kind: Kind | None = None) -> bool:
-        """Whether a user's request for a repository, of any or of one kind, has yet to begin."""
-        return any(
-            user.requested
-            and kind in {None, user.requested.kind}
-            and user.requested.repository == repository
-            and not any(other.request_id for other in user.operations)
-            for user in volumes.related_groups(self._view, repository)
-        )
+        return _has_queued_request(self._view, op.repository, Kind.RESTORE)
 
     def _interrupt_install(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
         """Fail a snapshot's install if its node is down; cancel it if it is no longer needed.
@@ -533,7 +555,12 @@ class _Planner:
         """Whether an operation waits for a budget, a node's session, or a repository in use."""
         if op.kind is Kind.MOVE:
             return self._awaits_budget() or (not op.request_id and self._awaits_other_replicas())
-        if self._awaits_session(op) or self._awaits_repository(op):
+        repository = self._repository_of(op)
+        if repository and _is_scheduled(op) and not admits_scheduled(self._view, repository):
+            self._queues.add(repository)
+            self._delays.append(QUEUE_RECHECK)
+            return True
+        if self._awaits_session(op) or self._awaits_repository(op, repository):
             self._delays.append(REPOSITORY_RECHECK)  # their end need not change this group
             return True
         return False
@@ -584,22 +611,19 @@ class _Planner:
         nodes = [op.target] if op.target else [node.id for node in self._view.nodes()]
         return any(is_ready(self._view, n) and not self._inputs.format_of(n) for n in nodes)
 
-    def _awaits_repository(self, op: VolumeOperation) -> bool:
-        is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY, Kind.CHECK} and not op.request_id
-        repository = op.repository
-        if is_scheduled and not repository:  # it gets its settings only when it begins
-            if place := labels.REPOSITORY.get(self._labels, ""):
-                repository = repository_key(place)
+    def _repository_of(self, op: VolumeOperation) -> str:
+        """The repository that an operation will use; "" if it uses none."""
+        if op.repository or not _is_scheduled(op):
+            return op.repository
+        place = labels.REPOSITORY.get(self._labels, "")  # it gets its settings only when it begins
+        return repository_key(place) if place else ""
+
+    def _awaits_repository(self, op: VolumeOperation, repository: str) -> bool:
         if not repository:
             return False
-        # A scheduled verification shares it with nobody, or many would start on one node at once.
-        to_read = op.only_reads and not is_scheduled
-        if volumes.repository_user(self._view, repository, to_read=to_read):
+        if volumes.repository_user(self._view, repository, to_read=op.only_reads):
             return True  # two groups that both create a repository would ruin it
-        if op.kind is Kind.BACKUP and self._may_be_in_creation(op, repository):
-            return True
-        # Else the schedules of many groups could keep a user's restore waiting.
-        return is_scheduled and self._has_queued_request(repository)
+        return op.kind is Kind.BACKUP and self._may_be_in_creation(op, repository)
 
     def _may_be_in_creation(self, op: VolumeOperation, repository: str) -> bool:
         """Whether a first backup that has just failed may still be creating a repository.

@@ -113,6 +113,8 @@ class VolumeController(LeaderTask):
         self._has_dirty = Wakeup()
         self._has_changed_uses = Wakeup()
         self._wakeups: dict[str, Wakeup] = {}
+        #: By repository: the groups whose scheduled work waits for it, in the order of arrival.
+        self._queues: dict[str, list[str]] = {}
         self._unlocated: set[str] = set()
         self._lost_since: dict[str, float] = {}
         #: By group and node of a copy: the inputs of its last check, and the checks in progress.
@@ -132,6 +134,8 @@ class VolumeController(LeaderTask):
             if names := grouping.dirty_volumes(view, change):
                 self._mark_dirty(names)
             self._search.observe(view, change, names)
+        if change.volumes:
+            self._wake_first_in(self._queues)
         if view.volume_uses:
             if change.of(view.volume_uses) or change.volumes or change.services or change.nodes:
                 self._has_changed_uses.set()
@@ -143,6 +147,29 @@ class VolumeController(LeaderTask):
     def _mark_dirty(self, names: Iterable[str]) -> None:
         self._dirty.update(names)
         self._has_dirty.set()
+
+    def _wake_first_in(self, repositories: Iterable[str]) -> None:
+        """Plan the first group that waits for each of these repositories again, if that is free.
+
+        Only one can take it, so planning all of them each time would grow with their square.
+        """
+        for repository in repositories:
+            queue = self._queues.get(repository)
+            if queue and planner.admits_scheduled(self._replica.view, repository):
+                self._mark_dirty([queue[0]])
+
+    def _queue_up(self, ident: str, repositories: frozenset[str]) -> None:
+        """Let a group wait for these repositories, and leave the queues of all others."""
+        left = [r for r, queue in self._queues.items() if r not in repositories and ident in queue]
+        for repository in left:
+            self._queues[repository].remove(ident)
+            if not self._queues[repository]:
+                del self._queues[repository]
+        for repository in repositories:
+            queue = self._queues.setdefault(repository, [])
+            if ident not in queue:
+                queue.append(ident)
+        self._wake_first_in(left)  # it may have been woken, and no longer need its turn
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -266,6 +293,8 @@ class VolumeController(LeaderTask):
                     attempts.append(_Attempt(*plan.runnable))
                     nursery.start_soon(self._execute, ident, attempts[-1])
                 continue
+            # Only after its commit, or the next group would claim the same repository.
+            self._queue_up(ident, plan.queues)
             group = self._group(ident)
             if group and grouping.must_ask_primary(self._replica.view, group):
                 await self._ask_primary(group)
