@@ -169,14 +169,21 @@ def snapshot(client: Client, state: DashboardState, theme: Theme, width: int | N
 
 
 def run_dashboard(
-    addresses: Sequence[DaemonAddress], initial: DashboardState, theme: Theme, refresh: float
+    addresses: Sequence[DaemonAddress],
+    initial: DashboardState,
+    theme: Theme,
+    refresh: float,
+    opened: feed.BoardStream | None,
 ) -> "Dashboard":
-    """Show the dashboard on this terminal until the user leaves it, or its cluster."""
+    """Show the dashboard on this terminal until the user leaves it, or its cluster.
+
+    ``opened`` is the stream that has brought ``initial``, if it is still open.
+    """
     terminal = Terminal(sys.stdin.fileno(), sys.stdout.fileno())
     # A closed window also shows as EOF on input. If that comes first, trio re-raises the SIGHUP at
     # the end, which would kill this process.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    dashboard = Dashboard(addresses, terminal, theme, initial, refresh)
+    dashboard = Dashboard(addresses, terminal, theme, initial, refresh, opened)
     trio.run(dashboard.run)
     return dashboard
 
@@ -193,13 +200,14 @@ class Dashboard:
         theme: Theme,
         initial: DashboardState,
         refresh: float,
+        opened: feed.BoardStream | None = None,
     ) -> None:
         self._state = initial
         self._terminal = terminal
         self._renderer = ScreenRenderer(theme)
         self._refresh = refresh
         self._send, self._receive = trio.open_memory_channel[DashboardMessage | MouseEvent](BACKLOG)
-        self._subscription = BoardSubscription(addresses, self._send)
+        self._subscription = BoardSubscription(addresses, self._send, opened)
         self._screen = render.Block([])
         self._stale = Wakeup()
         self._log = trio.CancelScope()

@@ -15,12 +15,13 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import BadValue
 from swarmlet.display.reads import ReadResult
 from swarmlet.errors import SwarmletError
+from swarmlet.model.dashboard import Board
 from swarmlet.tui import app as dashboard
 from swarmlet.tui.core.local_lists import CONTEXTS, ContextRow
 from swarmlet.tui.core.navigation import switch_view, with_notice
 from swarmlet.tui.core.state import VIEW_NAMES, DashboardState, ReadFinished
 from swarmlet.tui.core.update import update
-from swarmlet.tui.feed import describe_error, fetch_board
+from swarmlet.tui.feed import BoardStream, describe_error, fetch_board
 from swarmlet.tui.theme import Theme
 
 #: The shortest time between frames, in seconds; a higher rate is not visible.
@@ -61,23 +62,27 @@ def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plai
         )
     unicode = not plain and sys.stdout.encoding.lower().startswith("utf")
     theme = Theme(colours=app.uses_color(), ascii=not unicode)
-    once = once or not (app.is_terminal() and sys.stdin.isatty())
-    state = _connect(app, view, readonly=readonly, once=once)
-    if once:
+    if once or not (app.is_terminal() and sys.stdin.isatty()):
+        state = _initial_state(app, fetch_board(app.client, checked=True), view, readonly=readonly)
         app.out(dashboard.snapshot(app.client, state, theme, app.width()))
         return
+    stream = BoardStream(app.client, eager=True)
+    state = _initial_state(app, stream.peek(), view, readonly=readonly)
+    opened: BoardStream | None = stream
     shown = app
     while True:
         addresses = tuple(dict.fromkeys((shown.path, *shown.addresses)))  # the one that answered
-        ended = dashboard.run_dashboard(addresses, state, theme, refresh)
+        ended = dashboard.run_dashboard(addresses, state, theme, refresh, opened)
         if not (name := ended.next_context):
             return
         # Outside of the full screen, so that ssh can ask for a passphrase.
         app.note(f"connecting to {name} ...")
         other = app if name == contexts.DEFAULT else _app_of(name)
         try:
-            state = _connect(other, "overview", readonly=readonly, first=app)
+            opened = BoardStream(other.client, eager=True)
+            state = _initial_state(other, opened.peek(), "overview", readonly=readonly, first=app)
         except SwarmletError as error:
+            opened = None
             state, _ = switch_view(ended.state, "contexts")
             state = with_notice(state, f"{name}: {describe_error(error)}", "bad")
         else:
@@ -94,15 +99,13 @@ def _app_of(context: str) -> App:
     return app
 
 
-def _connect(
-    app: App, view: str, *, readonly: bool, once: bool = False, first: App | None = None
+def _initial_state(
+    app: App, board: Board, view: str, *, readonly: bool, first: App | None = None
 ) -> DashboardState:
-    """Connect to a cluster, and return the dashboard's initial state.
+    """The dashboard's state after the first update of a cluster.
 
     ``first`` is the app with which the dashboard was started. Raises SwarmletError.
     """
-    # The live dashboard opens a stream of its own, which brings the usage and its history.
-    board = fetch_board(app.client, checked=once, eager=not once)
     state = dashboard.initial_state(board, view, readonly=readonly)
     context = app.context_selection().context
     rows = tuple(_context_rows(first or app, context))

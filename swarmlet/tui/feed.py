@@ -4,6 +4,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -46,7 +47,6 @@ from swarmlet.tui.core.state import (
 
 # --- board --------------------------------------------------------------------------------------
 
-BOARD_PATH: Final = STREAM_BOARD.target(ALL_PROBLEMS)
 #: Seconds without an update after which another manager is tried. Updates come every two.
 READ_TIMEOUT: Final = 8.0
 #: Seconds before each retry; the last value repeats.
@@ -75,17 +75,38 @@ def decode_boards(chunks: Iterable[bytes]) -> Iterator[Board]:
         raise BadBoardStream from exc
 
 
-def fetch_board(client: Client, *, checked: bool = False, eager: bool = False) -> Board:
+class BoardStream:
+    """One request for cluster updates. It is sent when the first of ``boards`` is read.
+
+    With ``eager``, that one does not wait for usage and the figures of routes, which take a call
+    to each node.
+    """
+
+    def __init__(self, client: Client, *, eager: bool = False) -> None:
+        self._client = client
+        #: Its socket, once it is open.
+        self.sockets: list[socket.socket] = []
+        target = STREAM_BOARD.target(replace(ALL_PROBLEMS, eager=eager))
+        self.boards = decode_boards(client.stream(target, on_open=self.sockets.append))
+
+    def peek(self) -> Board:
+        """Wait for the first update, and leave it in ``boards``. Raises SwarmletError."""
+        board = next(self.boards, None)
+        if board is None:
+            raise DaemonUnreachable(self._client.path, "it closed the connection without an answer")
+        self.boards = chain([board], self.boards)
+        return board
+
+
+def fetch_board(client: Client, *, checked: bool = False) -> Board:
     """Fetch one complete snapshot of the cluster for the dashboard. Raises SwarmletError.
 
-    ``checked``: wait some seconds for the problems that the leader measures. ``eager``: do not wait
-    for usage and the figures of routes, which take a call to each node.
+    ``checked``: wait some seconds for the problems that the leader measures.
     """
-    lines = decode_boards(client.stream(STREAM_BOARD.target(replace(ALL_PROBLEMS, eager=eager))))
-    if (board := next(lines, None)) is None:
-        raise DaemonUnreachable(client.path, "it closed the connection without an answer")
+    stream = BoardStream(client)
+    board = stream.peek()
     while checked and board.problems and not (board.problems.is_complete or board.doubt):
-        later = next(lines, None)
+        later = next(stream.boards, None)
         if later is None or later.at - board.at > READ_TIMEOUT * SECOND:
             break
         board = replace(board, problems=later.problems or board.problems)
@@ -105,8 +126,12 @@ async def consume_stream(
     """Consume a streamed response in a thread. Cancelling shuts its socket down."""
     sockets: list[socket.socket] = []
     chunks = client.stream(path, query, on_open=sockets.append)
+    await _read_in_thread(partial(use, chunks), sockets)
+
+
+async def _read_in_thread(read: Callable[[], None], sockets: list[socket.socket]) -> None:
     try:
-        await trio.to_thread.run_sync(use, chunks, abandon_on_cancel=True)
+        await trio.to_thread.run_sync(read, abandon_on_cancel=True)
     finally:
         for sock in sockets:
             with suppress(OSError):  # it ended by itself
@@ -114,12 +139,20 @@ async def consume_stream(
 
 
 class BoardSubscription:
-    """Streams cluster updates from a manager, and switches to another if that one fails."""
+    """Streams cluster updates from a manager, and switches to another if that one fails.
+
+    ``opened`` is a stream from the first address to begin with. For a new one, the manager would
+    build all rows again.
+    """
 
     def __init__(
-        self, addresses: Sequence[DaemonAddress], send: trio.abc.SendChannel[DashboardMessage]
+        self,
+        addresses: Sequence[DaemonAddress],
+        send: trio.abc.SendChannel[DashboardMessage],
+        opened: BoardStream | None = None,
     ) -> None:
         self.address = addresses[0]
+        self._opened = opened
         self._configured = addresses
         self._send = send
         self._lines_received = 0
@@ -147,20 +180,21 @@ class BoardSubscription:
 
     async def _follow(self) -> tuple[str, bool]:
         """Stream from one manager until it fails; return the reason, and whether data arrived."""
-        client = Client(self.address, timeout=READ_TIMEOUT)
+        stream = self._opened or BoardStream(Client(self.address, timeout=READ_TIMEOUT))
+        self._opened = None
         before = self._lines_received
         reason = f"{self.address} has not answered for {READ_TIMEOUT:g} s"
         try:
             with trio.move_on_after(READ_TIMEOUT) as self._timeout_scope:
-                await consume_stream(client, BOARD_PATH, {}, self._forward_lines)
+                await _read_in_thread(partial(self._forward_lines, stream), stream.sockets)
                 reason = f"{self.address} closed the connection"
         except SwarmletError as error:
             reason = rewrite_docker_message(error.message)
         return reason, self._lines_received > before
 
-    def _forward_lines(self, chunks: Iterator[bytes]) -> None:
+    def _forward_lines(self, stream: BoardStream) -> None:
         """In the reader thread: deliver each update, and block until it is queued."""
-        for board in decode_boards(chunks):
+        for board in stream.boards:
             trio.from_thread.run(self._deliver, board)
 
     async def _deliver(self, board: Board) -> None:

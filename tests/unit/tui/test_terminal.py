@@ -56,13 +56,20 @@ def test_the_dashboard_shows_every_view_follows_a_resize_and_quits(socket, daemo
 
 
 def test_the_dashboard_counts_the_age_of_its_first_data_from_when_it_arrived(socket, daemon):
-    """The second response may take long, for example over ssh."""
-    requests = count()
-    daemon.on("GET /swarmlet/board", lambda _: Pieces(islice(daemon.lines(), next(requests), None)))
+    """The second line may take long, since it waits for the usage of all nodes."""
     with dashboard(socket) as user:
         age = re.search(r"(\d+) s old", user.sees("s old"))
         assert age
         assert int(age[1]) < PATIENCE
+
+
+def test_the_dashboard_goes_on_with_the_stream_that_has_brought_its_first_screen(socket, daemon):
+    requests = count()
+    daemon.on("GET /swarmlet/board", lambda _: Pieces(islice(daemon.lines(), next(requests), None)))
+    with dashboard(socket) as user:
+        daemon.publish(boards.without_quorum(boards.shop()))
+        user.sees("NO QUORUM")
+        assert next(requests) == 1
 
 
 def test_the_dashboard_fails_over_to_another_manager_of_the_context(tmp_path):
