@@ -29,6 +29,7 @@ from swarmlet.features.https.proxy.core.messages import ProxyCertificates, Proxy
 from swarmlet.features.https.proxy.core.plan import (
     PlannedRoute,
     ServiceTargets,
+    has_same_routes,
     plan_routes,
     plan_targets,
 )
@@ -115,6 +116,8 @@ class ProxyController:
         self._records = records
         self._cut_off_from = cut_off_from
         self._last_records: tuple[Topology | None, ForwardingTables] = None, ForwardingTables()
+        #: The routes that were planned last, after the records that they were planned from.
+        self._planned: tuple[ForwardingTables, tuple[PlannedRoute, ...]] = ForwardingTables(), ()
         self._host = host
         self._certificates = CertificateFile(directory / "certificates")
         self._certificates_lock = trio.Lock()
@@ -294,7 +297,7 @@ class ProxyController:
         # Until it has its records, a daemon leaves the proxy of its predecessor alone.
         own = tables.own_peer
         if topology is not None and own is not None:
-            routes = plan_routes(tables)
+            routes = self._routes(tables)
             policies = self._policies(tables, routes)
             self._clients = access.client_names(topology, tables) if policies else self._clients
             if self._wanted == ProxyLayout():  # the saved records, as the last daemon loaded them
@@ -329,6 +332,13 @@ class ProxyController:
         if not self._removed():
             self._applied = version
         return deadline
+
+    def _routes(self, tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
+        before, routes = self._planned
+        if not has_same_routes(before, tables):
+            routes = plan_routes(tables)
+        self._planned = tables, routes
+        return routes
 
     def _policies(
         self, tables: ForwardingTables, routes: tuple[PlannedRoute, ...]

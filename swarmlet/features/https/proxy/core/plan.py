@@ -121,6 +121,15 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
     return (*routes, *logins.values())
 
 
+def has_same_routes(old: ForwardingTables, new: ForwardingTables) -> bool:
+    """Whether :func:`plan_routes` would read the same records, as it does after a task's change.
+
+    A table is copied when one of its records changes, so the same object has the same records.
+    """
+    is_same = old.services is new.services and old.networks is new.networks
+    return is_same and old.own_peer == new.own_peer
+
+
 def _mark_near_limits(routes: list[PlannedRoute]) -> Iterator[PlannedRoute]:
     """Set ``is_near_limit`` on a route if another path of its site has a rate or size limit.
 

@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import pytest
 import trio
@@ -326,3 +327,15 @@ async def test_proxy_ends_after_its_last_connection_when_it_is_not_needed(rig, r
     await haproxy.wait_ended(before)
     assert not list(rig.directory.glob("haproxy/*.pem"))
     assert pid(rig) is None
+
+
+async def test_a_changed_task_does_not_have_the_routes_planned_again(rig):
+    await rig.add_service("web", rig.route("a.test"))
+    await rig.controller.wait_applied()
+    with mock.patch.object(controller, "plan_routes", wraps=controller.plan_routes) as plan:
+        await rig.add_task("web.2")
+        await rig.controller.wait_applied()
+        assert not plan.called
+        rig.set_service("web", rig.route("b.test"))
+        await rig.controller.wait_applied()
+        assert plan.call_count == 1
