@@ -40,6 +40,7 @@ from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import stack_of
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.state.lookup import find_service
+from swarmlet.state.store import StoreView
 
 #: Seconds for each place that may have an image's configuration.
 _CONFIG_PATIENCE: Final = 8.0
@@ -203,10 +204,20 @@ async def _volumes_in_engines(call: ApiCall, name: str) -> list[str] | None:
             response = await engine.request("GET", path, seconds=_CONFIG_PATIENCE)
             configs.append(msgspec.json.decode(response.body).get("Config") or {})
 
-    await for_each_node([n.id for n in view.nodes() if n.id not in view.down_nodes()], ask)
+    # A digest names the same image on all nodes. Under a tag, each may have another one.
+    if ImageReference.parse(name).digest and (node_id := _node_running(view, name)):
+        await ask(node_id)
+    if not configs:
+        await for_each_node([n.id for n in view.nodes() if n.id not in view.down_nodes()], ask)
     if not configs:
         return None
     return sorted({volume for config in configs for volume in config.get("Volumes") or ()})
+
+
+def _node_running(view: StoreView, image: str) -> str:
+    """The ID of any live node with a serving task of an image; "" if there is none."""
+    tasks = (t for t in view.tasks() if t.serves and t.spec.container.image == image)
+    return next((task.node_id for task in tasks if task.node_id not in view.down_nodes()), "")
 
 
 async def look_up_several(call: ApiCall, request: LookupRequest) -> LookupReply:
