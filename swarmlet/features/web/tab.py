@@ -143,6 +143,7 @@ class BrowserTab:
                 changed.set()
             # A request that is slow for the manager is repeated less often.
             await trio.sleep(min(4 * (trio.current_time() - started_at), 10.0) + PACE)
+            await trio.sleep_until(started_at + source.min_pause)
             while trio.current_time() < started_at + source.request.every and not (  # noqa: ASYNC110
                 source.follows_rows and revision != self._feed.revision
             ):

@@ -25,11 +25,13 @@ AUDIT_ENTRIES: Final = 100
 class ViewRead(NamedTuple):
     """An API request that a web page repeats.
 
-    With ``follows_rows``, any change in the dashboard's stream repeats it early.
+    With ``follows_rows``, any change in the dashboard's stream repeats it early, but at least
+    ``min_pause`` seconds after the last time.
     """
 
     request: AnyRead
     follows_rows: bool = False
+    min_pause: float = 0.0
 
     def decode(self, body: bytes) -> object:
         """The reply with its type; for a stream, the list of its lines."""
@@ -55,6 +57,7 @@ def reads_by_view(place: PagePlace) -> dict[str, ViewRead]:
         "node": ViewRead(ApiRead.of(DISKS, NodeQuery(name)).after(30.0)),
         # These call all nodes.
         "nodes": ViewRead(ApiRead.of(DISKS).after(30.0)),
-        "volumes": ViewRead(ApiRead.of(LIST_VOLUMES).after(5.0)),
+        # A backup, a copy or a move changes the rows of the volume's services.
+        "volumes": ViewRead(ApiRead.of(LIST_VOLUMES).after(30.0), follows_rows=True, min_pause=5.0),
         "audit": ViewRead(ApiRead.of(READ_AUDIT, audit).after(3.0)),
     }
