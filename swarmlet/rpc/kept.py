@@ -15,6 +15,8 @@ LIFETIME: Final = 60.0
 #: The most idle connections of a node. That is enough for five calls at once to each of 50 nodes.
 MAX_KEPT: Final = 256
 
+_CLOSE_TIMEOUT: Final = 5.0
+
 
 class Lease(NamedTuple):
     """For how long a connection takes calls: until a time, and while ``identity`` is the latest."""
@@ -81,11 +83,10 @@ class KeptConnections:
         finally:
             self._is_running = False
             self.end_leases()
-            await self._close_ended()
+            with trio.move_on_after(_CLOSE_TIMEOUT, shield=True):
+                await self._close_ended()
 
     async def _close_ended(self) -> None:
-        ended = [c for c in self._idle if not self.is_valid(c.lease)]
-        self._idle = [c for c in self._idle if c not in ended]
-        with trio.CancelScope(shield=True):  # a cancellation would leave all but the first open
-            for connection in ended:
-                await trio.aclose_forcefully(connection.stream)
+        while ended := next((c for c in self._idle if not self.is_valid(c.lease)), None):
+            self._idle.remove(ended)
+            await trio.aclose_forcefully(ended.stream)
