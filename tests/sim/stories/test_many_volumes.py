@@ -59,14 +59,15 @@ async def test_a_volume_that_waits_for_a_repository_is_planned_only_when_it_is_i
 @story(uses="backups")
 async def test_a_volume_that_no_longer_needs_its_turn_passes_it_on(world, n1):
     waiting = await hold_one_backup(world, n1)
-    real_plan, woken = planner.plan, []
+    real_plan, passing = planner.plan, set()
 
     def plan(view, group, inputs):
-        if group.id in waiting and not woken:
-            woken.append(group.id)
-        return planner.VolumePlan() if group.id in woken else real_plan(view, group, inputs)
+        """Nothing is due for any but the last in the queue."""
+        if group.id in waiting and len(passing) < len(waiting) - 1:
+            passing.add(group.id)
+        return planner.VolumePlan() if group.id in passing else real_plan(view, group, inputs)
 
     with mock.patch.object(planner, "plan", plan):
         world.volumes.restic.is_silent = False
-        await world.until(lambda: sum(latest(world, n) == old for n, old in waiting.items()) == 1)
-    assert await world.archivist.back_up()  # for the one that has passed
+        await world.until(lambda: any(latest(world, n) != old for n, old in waiting.items()), 15)
+    assert await world.archivist.back_up()  # for those that have passed
