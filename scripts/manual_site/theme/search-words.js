@@ -31,7 +31,7 @@ const TRANSLATIONS = `
   requirement prerequisite hardware: requirements
   crash crashloop crashloopbackoff error: fail, crash
   broken: fail, gone
-  stuck hang: pending, wait
+  stuck hang: hang, stuck, pending, wait
   debug troubleshoot diagnose: find out why, troubleshooting
   down dead offline outage crashed: gone, dies, lost, down
   ha redundancy redundant: highly available, failover
@@ -68,6 +68,10 @@ const TRANSLATIONS = `
   taint selector: constraint, placement
   arm arm64 aarch64 amd64 x86 raspberry: arm64, architecture
   cleanup clean prune: prune, free space
+  os: operating system
+  timezone: time zone
+  price pricing licence: cost, license
+  glossary terminology: concepts
   view show tail: read, show
 `;
 
