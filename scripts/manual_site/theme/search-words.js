@@ -68,6 +68,8 @@ const TRANSLATIONS = `
   taint selector: constraint, placement
   arm arm64 aarch64 amd64 x86 raspberry: arm64, architecture
   cleanup clean prune: prune, free space
+  datacenter region: data center
+  multiple: several
   os: operating system
   timezone: time zone
   price pricing licence: cost, license
