@@ -70,6 +70,8 @@ const TRANSLATIONS = `
   cleanup clean prune: prune, free space
   datacenter region: data center
   multiple: several
+  egress outbound: outgoing
+  vanish disappear: disappear, lost
   os: operating system
   timezone: time zone
   price pricing licence: cost, license
