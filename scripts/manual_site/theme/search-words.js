@@ -2,11 +2,11 @@
 
 // Words of a question that say nothing about its subject.
 export const FILLERS = new Set(
-  `a about all am an and any are aren as at be been best but by can cannot could did didn do does
-  doesn don for from get gets got had has have how i if in into is isn it its just like make me
-  much must my need needs of on or our please possible s see should so some swarmlet than that the
-  their them then there these they this to use using vs want was we were what when where which
-  why will with won would you your`.split(/\s+/),
+  `a about all am an and another any are aren as at be been best between but by can cannot could
+  did didn do does doesn don for from get gets got had has have how i if in into is isn it its
+  just like make me much must my need needs not of on only or our please possible s see should so
+  some swarmlet than that the their them then there these they this to too use using vs want was
+  we were what when where which why will with won would you your`.split(/\s+/),
 );
 
 // Before the colon, words that readers bring along. After it, the manual's words for the same.
@@ -72,6 +72,9 @@ const TRANSLATIONS = `
   multiple: several
   egress outbound: outgoing
   vanish disappear: disappear, lost
+  mute snooze: silence
+  skip: exclude
+  unsupported: supported
   os: operating system
   timezone: time zone
   price pricing licence: cost, license
