@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.runtime.plain_text import escape_controls
 
-LOGGER: Final = logging.getLogger("swarmlet.events")
+LOGGER: Final = logging.getLogger(__name__)
 
 #: A text with one of these is quoted, so that a reader sees where it ends.
 _NEEDS_QUOTES: Final = frozenset(" \t=\r\n\"'")

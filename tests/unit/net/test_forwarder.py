@@ -37,6 +37,7 @@ from swarmlet.net.plan.ruleset import NftCommand, delete_script, to_script
 from swarmlet.net.repairs import VERIFY_AFTER
 from swarmlet.runtime import fallback
 
+from tests.logs import capture_logs
 from tests.unit.net.clusters import keys, large_service, network
 from tests.unit.net.kernel_model import apply_changes
 
@@ -577,9 +578,8 @@ async def test_a_foreign_change_to_a_newly_configured_bridge_counts_as_a_repair(
 
 
 async def test_missing_engine_firewall_rules_are_logged_once_per_disappearance(
-    host, capsys, autojump_clock
+    host, autojump_clock
 ):
-    capsys.readouterr()
     for chain, gone, logged in (
         ("FORWARD", False, 0),
         ("DOCKER-USER", False, 0),
@@ -590,9 +590,10 @@ async def test_missing_engine_firewall_rules_are_logged_once_per_disappearance(
     ):
         is_called = chain == "DOCKER-USER"
         host.kernel.facts = replace(host.kernel.facts, accept_chain=chain, engine_chains=is_called)
-        await host.repairs()
+        with capture_logs() as logs:
+            await host.repairs()
         assert host.forwarder.engine_rules_gone is gone
-        assert capsys.readouterr().out.count("engine-firewall-rules-missing") == logged
+        assert [entry["event"] for entry in logs].count("engine-firewall-rules-missing") == logged
 
 
 def test_a_restarted_daemon_still_knows_that_the_engine_has_lost_its_rules(tmp_path, monkeypatch):
