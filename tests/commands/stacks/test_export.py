@@ -141,6 +141,22 @@ def test_a_second_try_of_a_failed_update_does_not_make_its_export_whole(shop, de
     assert "shop_db: a version that works" in shop.run("export shop stopped", 1).err
 
 
+def test_an_update_of_another_service_does_not_hide_a_failed_deployment(shop):
+    def file(web):
+        return {"services": {"db": {"image": IMAGE}, "web": {"image": web}}}
+
+    broken = f"crashes:1@sha256:{'b' * 64}"
+    shop.cluster.add_images(IMAGE, broken)
+    shop.deploy(file(IMAGE))
+    for _ in range(2):
+        shop.deploy(file(broken), status=9)
+    shop.run("service update --no-resolve-image --env-add VERSION=2 shop_db")
+    shop.cluster.until(lambda: not shop.containers("web"))
+    assert "shop_web: a version that works" in shop.run("export shop out", 1).err
+    shop.run(f"service update --no-resolve-image --image {IMAGE} shop_web")
+    assert "has failed" not in shop.run("export shop mended").err
+
+
 def test_an_export_is_refused_during_a_migration_and_warns_after_its_failure(shop):
     def file(version, migration):
         after = {"migrate": {"condition": "service_completed_successfully"}}

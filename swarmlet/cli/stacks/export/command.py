@@ -3,6 +3,7 @@
 import os
 import shlex
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -123,17 +124,20 @@ def _remarks_on_versions(app: App, stack: str, exported: StackExport) -> Remarks
                 f"{service.spec.name}: the version from before its update, which has not "
                 "succeeded; finish that or roll it back, and export again"
             )
-    history = ask(app.client, STACK_HISTORY, name=stack)
-    if remarks.missing or not history or history[0].state != DeploymentState.FAILED:
+    states = [version.state for version in ask(app.client, STACK_HISTORY, name=stack)]
+    # An update of one service adds a version, which does not mend the other services.
+    since_success = takewhile(lambda state: state != DeploymentState.SUCCEEDED, states)
+    if remarks.missing or DeploymentState.FAILED not in since_success:
         return remarks
     # Any later write, such as a second try, clears the state of the update that has failed.
     remarks.missing += (
-        f"{service.spec.name}: a version that works, because the last deployment has failed and "
+        f"{service.spec.name}: a version that works, because a deployment has failed and "
         "this one does not run; mend it or roll the stack back, and export again"
         for service in exported.services
         if service.is_failing
     )
-    if not remarks.missing:  # only a warning, because the services have all come up since
+    # Only a warning, because the services have all come up since.
+    if not remarks.missing and states[0] == DeploymentState.FAILED:
         remarks.differences.append(
             f"the last deployment of {stack} has failed, so the project may not start, or may mix "
             f"two versions; see swarmlet stack history {stack}"
