@@ -83,6 +83,14 @@ def test_up_starts_only_the_jobs_that_a_service_waits_for_at_each_deployment():
     assert services["web"]["depends_on"] == {"migrate": {"condition": done}}
 
 
+def test_up_starts_a_service_that_was_asleep_but_not_one_without_replicas():
+    none = {"Replicated": {"Replicas": 0}}
+    services, _ = translated(
+        service("web", {"swarmlet.scale.min": "0"}, Mode=none), service("spare", Mode=none)
+    )
+    assert [name for name in services if "profiles" not in services[name]] == ["web"]
+
+
 def test_each_replica_has_its_own_sidecar():
     services, _ = translated(
         service("vpn", Mode=TWO), service("app", {"swarmlet.sidecar.of": "vpn"})

@@ -9,13 +9,13 @@ from swarmlet.cli.stacks.export.core.container import container_keys
 from swarmlet.cli.stacks.export.core.contents import Contents, Keys, Remarks, without_empty
 from swarmlet.cli.stacks.export.core.differences import differences_of
 from swarmlet.cli.stacks.export.core.mounts import MountTranslator
-from swarmlet.model import allowed_clients, sidecars
+from swarmlet.model import allowed_clients, autoscaling, sidecars
 from swarmlet.model.api.stacks import ExportedService, StackExport
 from swarmlet.model.basic_labels import LINKS, ON_CHANGE, RERUN
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in
 from swarmlet.model.file_archives import ArchiveEntry
-from swarmlet.model.naming import SCALE_MAX_LABEL, SLOT_TEMPLATE, STACK_LABEL
+from swarmlet.model.naming import SLOT_TEMPLATE, STACK_LABEL
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
 from swarmlet.model.publish_addresses import EVERYWHERE, publish_addresses
 from swarmlet.model.schedules.labels import has_schedule
@@ -172,7 +172,8 @@ class _Translator:
             needs = (n for s in self._export.services for n in dependencies_in(s.spec.labels))
             is_awaited = any(need.service == spec.name for need in needs)
             return not is_awaited or RERUN.read(spec.labels) == ON_CHANGE
-        return not (spec.is_global or spec.replicas or SCALE_MAX_LABEL in spec.labels)
+        may_be_asleep = autoscaling.MIN.name in spec.labels or autoscaling.MAX.name in spec.labels
+        return not (spec.is_global or spec.replicas or may_be_asleep)
 
     def _depends_on(self, spec: ServiceSpec) -> Keys:
         entries: Keys = {}
