@@ -175,8 +175,10 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
         if outlook.staying and not force:
             raise FailedPrecondition(
                 f"data or constraints keep {', '.join(sorted(outlook.staying))} on {node.hostname}",
-                advice="let volumes follow with swarmlet service update --volume-policy move "
-                f"SERVICE, or change the constraints; {_FORCE}",
+                # The policy alone does not help a service of Compose, which has it implicitly.
+                advice="move the data with swarmlet volume move VOLUME NODE (a service without a "
+                "volume policy first needs swarmlet service update --volume-policy move SERVICE), "
+                f"or change the constraints; {_FORCE}",
             )
         lines += _effects_of_drain(app, node, outlook)
     else:

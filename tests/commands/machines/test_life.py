@@ -229,6 +229,15 @@ def test_uninstall_says_that_a_deployers_tasks_need_the_last_worker(make_logins)
     cluster.until(cluster.machines["n1"].engine.running)
 
 
+def test_uninstall_advises_to_move_a_volume_that_keeps_a_service_on_the_node(make_logins):
+    cluster, logins = make_logins(workers=1)
+    create = ("service", "create", "--name=db", "--mount=source=data,target=/data")
+    cluster.ok(*create, "--constraint=node.role==worker", "serves:1")
+    refused = logins.run(*UNINSTALL, "n2")
+    assert refused.status == 1
+    assert "swarmlet volume move VOLUME NODE" in " ".join(refused.err.split())
+
+
 def test_uninstall_first_repairs_a_daemon_that_cannot_start(make_logins, monkeypatch):
     _, logins = make_logins(workers=1)
     monkeypatch.setattr(Machine, "repair", lambda *_, **__: logins.steps.append("repair"))
