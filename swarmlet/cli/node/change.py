@@ -1,6 +1,7 @@
 """``node update``, ``promote``, ``demote``, ``lead``, ``drain`` and ``activate``."""
 
 import math
+import shlex
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypedDict, Unpack
 
@@ -22,6 +23,7 @@ from swarmlet.model.api.docker.nodes import NODES, ApiNode
 from swarmlet.model.api.nodes import LEAD
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause
+from swarmlet.model.reboots import Outlook
 from swarmlet.model.volumes.reports import DrainWait
 from swarmlet.runtime.plain_text import one_line
 
@@ -185,6 +187,13 @@ def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
     node_id = get_node(app, name).id
     for line in reports.visitors(app, node_id).drain_warnings(name):
         app.warn(line)
+    outlook = reports.reboot_outlook(app, node_id) or Outlook()
+    for stack in sorted(outlook.stacks_without_worker):
+        app.warn(
+            f"the tasks of {stack} on {name} stop, because a deployer's tasks run only on workers "
+            "and no other worker can take them; add or activate one, or allow managers: "
+            f"swarmlet grant add {shlex.quote(stack)} --managers"
+        )
     budgets = reports.drain_budgets(app, node_id)
     for line in budgets.warnings:
         app.warn(line)

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Sequence
 
 from swarmlet.control import running_jobs
+from swarmlet.control.problems.services import CRASH_GAP
 from swarmlet.control.stacks.turns import services_with_one_offs
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.stacks import ExportedReplica, ExportedService, StackExport
@@ -17,12 +18,13 @@ from swarmlet.model.template_expansion import (
     render_file,
 )
 from swarmlet.model.templates import BadTemplate
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import has_completed
 
 
-def stack_export(view: StoreView, services: Sequence[Service]) -> StackExport:
+def stack_export(view: StoreView, services: Sequence[Service], now: Instant) -> StackExport:
     """Collect these services with their secrets, configs and networks, for an export.
 
     Raises FailedPrecondition.
@@ -35,7 +37,7 @@ def stack_export(view: StoreView, services: Sequence[Service]) -> StackExport:
     found = {target: view.network(target) or view.network_by_name(target) for target in targets}
     ordered = sorted(services, key=lambda service: service.spec.name)
     return StackExport(
-        services=tuple(_exported(view, service, with_one_offs) for service in ordered),
+        services=tuple(_exported(view, service, with_one_offs, now) for service in ordered),
         networks={target: network.spec for target, network in found.items() if network},
     )
 
@@ -62,13 +64,20 @@ def _is_unfinished_job(view: StoreView, service: Service) -> bool:
     return _state_of_last_run(view, service) not in {None, TaskState.COMPLETE}
 
 
-def _is_failing(view: StoreView, service: Service) -> bool:
+def _is_failing(view: StoreView, service: Service, now: Instant) -> bool:
     last = _state_of_last_run(view, service)
     if service.spec.is_job or last is TaskState.COMPLETE:
         return False
     wanted = list(view.active_tasks(service.id))
     none_comes_up = bool(wanted) and not any(task.is_up for task in wanted)
-    return last is TaskState.FAILED or none_comes_up
+    # Between two failures, a task may run for a moment, or the slot may be empty.
+    has_just_failed = any(
+        task.status.state in {TaskState.FAILED, TaskState.REJECTED}
+        and task.spec.container == service.spec.template.container
+        and now - task.ended_at < CRASH_GAP
+        for task in view.tasks_of_service(service.id)
+    )
+    return last is TaskState.FAILED or none_comes_up or has_just_failed
 
 
 def _state_of_last_run(view: StoreView, service: Service) -> TaskState | None:
@@ -78,7 +87,9 @@ def _state_of_last_run(view: StoreView, service: Service) -> TaskState | None:
     return max(runs, key=lambda task: task.created_at).status.state if runs else None
 
 
-def _exported(view: StoreView, service: Service, with_one_offs: Collection[str]) -> ExportedService:
+def _exported(
+    view: StoreView, service: Service, with_one_offs: Collection[str], now: Instant
+) -> ExportedService:
     container = service.spec.template.container
     stored: dict[str, Secret | Config] = {}
     for file in files_of(container):
@@ -107,7 +118,7 @@ def _exported(view: StoreView, service: Service, with_one_offs: Collection[str])
         replicas=replicas[:1] if are_equal else replicas,
         architecture=normalize_architecture(contexts[0].platform.architecture),
         is_unfinished_job=_is_unfinished_job(view, service),
-        is_failing=_is_failing(view, service),
+        is_failing=_is_failing(view, service, now),
         has_one_off=service.id in with_one_offs,
     )
 

@@ -162,7 +162,7 @@ async def export_stack(call: ApiCall, _: Nothing) -> StackExport:
         for service in services:
             action = f"export service {service.spec.name}, which exceeds the grants of its stack"
             policy.refuse(call, action, judge_stored(view, service))
-    return stack_export(view, services)
+    return stack_export(view, services, call.backend.now())
 
 
 async def delete_deployments(call: ApiCall, _: Nothing) -> Nothing:

@@ -141,7 +141,7 @@ class ExportedService(ApiBody, frozen=True, kw_only=True):
     architecture: str = ""
     #: It is a job that has begun its work, and has failed or was stopped.
     is_unfinished_job: bool = False
-    #: It is no job, and its last task has failed, or none of its tasks comes up.
+    #: It is no job, and its last task has failed, none comes up, or one has lately failed.
     is_failing: bool = False
     #: A container of ``run`` exists with its settings.
     has_one_off: bool = False

@@ -238,6 +238,18 @@ def test_uninstall_advises_to_move_a_volume_that_keeps_a_service_on_the_node(mak
     assert "swarmlet volume move VOLUME NODE" in " ".join(refused.err.split())
 
 
+def test_a_drain_of_the_last_worker_warns_that_a_deployers_tasks_stop(make_logins):
+    cluster, _ = make_logins(workers=1)
+    cluster.ok("client", "create", "bob", "--role=deployer", "--stack=shop")
+    bob = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("shop",))
+    create = ("service", "create", "--name=shop_web", "--label=com.docker.stack.namespace=shop")
+    cluster.ok(*create, "serves:1", caller=bob)
+    drained = cluster.run("node", "drain", "--wait", "n2")
+    assert (drained.status, "swarmlet grant add shop --managers" in drained.err) == (0, True)
+    cluster.ok("grant", "add", "shop", "--managers")
+    cluster.until(cluster.machines["n1"].engine.running)
+
+
 def test_uninstall_first_repairs_a_daemon_that_cannot_start(make_logins, monkeypatch):
     _, logins = make_logins(workers=1)
     monkeypatch.setattr(Machine, "repair", lambda *_, **__: logins.steps.append("repair"))

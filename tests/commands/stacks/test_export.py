@@ -141,6 +141,20 @@ def test_a_second_try_of_a_failed_update_does_not_make_its_export_whole(shop, de
     assert "shop_db: a version that works" in shop.run("export shop stopped", 1).err
 
 
+def test_a_service_between_two_failures_counts_as_broken_after_a_failed_deployment(shop):
+    shop.cluster.add_images(IMAGE)
+    missing = f"missing:1@sha256:{'b' * 64}"
+    shop.deploy({"services": {"web": {"image": IMAGE}, "db": {"image": missing}}}, status=9)
+    before = shop.run("export shop before", 1).err
+    assert "shop_db: a version that works" in before
+    assert "shop_web: a version that works" not in before
+
+    shop.engine.end(shop.containers("web")[0]["Id"], 3)
+    shop.cluster.sleep(30)
+    assert shop.containers("web")
+    assert "shop_web: a version that works" in shop.run("export shop out", 1).err
+
+
 def test_an_update_of_another_service_does_not_hide_a_failed_deployment(shop):
     def file(web):
         return {"services": {"db": {"image": IMAGE}, "web": {"image": web}}}

@@ -132,7 +132,7 @@ def _remarks_on_versions(app: App, stack: str, exported: StackExport) -> Remarks
     # Any later write, such as a second try, clears the state of the update that has failed.
     remarks.missing += (
         f"{service.spec.name}: a version that works, because a deployment has failed and "
-        "this one does not run; mend it or roll the stack back, and export again"
+        "this one crashes or does not run; mend it or roll the stack back, and export again"
         for service in exported.services
         if service.is_failing
     )
