@@ -5,6 +5,7 @@ import os
 import subprocess
 import sysconfig
 import tarfile
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -38,7 +39,8 @@ def _release_archive(folder: Path) -> bytes:
     platform = PythonPlatform(sysconfig.get_python_version(), os.uname().machine, "glibc 2.99")
     with tarfile.open(fileobj=archive, mode="w") as tar:
         tar.add(unpacked(RELEASES[1], folder) / "swarmlet", "swarmlet")
-        for requirement in bundle.locked_requirements():
+        only_for_releases = bundle.Requirement("structlog", metadata.version("structlog"), "")
+        for requirement in (*bundle.locked_requirements(), only_for_releases):
             files = bundle.installed_files(requirement, platform)
             for name, path in (*files.items(), *bundle._bytecode(files, platform)):
                 tar.add(path, f"libraries/{name}")
