@@ -52,7 +52,7 @@ _FATE: Final = "tasks, logs and pushed images go; the engine with its images and
 def rm(app: App, node: tuple[str, ...], *, force: bool, uninstall: bool, yes: bool) -> None:
     """Remove nodes that have left or are down, also managers.
 
-    --uninstall takes out a node that runs. Its tasks and data move to other nodes, and its machine
+    --uninstall removes a running node. Its tasks and data move to other nodes, and its machine
     keeps only the engine with its volumes and images. Repeat it to finish an interrupted run.
     With USER@HOST in place of NODE, it also cleans a machine that was removed earlier.
     """
