@@ -39,17 +39,16 @@ async def hold_one_backup(world, machine) -> dict[str, str]:
     assert await world.archivist.back_up()
     [first] = await world.until(lambda: being_saved(world), every=0.001)
     world.volumes.restic.is_silent = True
-    await trio.sleep(2)
+    await trio.sleep(5)  # past second 20, in which another change of the state wakes all volumes
     return {name: latest(world, name) for name in NAMES if name != first}
 
 
 @story(uses="backups")
-async def test_a_volume_that_waits_for_a_repository_is_not_planned_again_and_again(world, n1):
+async def test_a_volume_that_waits_for_a_repository_is_planned_only_when_it_is_its_turn(world, n1):
     waiting = await hold_one_backup(world, n1)
     with mock.patch.object(planner, "plan", wraps=planner.plan) as plan:
         await trio.sleep(10)
-        # Without the queue, each would be planned once a second. Other changes may wake all once.
-        assert max(counts(plan)[name] for name in waiting) <= 1
+        assert counts(plan).keys().isdisjoint(waiting)
         world.volumes.restic.is_silent = False
         await world.until(lambda: all(latest(world, n) != old for n, old in waiting.items()))
     # The last in the queue has seen three more backups end than the first.
