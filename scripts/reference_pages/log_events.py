@@ -94,7 +94,7 @@ def _calls() -> Iterator[LogCall]:
         for node in ast.walk(ast.parse(source)) if _LOG_CALL.search(source) else ():
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
                 logger = getattr(node.func.value, "id", getattr(node.func.value, "attr", ""))
-                if match := _LOG_CALL.fullmatch(f"{logger.lstrip('_')}.{node.func.attr}"):
+                if match := _LOG_CALL.fullmatch(f"{logger}.{node.func.attr}"):
                     level = match[1].replace("exception", "error")
                     yield from _read_call(node, level, str(path.relative_to(PACKAGE)))
 

@@ -3,7 +3,6 @@
 The node's record is deleted last, so that a repeated command can finish an interrupted one.
 """
 
-import shlex
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from typing import Final
@@ -33,6 +32,7 @@ from swarmlet.client.api import quote_segment
 from swarmlet.client.typed import decode, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
+from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListing, VolumeListQuery
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.notices import WriteReply
@@ -192,7 +192,7 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
 
 
 def _last_worker(node: ClusterNode, stacks: list[str]) -> FailedPrecondition:
-    grants = " && ".join(f"swarmlet grant add {shlex.quote(stack)} --managers" for stack in stacks)
+    grants = " && ".join(map(command_to_allow_managers, stacks))
     return FailedPrecondition(
         f"no other worker can take the tasks of {', '.join(stacks)} from {node.hostname}",
         why="a deployer's tasks do not run on managers",

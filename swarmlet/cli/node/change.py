@@ -1,7 +1,6 @@
 """``node update``, ``promote``, ``demote``, ``lead``, ``drain`` and ``activate``."""
 
 import math
-import shlex
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypedDict, Unpack
 
@@ -19,6 +18,7 @@ from swarmlet.cli.node.show import get_node, resolve_node
 from swarmlet.client.api import encode_filters
 from swarmlet.client.objects import write_spec
 from swarmlet.client.typed import ask, decode
+from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.api.docker.nodes import NODES, ApiNode
 from swarmlet.model.api.nodes import LEAD
 from swarmlet.model.json_types import Json
@@ -192,7 +192,7 @@ def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
         app.warn(
             f"the tasks of {stack} on {name} stop, because a deployer's tasks run only on workers "
             "and no other worker can take them; add or activate one, or allow managers: "
-            f"swarmlet grant add {shlex.quote(stack)} --managers"
+            f"{command_to_allow_managers(stack)}"
         )
     budgets = reports.drain_budgets(app, node_id)
     for line in budgets.warnings:

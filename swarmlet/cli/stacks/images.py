@@ -117,7 +117,10 @@ def _accept(
     services: Collection[DesiredService],
     found: StackImages,
 ) -> None:
-    """Store an image's look-up for its services. Raises FailedPrecondition."""
+    """Record an image's digest in ``found`` for each service using it.
+
+    Raises FailedPrecondition.
+    """
     for service in services:
         name = service.spec.name
         found.answers[name] = answer

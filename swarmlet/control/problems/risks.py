@@ -15,7 +15,7 @@ from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.volumes import databases, default_policy, notes, settings
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model import budgets
-from swarmlet.model.access.grants import MANAGERS
+from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.access.roles import Caller
 from swarmlet.model.api.anonymous_files import AnonymousFiles
 from swarmlet.model.notifications.receiver_urls import parse_receiver_url
@@ -461,7 +461,7 @@ def _locked_out(
     )
     advice = (
         f"move the data to a worker: swarmlet volume move {barred[0].group.id} NODE; or allow "
-        f"managers: swarmlet grant add {shlex.quote(stack)} {MANAGERS.option('true')}"
+        f"managers: {command_to_allow_managers(stack)}"
     )
     if not is_admin:
         advice = f"ask an admin to {advice}"

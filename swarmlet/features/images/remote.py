@@ -53,7 +53,8 @@ class RegistryAddress(NamedTuple):
 async def find_endpoints(registry: str, engine_info: Json) -> list[RegistryAddress]:
     """The addresses at which an engine with this ``/info`` looks for a registry, in its order.
 
-    If the engine has a proxy, they follow once more through that. Often nobody has told the daemon.
+    If the engine uses a proxy, each address is listed a second time with that proxy, because the
+    daemon's own environment often does not name it.
     """
     endpoints = await _own_endpoints(registry, engine_info.get("RegistryConfig") or {})
     proxies = {scheme: engine_info.get(key) or "" for scheme, key in _PROXY_KEYS.items()}

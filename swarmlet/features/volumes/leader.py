@@ -157,7 +157,7 @@ class VolumeController(LeaderTask):
                 self._mark_dirty([queue[0]])
 
     def _queue_up(self, ident: str, repositories: frozenset[str]) -> None:
-        """Let a group wait for these repositories, and leave the queues of all others."""
+        """Add a volume group to these repositories' queues, and remove it from all other queues."""
         left = [r for r, queue in self._queues.items() if r not in repositories and ident in queue]
         for repository in left:
             self._queues[repository].remove(ident)

@@ -289,3 +289,8 @@ class StackGrants(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
 
 
 NO_GRANTS: Final = StackGrants()
+
+
+def command_to_allow_managers(stack: str) -> str:
+    """The command with which an admin lets the tasks of a stack's deployers run on managers."""
+    return f"swarmlet grant add {shlex.quote(stack)} {MANAGERS.option('true')}"
