@@ -58,7 +58,7 @@ PROMISED = {
     "forward": "reachable at 127.0.0.1", "events": "as they happen", "stats": "processor",
     "top --view": "dashboard", "node ls": "List nodes", "node add": "join them",
     "node activate": "run new tasks again", "node drain": "Move all tasks",
-    "node reboot": "Drain and reboot", "node rm --uninstall": "takes out a node",
+    "node reboot": "Drain and reboot", "node rm --uninstall": "removes a running node",
     "upgrade": "Upgrade all nodes", "setup": "form a cluster", "system df": "disk",
     "system prune": "Remove unused data", "volume rm": "with their data",
     "image push": "to the cluster", "image rm": "Remove tags", "context create": "for a cluster",
