@@ -33,6 +33,7 @@ from swarmlet.cli.volume_backups import (
     backup_note,
     moment_to_restore,
 )
+from swarmlet.cli.volume_services import then_wait_for_services
 from swarmlet.cli.volume_upload import Upload, open_upload, uploaded
 from swarmlet.client.api import Client
 from swarmlet.client.typed import ask, ask_for_json, decode, find
@@ -287,7 +288,8 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
 def move(app: App, /, volume: str, node: str, **options: Unpack[_MoveOptions]) -> None:
     """Move a volume and its tasks to NODE. They stop only for the last changes."""
     request = VolumeMoveRequest(node=node, source=options["source"], force=options["force"])
-    _run_operation(app, volume, MOVE, request, options)
+    with then_wait_for_services(app, [volume], options["timeout"], detach=options["detach"]):
+        _run_operation(app, volume, MOVE, request, options)
 
 
 @click.command(epilog=example("swarmlet volume backup --to /mnt/backups --secret restic shop_data"))
@@ -412,7 +414,8 @@ def restore(app: App, /, volume: str, *, yes: bool, **options: Unpack[_RestoreOp
     if options["upload"]:
         upload = open_upload(app, options["upload"], unpacks=not options["no_unpack"])
         query = VolumeUploadQuery(node=options["node"], subpath=options["subpath"])
-        restore_upload(app, volume, upload, query, options["timeout"], yes=yes)
+        with then_wait_for_services(app, [volume], options["timeout"]):
+            restore_upload(app, volume, upload, query, options["timeout"], yes=yes)
         return
     request = _request_for_backup(app, volume, options)
     request = replace(request, name=options["name"] or options["into"] or "")
@@ -431,7 +434,9 @@ def restore(app: App, /, volume: str, *, yes: bool, **options: Unpack[_RestoreOp
         _confirm_replacement(app, options["into"], data, fate, yes=yes)
     elif not options["name"]:
         app.confirm(f"Restart the tasks of {volume} with the data of {source}?", assume_yes=yes)
-    _run_operation(app, volume, RESTORE, request, options)
+    filled = [request.name or volume]
+    with then_wait_for_services(app, filled, options["timeout"], detach=options["detach"]):
+        _run_operation(app, volume, RESTORE, request, options)
 
 
 def _check_restore_options(options: _RestoreOptions) -> None:

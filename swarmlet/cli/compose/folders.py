@@ -23,6 +23,7 @@ from swarmlet.cli.stacks.config import read_project, report_stack_errors
 from swarmlet.cli.stacks.data_check import volumes_in_use
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.stacks.volume_export import export, files_if_all_here, has_same_files
+from swarmlet.cli.volume_services import then_wait_for_services
 from swarmlet.cli.volume_upload import open_upload
 from swarmlet.cli.volumes import restore_upload
 from swarmlet.model.api.volume_operations import VolumeUploadQuery
@@ -120,12 +121,13 @@ def restore(
     for folder in chosen:
         _require_restorable(project, folder, source)
     marks = DataMarks(app, project.found.folder)
-    for folder in chosen:
-        upload = open_upload(app, source or folder.path, unpacks=bool(source))
-        query = VolumeUploadQuery(subpath=subpath or None)
-        restore_upload(app, folder.volume, upload, query, timeout, yes=yes)
-        if not source:
-            _mark(marks, project, folder)
+    with then_wait_for_services(app, [folder.volume for folder in chosen], timeout):
+        for folder in chosen:
+            upload = open_upload(app, source or folder.path, unpacks=bool(source))
+            query = VolumeUploadQuery(subpath=subpath or None)
+            restore_upload(app, folder.volume, upload, query, timeout, yes=yes)
+            if not source:
+                _mark(marks, project, folder)
 
 
 # --- which folders ------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """The end of ``setup --restore``: waits for services, and lists what the user must still do."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
@@ -9,11 +9,9 @@ from swarmlet.cli.common.problems import fetch_problems_or_doubt
 from swarmlet.cli.common.services import list_services
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.https.route import fetch_report
-from swarmlet.cli.service import wait
-from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
+from swarmlet.cli.service import comeback
 from swarmlet.client.system import get_swarm
 from swarmlet.client.typed import ask
-from swarmlet.display.cells import HALTED
 from swarmlet.model import rehearsal
 from swarmlet.model.api import clients, recovery
 from swarmlet.model.api.docker.services import ApiService
@@ -23,14 +21,8 @@ from swarmlet.model.recovery import Chore, RecoveryStatus
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.runtime.plain_text import one_line
 
-#: Seconds for which a service's tasks may fail or find no node, in each of two rounds.
-_PATIENCE: Final = 30.0
-
 #: Seconds for the proxies to serve the routes of services that run.
 _ROUTES_WITHIN: Final = 30.0
-
-#: Seconds for the tasks of a service whose update is paused to run.
-_PAUSED_WITHIN: Final = 300.0
 
 #: The most names in one line.
 _NAMED: Final = 12
@@ -45,9 +37,12 @@ def finish(app: App, context: str, addresses: Sequence[str]) -> None:
         status = _wait_for_data(app)
         faults = list(status.chores)
         services = _expected_services(app, {chore.service for chore in faults})
-        paused = [service for service in services if service.update_status.state in HALTED]
-        faults += _wait_for_services(app, [each for each in services if each not in paused])
-        faults += _wait_for_paused(app, paused)
+        failing = comeback.wait_until_back(app, services)
+        faults += [
+            _failing_chore(service, failing[service.spec.name])
+            for service in services
+            if service.spec.name in failing
+        ]
     except KeyboardInterrupt:
         app.note("the cluster goes on by itself; swarmlet status shows how far it is")
         raise
@@ -57,7 +52,7 @@ def finish(app: App, context: str, addresses: Sequence[str]) -> None:
     name = one_line(status.cluster_name)
     verdict = "is back in part" if faults else "is back, and its services run"
     app.note(f"\nThe cluster {name} {verdict}. Commands now use its context {context}.")
-    chores = [*faults, *map(_paused_chore, paused)]
+    chores = [*faults, *map(_paused_chore, filter(comeback.is_paused, services))]
     chores += _other_problems(app, {chore.service for chore in chores})
     if status.is_rehearsal:
         app.note(rehearsal.NOTICE)
@@ -93,68 +88,14 @@ def _wait_for_data(app: App) -> RecoveryStatus:
     raise AssertionError("a poll without a limit does not end")
 
 
-class _Troubles:
-    """Tracks which services have failed for so long that the wait for them is given up.
-
-    Each is judged by itself, so that one that fails does not hide the others.
-    """
-
-    def __init__(self, app: App) -> None:
-        self._app = app
-        self._since: dict[str, float] = {}
-        #: Why, by the name of the service.
-        self.given_up: dict[str, str] = {}
-
-    def has_hopeless(self, statuses: Sequence[ServiceProgress]) -> bool:
-        now = self._app.monotonic()
-        for status in statuses:
-            if status.failed:
-                self.given_up[status.name] = status.failed
-            elif status.problems and not status.converged:
-                # A task that keeps crashing also runs for a moment, which resets no clock.
-                waited = now - self._since.setdefault(status.name, now)
-                if waited > _PATIENCE:
-                    self.given_up[status.name] = str(status.problems[0])
-        return any(status.name in self.given_up for status in statuses)
-
-
 def _expected_services(app: App, blocked: Collection[str]) -> list[ApiService]:
     """The services that should be running now, and for which the recovery waits."""
     return [
         service
         for service in list_services(app)
-        if not (service.stopped or service.spec.is_job)  # a job has no clients, and may take hours
-        if service.spec.is_global or service.spec.replicas
+        if comeback.should_serve(service)
         if (main_name_in(service.spec.labels) or service.spec.name) not in blocked
     ]
-
-
-def _wait_for_services(app: App, services: Sequence[ApiService]) -> list[Chore]:
-    """Wait until each service runs or keeps failing, and return advice for the failing ones."""
-    ids = {service.spec.name: service.id for service in services}
-    failing = _find_failing(app, ids)
-    if 0 < len(failing) < len(ids):
-        # They may have failed only for lack of a database that took long to start.
-        failing = _find_failing(app, {name: ids[name] for name in failing})
-    by_name = {service.spec.name: service for service in services}
-    return [_failing_chore(by_name[name], reason) for name, reason in sorted(failing.items())]
-
-
-def _wait_for_paused(app: App, services: Sequence[ApiService]) -> Iterator[Chore]:
-    """Wait for services whose update was paused before the loss. They serve, but never converge."""
-    if not services:
-        return
-
-    def read() -> list[ServiceProgress]:
-        return [fetch_progress(app.client, service.id)[1] for service in services]
-
-    statuses: list[ServiceProgress] = []
-    for statuses in poll(app, read, _PAUSED_WITHIN):
-        if all(status.running >= status.desired for status in statuses):
-            return
-    for service, status in zip(services, statuses, strict=True):
-        if status.running < status.desired:
-            yield _failing_chore(service, status.summary)
 
 
 def _failing_chore(service: ApiService, reason: str) -> Chore:
@@ -175,24 +116,6 @@ def _paused_chore(service: ApiService) -> Chore:
         advice=f"swarmlet service rollback {name}, or deploy it again",
         service=name,
     )
-
-
-def _find_failing(app: App, services: Mapping[str, str]) -> dict[str, str]:
-    """Wait for services, given as IDs by name, and return the reason of each that fails."""
-    troubles = _Troubles(app)
-    while ids := [ident for name, ident in services.items() if name not in troubles.given_up]:
-        before = len(troubles.given_up)
-        try:
-            wait.wait_for_convergence(
-                app, ids, timeout=None, follow="", ends_with=troubles.has_hopeless, unchanged=ids
-            )
-        except wait.ServiceDidNotConverge as error:
-            if error.service not in services:
-                raise
-            troubles.given_up[error.service] = error.why or error.message
-        if len(troubles.given_up) == before:
-            break
-    return troubles.given_up
 
 
 def _wait_for_routes(app: App, blocked: Collection[str]) -> RoutesReport:

@@ -2,7 +2,7 @@
 
 import pytest
 from swarmlet.cli.app import App
-from swarmlet.cli.machines import restore_ending
+from swarmlet.cli.service import comeback
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
 from swarmlet.security import backups
 
@@ -140,7 +140,7 @@ def test_a_recovery_succeeds_if_a_service_crashes_only_until_its_slow_database_i
 def test_a_service_whose_update_was_paused_is_back_once_its_tasks_run(
     disaster, cluster, monkeypatch
 ):
-    monkeypatch.setattr(restore_ending, "_PAUSED_WITHIN", 60)
+    monkeypatch.setattr(comeback, "_PAUSED_WITHIN", 60)
     start(cluster)
     cluster.add_images("app:2")
     crash_for(cluster, "app:2", 1000)
