@@ -2,11 +2,12 @@
 
 // Words of a question that say nothing about its subject.
 export const FILLERS = new Set(
-  `a about all am an and another any are aren as at be been best between but by can cannot could
-  did didn do does doesn don for from get gets got had has have how i if in into is isn it its
-  just like make me much must my need needs not of on only or our please possible s see should so
-  some swarmlet than that the their them then there these they this to too use using vs want was
-  we were what when where which why will with won would you your`.split(/\s+/),
+  `a about all am an and another any are aren as at be been behind best between but by can cannot
+  could did didn do does doesn don everything for from get gets goes got had has have how
+  i if in into is isn it its just like make me much must my need needs not of on only or our
+  please possible put s see should so some something swarmlet than that the their them then there
+  these they this to too use using vs want was we were what when where which why will with won
+  work works would you your`.split(/\s+/),
 );
 
 // Before the colon, words that readers bring along. After it, the manual's words for the same.
@@ -60,7 +61,7 @@ const TRANSLATIONS = `
   hpa: autoscaling
   ram oom: memory
   monitoring observability: monitor, metrics
-  alert alerting notify: notification
+  alert alerting notify notified: notification
   gui ui portainer: web page, dashboard
   bash sh terminal ssh: shell
   ci cd cicd jenkins: pipeline
@@ -74,7 +75,8 @@ const TRANSLATIONS = `
   vanish disappear: disappear, lost
   mute snooze: silence
   skip: exclude
-  unsupported: supported
+  unsupported limitation: supported, never
+  loading unreachable: reachable, load
   os: operating system
   timezone: time zone
   price pricing licence: cost, license

@@ -6,8 +6,9 @@
 import * as pagefind from "./pagefind/pagefind.js";
 import { FILLERS, SYNONYMS } from "./search-words.js";
 
-// The kinds of page, which search.py names. Most questions are best answered by a guide.
-const KIND_WEIGHTS = { guide: 1, reference: 0.65, background: 0.4 };
+// The kinds of section, which search.py names. Most questions ask for the usual case, with which a
+// guide opens.
+const KIND_WEIGHTS = { opening: 1.1, guide: 1, reference: 0.65, background: 0.4 };
 const SYNONYM_WEIGHT = 0.8;
 // A match this far below the best is mostly another word that begins with the same letters.
 const NEGLIGIBLE = 0.03;
@@ -49,10 +50,15 @@ async function lookUp(word) {
   const terms = [word, ...synonymsOf(word)];
   const replies = await Promise.all(terms.map(searchOnce));
   const best = new Map();
+  const ownTop = replies[0].results[0]?.score ?? Infinity;
   for (const [number, { results }] of replies.entries()) {
+    if (!results.length) continue;
+    const top = results[0].score;
+    // Rare words score higher, so a rare synonym would beat the word that the reader has typed.
+    const weight = number === 0 ? 1 : SYNONYM_WEIGHT * Math.min(1, ownTop / top);
     for (const result of results) {
-      if (result.score < results[0].score * NEGLIGIBLE) break;
-      const score = result.score * (number === 0 ? 1 : SYNONYM_WEIGHT);
+      if (result.score < top * NEGLIGIBLE) break;
+      const score = result.score * weight;
       if (score > (best.get(result.id)?.score ?? 0)) best.set(result.id, { ...result, score });
     }
   }
