@@ -703,7 +703,8 @@ class _Planner:
         target = op.target or settings.choose_verifier(view, group, service, self._has_stamps)
         if not target:
             raise FailedPrecondition(
-                f"no node with this release has room for one more task of {service.spec.name}"
+                f"no node can run one more task of {service.spec.name}: each is down, drained, "
+                "full, excluded by the service's constraints, or runs an older release"
             )
         return replace(op, target=target, backup=backup)
 
