@@ -32,6 +32,7 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
 from swarmlet.model.validate.specs import service_change_problems
+from swarmlet.model.volumes import rivals
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
 from swarmlet.state.access import grants_of
@@ -397,6 +398,20 @@ def port_holders(view: StoreView, step: Step) -> set[str]:
     if step.spec and has_routes(step.spec) and not view.routes:
         holders += (other for other in view.services() if published_proxy_port(other.spec))
     return {holder.spec.name for holder in holders if holder} - {step.name}
+
+
+def volume_holders(step: Step, steps: Sequence[Step]) -> list[Step]:
+    """The removals among ``steps`` that must precede a step, as when it undoes a service's rename.
+
+    The service would begin to write to their volume. Two databases on the same files destroy them.
+    """
+    present = step.service.spec if step.service and step.service.spec.replicas else None
+
+    def shares(spec: ServiceSpec | None, other: Step) -> bool:
+        return bool(spec and other.service and rivals.volume_of_both(spec, other.service.spec))
+
+    removals = (other for other in steps if other.action is Action.REMOVE)
+    return [each for each in removals if shares(step.restored, each) and not shares(present, each)]
 
 
 def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: Instant) -> str:

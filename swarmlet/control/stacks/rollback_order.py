@@ -32,6 +32,10 @@ class RollbackOrder:
         self._changes = version.changes
         self._held = {service.spec.name for service in held_for_job(view, stack)}
         self._removed = {step.name for step in steps if step.action is Action.REMOVE}
+        self._volume_holders = {
+            step.name: [holder.name for holder in rollback.volume_holders(step, steps)]
+            for step in steps
+        }
         self._pending = self._held | {step.name for step in steps if step.action in rollback.WRITES}
         services = list(stack_services(view, stack))
         self._jobs = sorted(s.spec.name for s in services if conditions.is_at_work(view, s))
@@ -46,12 +50,14 @@ class RollbackOrder:
     def awaited_job(self, name: str) -> str:
         """The running job that a service's rollback must wait for; "" if there is none.
 
-        Either the job needs the service as it is, or the service depends on the job's completion.
+        Either the job needs the service as it is, or one that must make way for it, or the service
+        depends on the job's completion.
         """
+        changed = {name, *self._volume_holders.get(name, ())}
         needs = _all_needs(self._needs, name)
         follows = {n.service for n in needs if n.condition is DependencyCondition.COMPLETED}
         for job in self._jobs:
-            is_needed = any(need.service == name for need in _all_needs(self._undone_needs, job))
+            is_needed = any(n.service in changed for n in _all_needs(self._undone_needs, job))
             is_held = name in self._held and job in self._migrations
             if is_needed or is_held or (job in follows and name not in self._removed):
                 return job

@@ -374,7 +374,7 @@ class _OpenDeployment:
             if not rollback.allocation_problem(view, step, steps, self._now):
                 # Without the timeout, a write that is always refused would be proposed for ever.
                 timed_out = self._time_out(_failure("not written").of(step.name))
-                return timed_out or [self._command(step)]
+                return timed_out or self._write(step, steps)
 
         # No write fits. Services are otherwise removed last, but these hold the ports in question.
         if removals := [step for step in in_the_way if step.action is Action.REMOVE]:
@@ -385,6 +385,15 @@ class _OpenDeployment:
             return self._write_next(order, [*due, *further], steps)
         problem = rollback.allocation_problem(view, due[0], steps, self._now)
         return self._fail(_failure(problem).of(due[0].name))
+
+    def _write(self, step: Step, steps: Sequence[Step]) -> list[AnyCommand]:
+        """Roll back a service, or first remove the services that have its volume."""
+        untaken = rollback.untaken_steps(self._view, self._stack, self._deployment)
+        holders = rollback.volume_holders(step, untaken)
+        if spared := [holder.name for holder in holders if holder not in steps]:
+            reason = f"it would write to the volume of {spared[0]}, which a newer change needs"
+            return self._fail(_failure(reason).of(step.name))
+        return list(map(self._command, holders or [step]))
 
     def _command(self, step: "Step") -> AnyCommand:
         return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)

@@ -1,12 +1,14 @@
 """A rollback follows ``depends_on``, and still comes to its end."""
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.control.problems.services import _way_out_of_pause
 from swarmlet.control.stacks.supervisor import SLOW_DEPENDENCY
 from swarmlet.control.stacks.turns import unfinished_version
 from swarmlet.control.work.remainders import find_remainder
 from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.objects import TaskState
+from swarmlet.model.specs import Mount
 from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.stacks import StackWorld, member
@@ -70,6 +72,79 @@ def test_a_new_database_is_not_removed_under_a_running_job():
     world.report(world.running("shop_seed")[0].id, TaskState.COMPLETE)
     world.conclude()
     assert "shop_db" not in world.images()
+
+
+# --- a renamed service with a volume ---
+
+
+NEEDS_POSTGRES = {DEPENDS_ON.name: "postgres:service_healthy"}
+
+
+def database(name, image="db:1", replicas=1):
+    service = member(name, image, replicas=replicas)
+    template = service.spec.task_template
+    mounts = (Mount(type="volume", source="shop_data", target="/data"),)
+    template = replace(template, container_spec=replace(template.container, mounts=mounts))
+    return replace(service, spec=replace(service.spec, task_template=template))
+
+
+def conclude_with_one_database(world):
+    for _ in range(100):
+        world.tick()
+        databases = (s for s in world.store.services() if s.spec.task_template.container.mounts)
+        assert sum(service.spec.replicas for service in databases) <= 1
+    assert not world.history[-1].state.is_open
+
+
+@pytest.mark.parametrize("is_pruned", [True, False], ids=["pruned", "scaled to 0"])
+def test_the_rollback_of_a_rename_never_has_two_databases_on_one_volume(is_pruned):
+    world = StackWorld()
+    world.deploy(database("shop_db"))
+    if is_pruned:
+        world.deploy(database("shop_postgres"), prune=("shop_db",))
+    else:
+        world.deploy(database("shop_db", replicas=0), database("shop_postgres"))
+    world.start_rollback()
+    conclude_with_one_database(world)
+    assert (world.images(), world.states()[-1]) == ({"shop_db": "db:1"}, "succeeded")
+    assert world.running_images("shop_db") == ["db:1"]
+
+
+def test_a_new_service_that_already_shares_a_volume_is_still_removed_last():
+    world = StackWorld()
+    world.deploy(database("shop_app"))
+    world.deploy(database("shop_app", "db:2"), database("shop_worker"))
+    world.start_rollback()
+    world.tick()
+    assert world.images() == {"shop_app": "db:1", "shop_worker": "db:1"}
+
+
+def renamed_with_a_running_job():
+    world = StackWorld()
+    world.deploy(database("shop_db"), member("shop_app"))
+    seed = member("shop_seed", "long:1", job=True, labels=NEEDS_POSTGRES)
+    world.send(database("shop_postgres"), member("shop_app"), seed, prune=("shop_db",))
+    world.tick(3)
+    world.start_rollback()
+    world.tick(10)
+    assert world.images().keys() == {"shop_postgres", "shop_app", "shop_seed"}
+    return world
+
+
+def test_the_rollback_of_a_rename_waits_for_a_job_that_needs_the_new_name():
+    world = renamed_with_a_running_job()
+    world.report(world.running("shop_seed")[0].id, TaskState.COMPLETE)
+    conclude_with_one_database(world)
+    assert world.running_images("shop_db") == ["db:1"]
+
+
+def test_the_rollback_of_a_rename_fails_if_somebody_has_changed_the_new_service():
+    world = renamed_with_a_running_job()
+    world.write(database("shop_postgres", "db:2"))
+    world.report(world.running("shop_seed")[0].id, TaskState.COMPLETE)
+    conclude_with_one_database(world)
+    assert world.running_images("shop_postgres") == ["db:2"]
+    assert "would write to the volume of shop_postgres" in world.history[2].message
 
 
 # --- writes of others during a rollback ---
