@@ -243,8 +243,9 @@ def _connection_hint(address: DaemonAddress) -> str:
     match address:
         case TlsAddress():
             return (
-                "if the manager is restarting, try again; else run swarmlet update --remote-access "
-                "on a manager, and open the port in all firewalls"
+                "if the manager is restarting, try again; if it was demoted or removed, use the "
+                "address of another one; else run swarmlet update --remote-access on a manager, "
+                "and open the port in all firewalls"
             )
         case SshAddress():
             return (

@@ -94,6 +94,13 @@ def test_a_manager_that_is_off_is_not_taken_for_one_without_remote_access(code):
         assert "--remote-access" not in error.advice
 
 
+def test_a_closed_port_may_be_that_of_a_former_manager():
+    address = dial.TlsAddress("a", 2376, Path())
+    with pytest.raises(DaemonUnreachable) as caught, dial.connection_errors(address, 1):
+        raise ConnectionRefusedError
+    assert "demoted or removed, use the address of another" in caught.value.advice
+
+
 def test_advice_mentions_systemctl_only_if_the_unit_is_installed(tmp_path, monkeypatch):
     monkeypatch.setattr(dial, "DEFAULT_SOCKET", tmp_path / "swarmlet.sock")
     monkeypatch.setattr(systemd, "FILE", tmp_path / "swarmletd.service")
