@@ -24,7 +24,9 @@ from swarmlet.errors import InvalidInput
     "--api-addr", metavar="ADDR:PORT", help="Address for remote access on this node, or off."
 )
 @click.option(
-    "--api-names", metavar="NAME,…", help="Further names of this machine for these clients."
+    "--api-names",
+    metavar="NAME,…",
+    help="Further names by which remote clients reach this machine.",
 )
 @click.option(
     "--metrics-addr", metavar="ADDR:PORT", help="Address for metrics on this node, or off."

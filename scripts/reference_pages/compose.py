@@ -17,8 +17,8 @@ from swarmlet.stack.compose.networks import REFUSED_KEYS
 _DIFFERENCES: Final = {
     "the output of `ps`, `logs`, `config` and `version`": "It has Compose's names, columns and "
     "long syntax only under [`as-docker`](../compose.md#run-an-install-script-that-calls-docker).",
-    "`config`": "It keeps the file's order of sections and its commands, "
-    "and always indents YAML by two.",
+    "`config`": "It keeps the sections in the file's order, leaves commands as they were written, "
+    "and always indents YAML by two spaces.",
     "`cp`": "It needs a running container. Outside `as-docker`, one replica gets the copy.",
     "`create`, `up --no-start`": "They fail for a service that exists with other settings. "
     "A created service has no container until it starts.",
@@ -30,48 +30,51 @@ _DIFFERENCES: Final = {
     "With `-f`, it goes on when a container ends.",
     "`ps`": "It shows only the file's command, health check and published ports, not the image's. "
     "It lists no one-off and no sleeping service, and heeds `psFormat` only under `as-docker`.",
-    "`restart`, `start`": "They make a new container, so files outside volumes are lost. "
-    "So does `up` for a service that has ended.",
-    "`run`": "It always removes its container, so `--name` has no effect, and it leaves no orphan. "
-    "It runs no hooks. While a service runs, a second copy of its program "
-    "gets its data [read-only](../one-offs.md#volumes).",
+    "`restart`, `start`": "They make a new container, so files outside volumes are lost. `up` "
+    "does the same for a service that has ended.",
+    "`run`": "It always removes its container, so `--name` has no effect, and it leaves no "
+    "orphan. It runs no hooks. If the service is running and `run` starts the same program, the "
+    "service's data is mounted [read-only](../one-offs.md#volumes).",
     "`run -t`, `exec -t`": "On a pipe they run without a terminal, where Compose's `run` fails.",
     "`run -v`": "A local path is "
     "[copied there and back](../compose.md#run-a-one-off-command-with-local-files).",
     "`top`": "Only an admin sees the processes. Others get one line for each container.",
     "`up` without `-d`": "Both streams of the logs go to stdout. It fails if a service has failed.",
-    "`up --abort-on-container-exit`": "The success of a service whose completion others wait "
-    "for stops nothing.",
+    "`up --abort-on-container-exit`": "If other services wait for a service to complete, its "
+    "successful exit does not stop the project.",
     "`up --no-recreate --scale`": "New replicas get the settings of those that run.",
     "`up` with a failed dependency": "The services that wait for it are not created.",
-    "`service_healthy` without a health check": "It holds once the service runs. Compose fails, "
-    "or warns if the dependency is not required.",
+    "`service_healthy` without a health check": "The condition is met as soon as the service "
+    "runs. Compose fails, or warns if the dependency is not required.",
     "`-t`, `--timeout`": "It has no effect: set `stop_grace_period`.",
     "`--all-resources`, `--compatibility`": "They have no effect.",
-    "progress and errors": "They have other words. Under `as-docker`, `up`, `start`, `restart` and "
-    "`stop` add Compose's `Container NAME Started` and `Stopped`. Elsewhere, a failure has one of "
-    "swarmlet's [exit statuses](commands.md#exit-status), and not always 1.",
+    "progress and errors": "Their wording differs. Under `as-docker`, `up`, `start`, `restart` "
+    "and `stop` add Compose's `Container NAME Started` and `Stopped`. Elsewhere, a failure has "
+    "one of swarmlet's [exit statuses](commands.md#exit-status), and not always 1.",
     "`up --wait-timeout`": "It also counts the time to pull images and create containers.",
-    "`post_start`, `pre_stop`": "[The node runs them]"
-    "(../compose.md#hooks-post_start-and-pre_stop), "
-    "and shows their output only after a failure. A failed `post_start` counts as a crash, "
-    "and a failed `pre_stop` prevents no stop. `privileged` is refused.",
+    "`post_start`, `pre_stop`": "[The node runs "
+    "them](../compose.md#hooks-post_start-and-pre_stop), and shows their output only after a "
+    "failure. A failed `post_start` counts as a crash, and a failed `pre_stop` does not prevent "
+    "the stop. `privileged` is refused.",
     "an edited file": "A program sees it only after `up` or `restart`.",
     "a changed network or volume": "It keeps its settings until it is removed.",
     "an anonymous volume": "It outlasts `down`, and `run` gets the service's own.",
     "sent files": "They belong to the container's user, unless that is root. "
     "A config is always read-only.",
-    "checks of the file": "It needs a service. Two may have the same `container_name`, unless one "
-    "`up` under `as-docker` starts both. `start_interval` needs no `start_period`.",
+    "checks of the file": "The file must have at least one service. Two services may have the "
+    "same `container_name`, unless one `up` under `as-docker` starts both. `start_interval` needs "
+    "no `start_period`.",
     "`docker inspect`": "Of Compose's labels, a container has only those of its project, service "
     "and number, and `oneoff`.",
     "`docker rm` of a service's container": "It is refused; use `swarmlet compose rm -s`.",
-    "values": "They stay as they were written: Compose turns `010` into `8`, "
-    "and an unset `$word` in an env file into nothing.",
-    "the project's name": "With mounted files, it can have 38 characters. Choose one with `-p`.",
-    "`network_mode: service:NAME`": "The service starts and stops only with that one. "
-    "`run` needs it deployed.",
-    "`ipv4_address`, `interface_name`": "They are dropped, or refused if a key mentions the value.",
+    "values": "They stay as they were written, whereas Compose turns `010` into `8`, and an unset "
+    "`$word` in an env file into nothing.",
+    "the project's name": "If the project mounts files, its name can have at most 38 characters. "
+    "Choose one with `-p`.",
+    "`network_mode: service:NAME`": "The service starts and stops only together with NAME. `run` "
+    "works only if the service is already deployed.",
+    "`ipv4_address`, `interface_name`": "They are dropped. If another key mentions the same "
+    "address or name, the file is refused.",
     "`mac_address` of a service": "It is refused: each task gets one of its own.",
     "`macvlan`, another service's `pid` or `ipc`, an image's `subpath`": "They are refused.",
 }
@@ -80,8 +83,8 @@ _DIFFERENCES: Final = {
 def page() -> Iterator[str]:
     yield "# Differences from Docker Compose"
     yield (
-        "[From Docker Compose](../compose.md) explains what works. "
-        "A refusal changes nothing, and names its way out."
+        "[From Docker Compose](../compose.md) explains what works. If swarmlet refuses a command, "
+        "it changes nothing and tells you what to do instead."
     )
     refusals = [(code(name), way) for name, way in COMPOSE_REFUSALS.items()]
     refusals += [*sorted(_refused_options()), *sorted(_refused_keys())]

@@ -45,7 +45,7 @@ COLUMNS: Final = (
 @click.option("--dry-run", is_flag=True, help="Only show what it would have done in the past hour.")
 @pass_app
 def autoscale(app: App, /, service: str, generated: GeneratedValues, *, dry_run: bool) -> None:
-    """Let SERVICE follow its load, or try targets on the load of the past hour."""
+    """Scale SERVICE with its load, or test scaling targets against the past hour's load."""
     options = edit.ServiceOptions(generated)
     stored = services.fetch_service(app, service)
     if not dry_run:

@@ -68,7 +68,7 @@ def _certificates(folder: Path) -> dict[str, bytes]:
 @click.argument("name", type=CONTEXT)
 @pass_app
 def use(app: App, name: str) -> None:
-    """Set the current context. The context default is the daemon of this machine."""
+    """Set the current context. The context named default is the daemon of this machine."""
     contexts.open_context_store(os.environ).use(name)
     app.out(name)
     source = app.context_selection().source

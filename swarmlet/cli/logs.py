@@ -199,10 +199,10 @@ def show_task_logs(
 @_options
 @pass_app
 def route(app: App, /, service: tuple[str, ...], **how: Unpack[_LogFlags]) -> None:
-    """Show the requests for the routes of services, or of all. A host name means its services.
+    """Show the HTTP requests to services (default: all). A host name selects its services.
 
-    A route with --http-log has all its requests, and others some of the proxy's own errors.
-    --tail means --last.
+    A route with --http-log logs all its requests. Other routes log only some of the errors that the
+    proxy itself returned. --tail means --last.
     """
     last = how["tail"] if how["last"] == "all" else how["last"]
     options = LogOptions(**how)._replace(last=last, tail="all")

@@ -89,14 +89,14 @@ GROUP_EXAMPLES: Final = {
 
 #: What people look for in a group's help, and would not find among its commands.
 GROUP_NOTES: Final = {
-    "backup": "swarmlet setup brings a whole cluster back from its backups, swarmlet volume "
-    "restore one volume. swarmlet system backup saves only the state, in a file.",
+    "backup": "To restore a whole cluster from its backups, use swarmlet setup. To restore one "
+    "volume, use swarmlet volume restore. swarmlet system backup saves only the state, in a file.",
     "certificate": "Each route gets its certificate by itself; see swarmlet route --help.",
     "compose": "A project is a stack, so stack history and stack rollback apply. Put replicas, "
     "HTTPS and backups into compose.swarmlet.yml, which is merged last.",
-    "config": "A config cannot change. One from a stack file is replaced by the next deployment. "
-    "Else create another, and give it to the service with service update --config-rm and "
-    "--config-add.",
+    "config": "A config cannot change. If it comes from a stack file, the next deployment "
+    "replaces it. Otherwise create a new one, and give it to the service with service update "
+    "--config-rm and --config-add.",
     "image": "stack deploy --build builds and pushes. For a private registry, use docker login and "
     "stack deploy --with-registry-auth. To see whether there are newer images: stack deploy "
     "--diff, or compose pull.",
@@ -105,14 +105,14 @@ GROUP_NOTES: Final = {
     "swarmlet run.",
     "route": "A route leads a host name to a service, by HTTPS. To add or remove one: service "
     "update --route-add or --route-rm.",
-    "secret": "A secret cannot change. One from a stack file is replaced by the next deployment. "
-    "Else create another, and give it to the service with service update --secret-rm and "
-    "--secret-add. To read one: swarmlet exec SERVICE cat /run/secrets/NAME.",
+    "secret": "A secret cannot change. If it comes from a stack file, the next deployment "
+    "replaces it. Otherwise create a new one, and give it to the service with service update "
+    "--secret-rm and --secret-add. To read one: swarmlet exec SERVICE cat /run/secrets/NAME.",
     "service": "A service keeps containers of one image running. The service web of the stack shop "
     "is called shop_web.",
-    "volume": "A node creates a volume when a service mounts it. swarmlet backup enable backs up "
-    "all. For copies and own backups, see the options --volume-* and --backup-* of service update. "
-    "swarmlet cp reaches the files.",
+    "volume": "A node creates a volume when a service mounts it. To back up all volumes, use "
+    "swarmlet backup enable. For copies and per-service backups, see the options --volume-* and "
+    "--backup-* of service update. To copy files in or out, use swarmlet cp.",
 }
 
 

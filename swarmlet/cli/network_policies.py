@@ -26,8 +26,8 @@ from swarmlet.runtime.plain_text import one_line
 def why(app: App, client: str, server: str, port: str) -> None:
     """Show whether CLIENT may connect to SERVER, and by which rule of a network policy.
 
-    Each is a service, a node, an address, nodes or metadata. No packet is sent. The
-    exit status is 1 if the connection is forbidden.
+    CLIENT and SERVER can each be a service, a node, an address, or the word nodes or metadata. No
+    packet is sent. The exit status is 1 if the connection is forbidden.
     """
     answer = ask_for_json(app.client, WHY, ConnectionQuery(client, server, port))
     report = decode(answer, WHY.reply)

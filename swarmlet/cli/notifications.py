@@ -60,7 +60,10 @@ class ReceiverFailed(Unavailable):
 @click.argument("url", default="")
 @click.option("--file", default="", type=FILE, metavar="FILE", help="Read the URL from this file.")
 @click.option(
-    "--name", default="", metavar="NAME", help="Name of the receiver; by default its form."
+    "--name",
+    default="",
+    metavar="NAME",
+    help="Name of the receiver (default: the name of its form, such as slack).",
 )
 @click.option(
     "--form",
@@ -86,8 +89,9 @@ def add(  # noqa: PLR0913 - its options
 ) -> None:
     """Add a URL that gets a message when a problem begins or ends.
 
-    Without URL, it is read from stdin, and so stays out of the shell's history. The cluster keeps
-    it as a secret. For a login, write https://USER:PASSWORD@HOST/PATH or https://:TOKEN@HOST/PATH.
+    If you omit URL, it is read from stdin, which keeps it out of the shell's history. The cluster
+    keeps it as a secret. For a login, write https://USER:PASSWORD@HOST/PATH or
+    https://:TOKEN@HOST/PATH.
     """
     if url and file:
         raise BadValue("a URL and --file cannot be used together", advice="give only one of them")
@@ -138,7 +142,7 @@ def _require_names(names: Sequence[str]) -> None:
 @list_options()
 @pass_app
 def ls(app: App) -> None:
-    """List the receivers, whether deliveries to them fail, and the silences."""
+    """List the receivers of notifications with their state, and what is silenced."""
     status = ask(app.client, notifications.SHOW)
     rows: list[TableRow] = [
         {key: str(value or "") for key, value in msgspec.to_builtins(receiver).items()}
@@ -237,7 +241,7 @@ def silence(
 ) -> None:
     """Send no messages about new problems for some time.
 
-    A problem that still exists at the end is reported then.
+    If a problem still exists when the silence ends, it is reported then.
     """
     duration = parse_duration_option("--for", length)
     request = replace(_scope(node=node, stack=stack, service=service), duration=duration)

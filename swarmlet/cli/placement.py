@@ -41,7 +41,7 @@ def rebalance(
 ) -> None:
     """Move tasks to where a new deployment would put them.
 
-    Tasks move by the update settings of their service. Tasks with local data stay.
+    Tasks are moved according to their service's update settings. Tasks with local data stay.
     """
     limit = parse_timeout(timeout)
     if cancel:

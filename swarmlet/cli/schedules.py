@@ -52,7 +52,7 @@ _JOBS: Final = click.argument("names", metavar="JOB...", nargs=-1, required=True
 @list_options()
 @pass_app
 def ls(app: App) -> None:
-    """List scheduled jobs. ZONE is that of the schedule; the next run is in your own."""
+    """List scheduled jobs. ZONE is the schedule's time zone; the next run is in local time."""
     rows = [_job_row(job, _shown_zone(app, job)) for job in ask(app.client, jobs.LIST)]
     print_table(app, _JOB_COLUMNS, rows, key="ID")
 

@@ -131,7 +131,9 @@ ROOT: Final[CommandTree] = {
             "rollback": _entry(
                 "service.change:rollback", "Return to an earlier version of a service"
             ),
-            "override": _entry("service.change:override", "Let work that waits for a budget go on"),
+            "override": _entry(
+                "service.change:override", "Let waiting work proceed despite a budget"
+            ),
             "rm": _entry("service.change:rm", "Remove services and their tasks"),
             "inspect": _entry(
                 "service.show:inspect", "Show the settings and variables of services"
@@ -140,7 +142,7 @@ ROOT: Final[CommandTree] = {
             "endpoints": _entry(
                 "service.endpoints:endpoints", "Show the addresses of a service and of its tasks"
             ),
-            "autoscale": _entry("autoscaling:autoscale", "Let a service follow its load"),
+            "autoscale": _entry("autoscaling:autoscale", "Scale a service with its load"),
             "why": _entry("service.why:service", "Explain why a service does not run as asked"),
             "history": _entry(
                 "service.show:history", "Show the changes of a service, and who made them"
@@ -170,9 +172,13 @@ ROOT: Final[CommandTree] = {
     "backup": GroupEntry(
         "Back up the whole cluster: state, images and volumes",
         {
-            "enable": _entry("cluster_backups.commands:enable", "Name a place, and begin"),
+            "enable": _entry(
+                "cluster_backups.commands:enable", "Choose where to store backups, and start them"
+            ),
             "now": _entry("cluster_backups.commands:now", "Back up everything now"),
-            "check": _entry("cluster_backups.commands:check", "Check that they can be restored"),
+            "check": _entry(
+                "cluster_backups.commands:check", "Check that the backups can be restored"
+            ),
             "ls": _entry("cluster_backups.commands:ls", "List the latest backup of each part"),
             "disable": _entry("cluster_backups.commands:disable", "Stop the backups"),
         },
@@ -204,7 +210,7 @@ ROOT: Final[CommandTree] = {
         {
             "ls": _entry("work:ls", "List what is under way, or has stopped halfway"),
             "follow": _entry("work:follow", "Wait for the end of work, and say how it went"),
-            "cancel": _entry("work:cancel", "Let work take no further step"),
+            "cancel": _entry("work:cancel", "Cancel work, so that it takes no further step"),
         },
     ),
     "task": GroupEntry(
@@ -250,7 +256,7 @@ ROOT: Final[CommandTree] = {
             "exec": _entry("compose.inside:execute", "Run a command in a running service"),
             "run": _entry("compose.run:run", "Run a one-off command, also before the first up"),
             "cp": _entry("compose.inside:copy", "Copy files into a service, or out of it"),
-            "fetch": _entry("compose.folders:fetch", "Bring the data of folders like ./data here"),
+            "fetch": _entry("compose.folders:fetch", "Download the data of folders like ./data"),
             "restore": _entry("compose.folders:restore", "Replace the data of such a folder"),
             "restart": _entry("compose.start:restart", "Restart services with their changed files"),
             "stop": _entry("compose.down:stop", "Stop services until you start them"),
@@ -339,7 +345,7 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "grant": GroupEntry(
-        "Allow the deployers of a stack more",
+        "Give the deployers of a stack more rights",
         {
             "add": _entry("access.grants:add", "Grant ports, host names or more; set a quota"),
             "ls": _entry("access.grants:ls", "List grants"),

@@ -34,7 +34,9 @@ from swarmlet.runtime.clock import SECOND, format_time, utc_now
 LATEST: Final = "latest"
 
 #: The help of ``--backup``.
-WHICH: Final = "an ID, or the last one by a day or a time, such as tuesday or '2026-01-31 14:00'"
+WHICH: Final = (
+    "an ID, or the last backup up to a day or time, such as tuesday or '2026-01-31 14:00'"
+)
 
 #: Timeouts in seconds: for all nodes to answer, and for a node to fetch files before it sends any.
 CALL_TIMEOUT: Final = 180.0

@@ -280,13 +280,16 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
     help="Take the data of this node: a copy, or its own volume of that name.",
 )
 @click.option(
-    "-f", "--force", is_flag=True, help="Move an anchor; with --from: although there is newer data."
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Move an anchor volume. With --from: move even if newer data exists.",
 )
 @DETACH
 @TIMEOUT
 @pass_app
 def move(app: App, /, volume: str, node: str, **options: Unpack[_MoveOptions]) -> None:
-    """Move a volume and its tasks to NODE. They stop only for the last changes."""
+    """Move a volume and its tasks to NODE. Tasks stop only while the last changes are copied."""
     request = VolumeMoveRequest(node=node, source=options["source"], force=options["force"])
     with then_wait_for_services(app, [volume], options["timeout"], detach=options["detach"]):
         _run_operation(app, volume, MOVE, request, options)
@@ -308,7 +311,7 @@ def move(app: App, /, volume: str, node: str, **options: Unpack[_MoveOptions]) -
 @TIMEOUT
 @pass_app
 def backup(app: App, /, volume: str, **options: Unpack[_BackupOptions]) -> None:
-    """Back up a volume. Its service's labels or the cluster's backups give the defaults."""
+    """Back up a volume. Defaults come from its service's labels or the cluster's backups."""
     request = VolumeBackupRequest(
         repository=options["repository"],
         secret=options["secret"],
@@ -357,7 +360,9 @@ def _in_utc(time: str) -> str:
 @_NAME
 @_FROM
 @_SECRET
-@click.option("--backup", default="", metavar="WHICH", help=f"Not the latest backup, but {WHICH}.")
+@click.option(
+    "--backup", default="", metavar="WHICH", help=f"Which backup (default: the latest): {WHICH}."
+)
 @click.option("--command", metavar="COMMAND", help="Run this shell command after the health check.")
 @click.option("--node", default="", type=NODE, help="Verify it on this node.")
 @DETACH
@@ -387,9 +392,13 @@ def verify(app: App, /, volume: str, **options: Unpack[_VerifyOptions]) -> None:
     help="A folder, a .tar file, an s3: address, or another volume, such as one set aside.",
 )
 @_SECRET
-@click.option("--backup", default="", metavar="WHICH", help=f"Not the latest backup, but {WHICH}.")
+@click.option(
+    "--backup", default="", metavar="WHICH", help=f"Which backup (default: the latest): {WHICH}."
+)
 @click.option("--at", metavar="TIME", help="Bring a database back to this second, by its log.")
-@click.option("--as", "name", metavar="NAME", help="Make a new volume; tasks run on.")
+@click.option(
+    "--as", "name", metavar="NAME", help="Restore into a new volume; the tasks keep running."
+)
 @click.option(
     "--into", metavar="OTHER", type=ObjectNameType("volume"),
     help="Restore into this volume, and restart its tasks; VOLUME stays as it is.",

@@ -72,10 +72,11 @@ def follow(app: App, name: str, timeout: str) -> None:
 @_NAME
 @pass_app
 def cancel(app: App, name: str) -> None:
-    """Let work take no further step.
+    """Cancel work, so that it takes no further step.
 
-    NAME is a name or an ID from work ls. A name means the work that runs, and not what waits behind
-    it. What a deployment has changed stays, unless it is atomic.
+    NAME is a name or an ID from work ls. A name selects the work that is running, not the work
+    queued behind it. The changes that a deployment has already made stay, unless the deployment is
+    atomic.
     """
     work = _choose(fetch_work(app, name), name)
     cancellation = work.require_cancellation()

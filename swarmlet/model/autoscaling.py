@@ -203,7 +203,11 @@ QUERY: Final = _label(
     since="0.2",
 )
 QUERY_TARGET: Final = _label(
-    "swarmlet.scale.query-target", _number, "N", "That load per task (default 1).", since="0.2"
+    "swarmlet.scale.query-target",
+    _number,
+    "N",
+    "Target per task for the query's result (default 1).",
+    since="0.2",
 )
 TOLERANCE: Final = _label(
     "swarmlet.scale.tolerance",
@@ -250,7 +254,7 @@ HOLD: Final = _label(
     "swarmlet.scale.hold",
     partial(_seconds, longest="1w"),
     "TIME",
-    "Keep manual scaling so long (default 15m).",
+    "How long manual scaling lasts (default 15m).",
     since="0.2",
 )
 IDLE: Final = _label(

@@ -67,15 +67,16 @@ DRAIN: Final = Label(
 RERUN: Final = Label(
     "swarmlet.job.rerun",
     partial(_parse_word, (ALWAYS, ON_CHANGE)),
-    help="Which updates run a job again: always (default), or on-change of more than labels.",
+    help="Which updates run a job again: all (always, the default), or those that change more "
+    "than labels (on-change).",
     strict=True,
     since="0.2",
 )
 RESTART_LATER: Final = Label(
     "swarmlet.restart.after-first-run",
     parse_bool,
-    help="Despite the condition none, restart a task that fails after a reboot, a move, "
-    "a passed health check or an hour.",
+    help="Even with the restart condition none, restart a task that fails after a reboot, a move, "
+    "a passed health check or an hour of running.",
     places=(Place.CONTAINER,),
     strict=True,
     since="0.5",

@@ -50,7 +50,7 @@ NAME: Final = Label(
     _parse_name,
     "--budget",
     "NAME",
-    "Count the members of all services of the stack with this name together.",
+    "Services of a stack that have the same budget name count their members together.",
     strict=True,
     since="0.4",
     needs_upgrade=never,

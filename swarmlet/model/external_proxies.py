@@ -36,7 +36,8 @@ SHUTDOWN_DELAY: Final = Label(
     _parse_delay,
     "--shutdown-delay",
     "TIME",
-    "Time that a task runs on after it has left the lists (20s behind Traefik).",
+    "How long a task keeps running after it is taken off the task lists that proxies poll (20s "
+    "behind Traefik).",
     since="0.3",
 )
 

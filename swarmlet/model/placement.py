@@ -116,7 +116,7 @@ REBALANCE_AFTER: Final = Label(
     _parse_delay,
     "--rebalance-after",
     "TIME|off",
-    "Rebalance so long after a node becomes available.",
+    "Rebalance this long after a node becomes available.",
     places=(Place.CLUSTER,),
     since="0.2",
 )

@@ -105,7 +105,8 @@ ADDRESS: Final = Label(
 OVERRIDE: Final = Label(
     "swarmlet.publish.override",
     _parse_override,
-    help="With true, published ports may be those of programs of the nodes, ssh included.",
+    help="With true, the service may publish ports that programs on the nodes use, including "
+    "ssh's.",
     strict=True,
     since="0.2",
 )

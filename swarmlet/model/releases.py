@@ -113,7 +113,8 @@ MAX_ERRORS: Final = Label(
     parse_percent,
     "--update-max-errors",
     "PERCENT",
-    "Failed requests or connections that a new version may have beyond the old one's (5%).",
+    "How far a new version's error rate may exceed the old one's, for requests or connections "
+    "(default 5%).",
     since="0.2",
 )
 MAX_LATENCY: Final = Label(
@@ -121,7 +122,8 @@ MAX_LATENCY: Final = Label(
     _parse_latency,
     "--update-max-latency",
     "LIMIT",
-    "Time for 95% of a new version's requests: 500ms, 2x the old one's, or off (3x,1s).",
+    "Limit for a new version's 95th-percentile latency: 500ms, 2x (the old one's), or off "
+    "(default 3x,1s).",
     since="0.3",
 )
 QUERY: Final = Label(

@@ -65,7 +65,8 @@ LISTEN: Final = Label(
     "swarmlet.ready.listen",
     parse_bool,
     "--ready-listen",
-    help="Wait until a task listens at its routes' ports and its predecessor's (default).",
+    help="Wait until a task listens on its routes' ports and on those of the task it replaces "
+    "(default).",
     strict=True,
     since="0.4",
     needs_upgrade=never,
@@ -86,7 +87,7 @@ TIMEOUT: Final = Label(
     partial(_parse_time, 5 * NANOS, 24 * 3600 * NANOS),
     "--ready-timeout",
     "TIME",
-    "Time in which a new task must come to serve, or its update fails (default 5m).",
+    "Time for a new task to start serving before its update fails (default 5m).",
     strict=True,
     since="0.4",
     needs_upgrade=never,
@@ -128,7 +129,8 @@ INTERVAL: Final = Label(
 OPTIONAL: Final = Label(
     "swarmlet.ready.optional",
     parse_bool,
-    help="Keep an unhealthy task running, and let tasks be reached while none serves.",
+    help="Keep an unhealthy task running. If no task is ready to serve, clients can still reach "
+    "the tasks.",
     places=(Place.CONTAINER,),
     strict=True,
     since="0.5",

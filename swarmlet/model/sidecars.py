@@ -55,7 +55,8 @@ KIND: Final = Label(
     one_of("behind-gateway", COMPANION),
     "--sidecar-kind",
     "behind-gateway|companion",
-    "Stop a sidecar before its main task, such as a VPN (default), or after it.",
+    "behind-gateway (default) stops the sidecar before its main task, such as a VPN; companion "
+    "stops it afterwards.",
     strict=True,
     since="0.4",
     needs_upgrade=never,

@@ -103,7 +103,7 @@ def _certificate_options(command: Callable[..., None]) -> Callable[..., None]:
 )
 @click.option(
     "--stack", "stacks", metavar="STACK", type=STACK, multiple=True,
-    help="A stack, or a pattern such as 'pr-*'; a viewer without any sees all.",
+    help="A stack, or a pattern such as 'pr-*'. Without this option, a viewer sees all stacks.",
 )  # fmt: skip
 @click.option("--deploy-only", is_flag=True, help=_DEPLOY_ONLY)
 @_certificate_options
@@ -125,9 +125,9 @@ def create(
 ) -> None:
     """Create a key and a certificate for using the API from another machine.
 
-    A viewer sees state, events and logs. A deployer also changes and enters its stacks. An admin
-    controls the cluster and its hosts. The key is created here, and is not sent to the cluster.
-    You can use a NAME again when its certificate has expired or is void.
+    A viewer sees state, events and logs. A deployer can also change its stacks and run commands in
+    their tasks. An admin controls the cluster and its hosts. The key is created here, and is not
+    sent to the cluster. You can use a NAME again when its certificate has expired or is void.
     """
 
     def sign(request: CertificateRequest) -> SignedClient:
@@ -155,7 +155,7 @@ def create(
 def renew(app: App, /, name: str, **options: Unpack[_CertificateOptions]) -> None:
     """Create another key and certificate for a client, with the same rights.
 
-    The earlier certificate works until it expires, or until client update --revoke-earlier.
+    The earlier certificate works until it expires, or until you run client update --revoke-earlier.
     """
 
     def sign(request: CertificateRequest) -> SignedClient:
@@ -416,7 +416,7 @@ def update(  # noqa: PLR0913 - its options
 @FORMAT
 @pass_app
 def whoami(app: App) -> None:
-    """Show the name and the rights with which the daemon serves you, and when they end."""
+    """Show your client name and your rights in the cluster, and when they expire."""
     # In releases without roles, every client is an admin.
     caller = find(app.client, clients.WHOAMI) or CallerReport(name="", role="admin")
     if app.style != "table":

@@ -75,10 +75,11 @@ def _change(app: App, stack: str, change: GrantChange) -> None:
 @click.argument("stack", type=STACK)
 @pass_app
 def add(app: App, /, stack: str, generated: GeneratedValues) -> None:
-    """Allow the deployers of STACK more, or set its quota.
+    """Give the deployers of STACK more rights, or set the stack's quota.
 
-    The stack need not exist yet. Options can be repeated; a quota or a priority replaces the last.
-    With a pattern such as 'pr-*', all matching stacks get the grants, and share the quota.
+    The stack need not exist yet. Options can be repeated; a new quota or priority replaces the
+    previous one. With a pattern such as 'pr-*', all matching stacks get the grants, and share the
+    quota.
     """
     _change(app, stack, GrantChange(add=_values(generated)))
 

@@ -50,7 +50,7 @@ def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
 def unlock(app: App) -> None:
     """Unlock this manager after a restart. Asks for the key, or reads it from a pipe.
 
-    Of a context's managers, it unlocks the first that is locked.
+    If the context has several managers, the command unlocks the first locked one.
     """
     app.expect_node_error(LOCKED.replace('"', "'"))  # a header has it with single quotes
     addresses = app.addresses

@@ -294,7 +294,7 @@ def _report_network(app: App, command: str) -> None:
     "-f",
     "--force",
     is_flag=True,
-    help="Also as a manager, or with the only copy of a volume or image.",
+    help="Leave even if this node is a manager, or has the only copy of a volume or image.",
 )
 @YES
 @pass_app

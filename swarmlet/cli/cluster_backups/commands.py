@@ -117,7 +117,8 @@ def _check(name: str, parse: Callable[[str], object], text: str) -> None:
     default="",
     metavar="RULE",
     help="Keep only the last N backups, or one for each day, week and month. With "
-    f'"{UNSET_KEEP}", all of 48 hours stay, one by hand for a week, and {DEFAULT_KEEP}.',
+    f'"{UNSET_KEEP}", keep all backups for 48 hours, manual ones for a week, '
+    f"and then {DEFAULT_KEEP}.",
 )
 @DETACH
 @TIMEOUT
@@ -127,8 +128,9 @@ def enable(  # noqa: PLR0913 - its options
 ) -> None:
     """Back up the cluster's state, images and volumes to PLACE, now and on a schedule.
 
-    PLACE is an s3: address, or a folder that all nodes mount. Without a RESTIC_PASSWORD, one is
-    generated and printed. Run it again to change the schedule or the keys, or to see the password.
+    PLACE is an s3: address, or a folder that all nodes mount. If you give no RESTIC_PASSWORD, the
+    command generates a password and prints it. Run the command again to change the schedule or the
+    keys, or to see the password.
     """
     _check("place for backups", parse_place, place)
     if schedule:
@@ -302,7 +304,7 @@ def _gaps(overview: BackupOverview) -> Iterator[str]:
 def check(app: App, timeout: str, *, forget_damaged: bool, yes: bool) -> None:
     """Check now that the backups can be restored, as the cluster does once a day.
 
-    A check finds every missing file, and reads the next thirtieth of the data.
+    Each check finds all missing files, and reads another thirtieth of the backed-up data.
     """
     watch = BackupWatch(app, parse_timeout(timeout))
     repositories = _overview(app).repositories
@@ -334,7 +336,7 @@ def check(app: App, timeout: str, *, forget_damaged: bool, yes: bool) -> None:
 
 
 @click.command(epilog=example("swarmlet backup ls", "swarmlet backup ls --states"))
-@click.option("--states", is_flag=True, help="List all backups of the state that the place has.")
+@click.option("--states", is_flag=True, help="List all stored backups of the cluster's state.")
 @list_options()
 @pass_app
 def ls(app: App, *, states: bool) -> None:
@@ -395,7 +397,7 @@ def _list_states(app: App) -> None:
 @YES
 @pass_app
 def disable(app: App, *, yes: bool) -> None:
-    """Stop the cluster's backups. Those in the place stay, and so do services' own backups."""
+    """Stop backing up the cluster. Existing backups stay, and services' own backups go on."""
     place = _overview(app).place
     if not place:
         app.note("The cluster's backups are off already.")

@@ -37,8 +37,9 @@ _PROJECT_DEPTH: Final = 2
 def as_docker(app: App, /, command: tuple[str, ...]) -> None:
     """Run a script, or a shell, in which docker and docker-compose mean the cluster.
 
-    There, docker compose is swarmlet compose. docker ps, exec, logs, cp, inspect, stop and start
-    find services by Compose's container names, on any node. Nothing else on this machine changes.
+    In the script or shell, docker compose runs swarmlet compose. The docker commands ps, exec,
+    logs, cp, inspect, stop and start find services by Compose's container names, on any node.
+    Nothing else on this machine changes.
     """
     too_old = UnsupportedCommand(
         "this manager runs an older release of swarmlet, which lacks Compose's container names",

@@ -23,9 +23,10 @@ from swarmlet.runtime import console
 @click.argument("service", type=SHORT_NAME)
 @pass_app
 def export(app: App, /, service: str, output: str | None, index: int) -> None:
-    """Write a tar archive of the files of a container of SERVICE, which may have ended.
+    """Export the files of one of SERVICE's containers, running or ended, as a tar archive.
 
-    As in Compose, it lacks all that is mounted, so it is no backup of data. It needs an admin.
+    As in Compose, the archive leaves out everything that is mounted, so it is not a backup of your
+    data. Only an admin can run this command.
     """
     if not output and app.is_terminal():
         raise UsageError("an archive is not written to a terminal", advice="add -o FILE")

@@ -61,9 +61,10 @@ class _Folder(NamedTuple):
 )  # fmt: skip
 @pass_app
 def fetch(app: App, path: str | None, to: str | None) -> None:
-    """Fill the mounted folder PATH with the data that it has in the cluster. Default: all of them.
+    """Download the cluster's data into the mounted folder PATH (default: all such folders).
 
-    Run it before a guide's tar or cp. No service needs to run; stop those that write first.
+    Run it before you back up the folder with tar or cp. No service needs to be running. First stop
+    the services that write to the folder.
     """
     project = ComposeProject(app, needs_settings=False)
     known = _remembered(app, project)
@@ -107,9 +108,9 @@ def fetch(app: App, path: str | None, to: str | None) -> None:
 def restore(
     app: App, /, path: str, source: str | None, timeout: str, subpath: str | None, *, yes: bool
 ) -> None:
-    """Replace the cluster's data of the mounted folder PATH with the files that it has here.
+    """Replace the cluster's data for the mounted folder PATH with the folder's local files.
 
-    The present data is set aside, and services that run on it are restarted.
+    The present data is set aside, and running services that use it are restarted.
     """
     parse_timeout(timeout)
     if "" in (path, source):  # a script's empty variable would mean the working folder

@@ -37,7 +37,7 @@ class _PullOptions(TypedDict):
 @click.option("--ignore-pull-failures", is_flag=True, help="Go on without an image that fails.")
 @click.option(
     "--policy", type=click.Choice(["always", "missing"]), default="always",
-    help="With missing, leave out the tags that have an image.",
+    help="With missing, skip the tags whose image is already known.",
 )  # fmt: skip
 @flags.REGISTRY_AUTH
 @HUSH

@@ -77,7 +77,7 @@ def execute(
 ) -> int:
     """Run COMMAND (default: a shell) in a running container of SERVICE.
 
-    The command gets stdin, and the exit status is its own.
+    COMMAND gets stdin, and swarmlet exits with COMMAND's exit status.
     """
     takes_variables = any("=" not in text for text in how["env"])
     project = ComposeProject(app, [service], needs_settings=takes_variables)
@@ -106,8 +106,8 @@ class _CopyOptions(TypedDict):
 def copy(app: App, /, source: str, destination: str, **how: Unpack[_CopyOptions]) -> None:
     """Copy a file or a folder into a running container, or out of it.
 
-    Write the container's side as SERVICE:PATH. Of several replicas, one gets the copy; under
-    as-docker, all do. To copy out of a backup, use swarmlet cp --backup.
+    Write the container's side as SERVICE:PATH. If the service has several replicas, only one gets
+    the copy; under as-docker, all do. To copy out of a backup, use swarmlet cp --backup.
     """
 
     def in_full(argument: str) -> list[str]:

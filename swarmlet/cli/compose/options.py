@@ -77,7 +77,9 @@ WAIT_TIMEOUT: Final = click.option(
     "--wait-timeout", type=click.IntRange(min=0), default=0, metavar="SECONDS",
     help="Stop waiting after this time.",
 )  # fmt: skip
-BUILD: Final = click.option("--build", is_flag=True, help="Build also the images that exist.")
+BUILD: Final = click.option(
+    "--build", is_flag=True, help="Build images even if they already exist."
+)
 PULL: Final = click.option(
     "--pull", default="policy",
     type=click.Choice(["always", "missing", "if_not_present", "never", "build", "policy"]),
@@ -133,7 +135,7 @@ def _show_version(context: click.Context, _param: click.Parameter, value: object
 @ENV_FILE
 @click.option(
     "--project-directory", "folder", default="", metavar="DIR", type=FOLDER,
-    help="Folder at which paths start. Default: that of the first file.",
+    help="Base folder for relative paths. Default: the folder of the first file.",
 )  # fmt: skip
 @click.option(
     "--ansi", hidden=True, expose_value=False, callback=_without_colour, help="never: no colours."
@@ -156,7 +158,7 @@ def project_options() -> None:
 )
 @pass_app
 def version(app: App, form: str | None, *, short: bool) -> None:
-    """Show the version of swarmlet; under as-docker, that of the Compose which it stands in for."""
+    """Show swarmlet's version or, under as-docker, the Compose version that it imitates."""
     number = COMPOSE_VERSION if is_standing_in() else __version__
     if short:
         app.out(number)

@@ -67,7 +67,7 @@ class _PsOptions(TypedDict):
 def ps(
     app: App, /, names: tuple[str, ...], wanted: FilterValues, **how: Unpack[_PsOptions]
 ) -> None:
-    """List the containers of services, on all nodes. With -q, exec and cp take what it prints."""
+    """List the containers of services, on all nodes. -q prints IDs that exec and cp accept."""
     project = ComposeProject(app, names, needs_settings=False)
     containers = list_containers(app.client, project.members)
     if not how["orphans"]:

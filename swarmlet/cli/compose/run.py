@@ -66,7 +66,8 @@ class _RunOptions(ComposeCommandOptions):
 @ENTRYPOINT
 @click.option(
     "-v", "--volume", "--volumes", "mounts", multiple=True, metavar="SOURCE:PATH[:ro]",
-    help="Mount a volume of the project; or copy a local path in, and its changes back.",
+    help="Mount a volume of the project, or copy a local path into the container and copy the "
+    "changes back.",
 )  # fmt: skip
 @click.option(
     "--env-from-file", multiple=True, metavar="FILE", type=FILE, help="File with variables."
@@ -97,7 +98,8 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
     The services that it depends on are started first. SERVICE itself is neither started nor
     changed. The container is removed at its end, and the exit status is that of COMMAND.
 
-    In a loop or a piped script, add </dev/null, or the container takes the rest of that input.
+    In a loop or a piped script, add </dev/null, or the container consumes the rest of the loop's
+    input or of the script.
     """
     settings = OneOffRequest(
         entrypoint=parse_entrypoint(how["entrypoint"]),

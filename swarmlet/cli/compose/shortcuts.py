@@ -52,7 +52,7 @@ def scale(pairs: tuple[str, ...], *, no_deps: bool) -> None:
 @click.option("--down-project", is_flag=True, help="Then remove the project, but not its data.")
 @pass_app
 def wait(app: App, names: tuple[str, ...], *, down_project: bool) -> int:
-    """Wait until the containers of services have ended. The status is that of a failed one."""
+    """Wait until the containers of services have ended. If one failed, exit with its status."""
     project = ComposeProject(app, names, needs_settings=False)
     containers = [each for each in list_containers(app.client, project.members) if each.task.id]
     for name in project.named:

@@ -81,7 +81,7 @@ class _UpOptions(_CreateOptions):
 @click.option("--no-build", is_flag=True, help="Build no image, even if it is missing.")
 @flags.PULL
 @flags.REGISTRY_AUTH
-@click.option("--force-recreate", is_flag=True, help="Replace also tasks that are up to date.")
+@click.option("--force-recreate", is_flag=True, help="Replace tasks even if they are up to date.")
 @click.option("--always-recreate-deps", is_flag=True, help="The same for their dependencies.")
 @click.option("--no-recreate", is_flag=True, help="Do not change services that exist.")
 @flags.NO_DEPS
@@ -120,7 +120,7 @@ class _UpOptions(_CreateOptions):
 def up(app: App, /, names: tuple[str, ...], **how: Unpack[_UpOptions]) -> int:
     """Create, update and start the project's services, or SERVICE with those that it depends on.
 
-    A tag keeps its image until compose pull, and only missing images are built.
+    A tag refers to the same image until you run compose pull. Only missing images are built.
 
     Without -d or --wait, the command shows the logs until the services end. Ctrl-C stops them.
     """

@@ -32,7 +32,7 @@ _COLUMNS: Final = (
 @list_options()
 @pass_app
 def ls(app: App) -> None:
-    """List the certificates of routes, and why one is missing."""
+    """List the certificates of routes. If one is missing, show why."""
     rows = [_row(certificate) for certificate in ask(app.client, https.CERTIFICATES)]
     print_table(app, _COLUMNS, rows, key="Name")
 
@@ -69,7 +69,7 @@ def root(app: App) -> None:
 @click.argument("names", metavar="NAME...", nargs=-1, required=True, type=_CERTIFICATE)
 @pass_app
 def retry(app: App, names: tuple[str, ...]) -> None:
-    """Order the certificates of names again now, after a failure."""
+    """Order the certificates for these host names again now, after a failure."""
     for_each_name(app, names, partial(_ask_leader, app, https.RETRY, "the leader tries again"))
 
 
@@ -79,7 +79,8 @@ def retry(app: App, names: tuple[str, ...]) -> None:
 def renew(app: App, names: tuple[str, ...]) -> None:
     """Replace certificates and their keys now, such as after a node was broken into.
 
-    The old certificates are not revoked. Let's Encrypt issues five a week for one name.
+    The old certificates are not revoked. Let's Encrypt issues at most five certificates a week for
+    each name.
     """
     for_each_name(app, names, partial(_ask_leader, app, https.RENEW, "its renewal is due"))
 

@@ -21,7 +21,7 @@ from swarmlet.model.quantities import quote_input
 
 ROUTE_METAVAR: Final = "HOST[/PATH],port=PORT"
 ROUTE_HELP: Final = (
-    "HTTP route; repeat it for several. Further fields are named as the options --http-…."
+    "HTTP route; repeat it for several. Further fields have the names of the --http-… options."
 )
 
 

@@ -106,9 +106,9 @@ def _row(image: ListedImage) -> dict[str, str]:
 @click.argument("images", nargs=-1, required=True, metavar="IMAGE...", type=ObjectNameType("image"))
 @pass_app
 def rm(app: App, images: tuple[str, ...]) -> None:
-    """Remove tags from the cluster's store, and images with their last tag.
+    """Remove tags from the cluster's store. Removing an image's last tag removes the image.
 
-    An image that a service runs or can roll back to stays, without the tag.
+    If a service runs the image or can roll back to it, only the tag is removed.
     """
 
     def remove(name: str) -> None:

@@ -38,7 +38,9 @@ from swarmlet.model.reboots import PROGRESS
 @click.option(
     "--replace", "replaced", type=NODE, help="Remove a lost node; take its role and labels."
 )
-@click.option("-f", "--force", is_flag=True, help="Also if the lost node has the only data.")
+@click.option(
+    "-f", "--force", is_flag=True, help="Even if the lost node has the only copy of some data."
+)
 @SKIP_TRAFFIC
 @MACHINES
 @pass_app

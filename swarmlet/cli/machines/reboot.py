@@ -99,9 +99,9 @@ def reboot(  # noqa: PLR0913 - its options
 ) -> None:
     """Drain and reboot nodes over ssh, one at a time, within the budgets and the quorum.
 
-    The command first shows which services and sites would be interrupted. It waits for a node's
-    one-offs, and after each node until all serves again. It stops at the first node that does not
-    come back; repeat it to continue.
+    The command first shows which services and sites would be interrupted. Before each reboot, it
+    waits for the node's one-off commands to end; afterwards, it waits until everything serves
+    again. It stops at the first node that does not come back; repeat it to continue.
     """
     if bool(node) == every:
         raise UsageError("name the nodes or give --all", advice="swarmlet node ls lists the nodes")

@@ -45,7 +45,12 @@ _FATE: Final = "tasks, logs and pushed images go; the engine with its images and
 
 @click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --uninstall mgr-3"))
 @NODE_NAMES
-@click.option("-f", "--force", is_flag=True, help="Also if it is not down, or has the only data.")
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Even if the node is not down, or has the only copy of some data.",
+)
 @click.option("--uninstall", is_flag=True, help="Drain it, and remove swarmlet from it over ssh.")
 @YES
 @pass_app

@@ -66,7 +66,7 @@ class _SetupOptions(TypedDict):
 @click.option(
     "--managers",
     type=click.IntRange(min=1),
-    help="Number of managers (default: 1; from 3 machines on 3; from 8 on 5).",
+    help="Number of managers (default: 1; 3 with three or more machines; 5 with eight or more).",
 )
 @click.option(
     "--network",
@@ -107,9 +107,9 @@ def setup(
     MACHINE is USER@HOST, ssh://USER@HOST:PORT or a name from ~/.ssh/config. The user is root, or
     may use sudo without a password. The first machines become the managers.
 
-    With --restore, the cluster is the one in the place of backup enable, or in a file of system
-    backup. The machines may differ from the lost ones in names, addresses and number. The exit
-    status is 9 if a service or a volume is not back.
+    With --restore, the cluster is restored from the PLACE that you gave to backup enable, or from a
+    FILE that system backup wrote. The machines may differ from the lost ones in names, addresses
+    and number. The exit status is 9 if a service or a volume has not been restored.
 
     All machines are checked before any is changed. Repeat the command to finish an interrupted run.
     """

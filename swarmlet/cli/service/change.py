@@ -423,10 +423,10 @@ def _was_only_restarted(service: EditableService) -> bool:
 @click.argument("service", type=SERVICE)
 @pass_app
 def override(app: App, service: str) -> None:
-    """Let the updates, drains and moves that wait for a service's min-available go on.
+    """Let waiting updates, drains and moves proceed despite a service's min-available.
 
-    So does a drain that waits because no other node can start a task. This may take the
-    application down. Later work waits again.
+    A drain that waits because no other node can start a task proceeds too. This may take the
+    application down. The override does not apply to work that begins later.
     """
     names = ask(app.client, OVERRIDE, id=services.get_service(app, service).id).tasks
     app.out(f"{', '.join(dict.fromkeys(names))} may stop now.")

@@ -94,8 +94,8 @@ _LATEST: Final = 3
 def history(app: App, service: str | None, diff: str | None) -> None:
     """Show what was changed in SERVICE, when, by whom and from where. The latest change is first.
 
-    swarmlet stores the last 20 changes of a service until the service is removed. A VERSION counts
-    the changes of the whole cluster, so those of one service have gaps.
+    swarmlet stores the last 20 changes of a service until the service is removed. VERSION counts
+    the changes in the whole cluster, so the version numbers of one service have gaps.
     """
     hint = "shows the known versions"
     HistoryView("service", COLUMNS, ServiceRevision, _fetch, _row, _print_details, hint).show(

@@ -381,7 +381,7 @@ def config(
     With --format json: the services of the stack NAME, in the form of the API.
 
     With --as-compose: the ordinary stack file that a Compose file becomes. If the stack NAME
-    exists, what was decided about its data holds.
+    exists, the earlier decisions about its data apply.
     """
     sources = StackInputs(files, **given)
     if name and sources.as_compose:

@@ -43,7 +43,7 @@ REPLACE: Final = click.option(
 ACCEPT_INPUTS: Final = click.option(
     "--accept-inputs",
     is_flag=True,
-    help="Go on with other files, or fewer variables, than the last deployment had.",
+    help="Go on even if the last deployment used other files or more variables.",
 )
 
 
@@ -88,7 +88,7 @@ class _DeployFlags(TypedDict):
 @config.NO_SEND
 @click.option(
     "--atomic/--no-atomic", default=None,
-    help="Take all services back if one fails. Default: x-swarmlet.atomic of the file.",
+    help="Roll back all services if one fails. Default: x-swarmlet.atomic of the file.",
 )  # fmt: skip
 @click.option(
     "--as-compose/--no-as-compose", default=None,

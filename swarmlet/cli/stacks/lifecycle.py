@@ -245,16 +245,16 @@ def _wait(
 
 _HELP: Final = {
     "stop": "Stop {}, and wait until their tasks have ended.\n\n"
-    "They keep their settings, replicas and data, and are no problem. They stay stopped until "
-    "start, restart or stack deploy.",
+    "They keep their settings, replicas and data, and are not reported as a problem. They stay "
+    "stopped until you run start, restart or stack deploy.",
     "start": "Start stopped {} with the replicas that they had, and wait until they run.\n\n"
-    "Each starts after those that it depends on.",
+    "Each service starts after those that it depends on.",
     "restart": "Replace the tasks of {} as an update does, one service after the other.\n\n"
     "Stopped services are started. Jobs do not run again.",
 }
 
 _FORCE: Final = click.option(
-    "--force", is_flag=True, help="After a recovery: start also without the data that is not back."
+    "--force", is_flag=True, help="After a recovery: start even if some data has not been restored."
 )
 
 _EXAMPLE_NAMES: Final = {targets.SERVICE: "shop_web shop_worker", targets.STACK: "shop"}

@@ -141,7 +141,9 @@ class _ImportOptions(TypedDict):
     )
 )
 @click.option("--dry-run", is_flag=True, help="Only report what would differ or be refused.")
-@click.option("--undo", is_flag=True, help="Go back, with all that was written since.")
+@click.option(
+    "--undo", is_flag=True, help="Move the services back, with the data written since the import."
+)
 @click.option("--old-data", is_flag=True, help="With --undo: do not copy new writes back.")
 @click.option("--finish", is_flag=True, help="Leave the Swarm, or remove Compose's containers.")
 @click.option("-p", "--project", default="", metavar="NAME", help="The Compose project to import.")
@@ -162,7 +164,7 @@ class _ImportOptions(TypedDict):
 )  # fmt: skip
 @click.option(
     "--volume", "volumes", multiple=True, metavar="NAME=NODE",
-    help="The Swarm's node whose data of a volume counts, or none.",
+    help="The Swarm node to take this volume's data from; none gives an empty volume.",
 )  # fmt: skip
 @click.option("--skip", multiple=True, type=SERVICE, help="Leave a service where it is.")
 @click.option(
@@ -180,8 +182,9 @@ def import_swarm(app: App, /, host: str, timeout: str, **how: Unpack[_ImportOpti
 
     HOST is the project's machine, or a manager of the Swarm: a login as for setup, or an address as
     in DOCKER_HOST, which is the default. The command reports what would differ, and asks before it
-    changes anything. If a service fails in the cluster, all go back; a slow one stays. Run again,
-    it goes on where it stopped.
+    changes anything. If a service fails in the cluster, all services are moved back. A service that
+    is only slow to start stays in the cluster. If you run the command again, it continues where it
+    stopped.
     """
     if how["dry_run"] + how["undo"] + how["finish"] > 1 or how["old_data"] > how["undo"]:
         raise UsageError("give one of --dry-run, --undo and --finish; --old-data needs --undo")

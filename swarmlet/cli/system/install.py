@@ -374,8 +374,8 @@ _START: Final = 60.0
 def uninstall(app: App, *, force: bool, yes: bool) -> None:
     """Remove swarmlet from this machine: its service, link, state and network settings.
 
-    A program that setup installed goes too. The Docker Engine, its volumes and images, and
-    containers outside the cluster stay. From another computer, use node rm --uninstall.
+    If setup installed the swarmlet program, that is removed too. The Docker Engine, its volumes and
+    images, and containers outside the cluster stay. From another computer, use node rm --uninstall.
     """
     if os.geteuid() != 0:
         raise NotConfirmed("only root can remove swarmlet", advice="sudo swarmlet uninstall")

@@ -113,8 +113,8 @@ def copy(
     """Copy a file or a folder into a task or out of it, on any node; or out of a backup.
 
     Write the task's side as TASK:PATH, where TASK is a service (shop_web) or one of its tasks
-    (shop_web.1). FOLDER/. copies only the contents. In place of the local path, - is a tar archive
-    on stdin or stdout. With --backup, no task needs to run, and SOURCE can also be VOLUME:PATH.
+    (shop_web.1). FOLDER/. copies only the contents. To use a tar archive on stdin or stdout, write
+    - as the local path. With --backup, no task needs to run, and SOURCE can also be VOLUME:PATH.
     """
     options = CopyOptions(keeps_owners=archive, follows_link=follow_link)
     if backup is not None:

@@ -68,8 +68,9 @@ def execute(app: App, /, task: str, command: tuple[str, ...], **given: Unpack[_E
     """Run COMMAND (default: a shell) in TASK, on any node.
 
     TASK is a service (shop_web), one of its tasks (shop_web.1), or the identifier of a task or a
-    container. If stdin and stdout are terminals, the command has a terminal too. It gets a
-    redirected file, but a pipe only with -i. The exit status is that of the command.
+    container. If stdin and stdout are terminals, the command has a terminal too. A file that is
+    redirected to stdin is passed to the command; for a pipe, add -i. The exit status is that of the
+    command.
 
     With --image, COMMAND runs in a container of that image, which shares the task's network and
     processes. The task's files are in /proc/1/root.

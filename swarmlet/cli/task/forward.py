@@ -32,9 +32,9 @@ _LOOPBACK_IPV6: Final = "::1"
 def forward(app: App, /, service: str, ports: str) -> None:
     """Make a TCP port of SERVICE reachable at 127.0.0.1 on this machine, until Ctrl-C.
 
-    The service does not change, and the port need not be published. LOCAL is the port here: by
-    default the same one, and for 0 any that is free. New connections follow a task that is
-    replaced.
+    The service does not change, and the port need not be published. LOCAL is the port on this
+    machine: by default the same as PORT, and 0 picks a free one. If the task is replaced, new
+    connections go to the new task.
     """
     local, port = parse_option("PORT", parse_ports, ports)
     name, _, slot = service.partition(".")

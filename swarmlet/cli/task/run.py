@@ -56,9 +56,11 @@ def run(app: App, /, service: str, command: tuple[str, ...], **given: Unpack[_Ru
 
     It has the service's image, variables, secrets, networks and volumes, but gets no clients. It
     works even if the service crashes or is stopped. It gets stdin, and a terminal if stdin and
-    stdout are terminals. It ends with this command, and the exit status is that of COMMAND.
+    stdout are terminals. The container ends when swarmlet run does, and the exit status is that of
+    COMMAND.
 
-    In a loop or a piped script, add </dev/null, or the one-off takes the rest of that input.
+    In a loop or a piped script, add </dev/null, or the container consumes the rest of the loop's
+    input or of the script.
     """
     _refuse_late_option(service, command)
     settings = OneOffRequest(

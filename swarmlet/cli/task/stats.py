@@ -64,10 +64,10 @@ _OTHER_LINES: Final = 3
 def stats(app: App, names: tuple[str, ...], since: str, until: str, *, no_stream: bool) -> None:
     """Show the resource usage of tasks: processor, memory, network and disk.
 
-    It goes on until Ctrl-C, also into a pipe. For one table, add --no-stream.
+    It runs until Ctrl-C, even if its output is piped. For one table, add --no-stream.
 
     With --since, show the highest processor and memory usage of each node and service, and when
-    that was. Name services, stacks or nodes to see their course over that time.
+    that was. Name services, stacks or nodes to see how their usage changed over that time.
     """
     if since or until:
         print_peaks(app, names, since, until)

@@ -28,7 +28,8 @@ LABEL: Final = Label(
     "swarmlet.viewer-socket",
     lambda text: one_of("true", "false")(text) == "true",
     "--viewer-socket",
-    help="Give the containers a Docker socket that can only read, without values.",
+    help="Give the containers a read-only Docker socket that hides values, such as those of "
+    "variables.",
     places=(Place.CONTAINER,),
     strict=True,
     since="0.3",

@@ -214,7 +214,8 @@ DNS: Final = Label(
     _parse_dns_domains,
     "--acme-dns",
     "DOMAIN=PROVIDER:SECRET",
-    "Order the names in a domain by the DNS challenge, which wildcards and private servers need.",
+    "Order certificates for a domain's names with the DNS challenge, which wildcards and private "
+    "servers need.",
     places=(Place.CLUSTER,),
     is_list=True,
     since="0.4",

@@ -108,7 +108,11 @@ def route_label(
 
 
 ALLOW: Final = route_label(
-    "swarmlet.http.allow", parse_ranges, "RANGE,...", "The only clients of the route.", since="0.4"
+    "swarmlet.http.allow",
+    parse_ranges,
+    "RANGE,...",
+    "Allow only clients from these address ranges.",
+    since="0.4",
 )
 PASSWORD: Final = route_label(
     "swarmlet.http.password",
@@ -156,20 +160,20 @@ HSTS: Final = route_label(
     since="0.4",
 )
 COMPRESS: Final = route_label(
-    "swarmlet.http.compress", parse_switch, "", "Compress answers of text with gzip.", since="0.4"
+    "swarmlet.http.compress", parse_switch, "", "Compress text responses with gzip.", since="0.4"
 )
 STICKY_COOKIE: Final = route_label(
     "swarmlet.http.sticky-cookie",
     parse_switch,
     "",
-    "Keep each browser at one task by a cookie.",
+    "Use a cookie to send each browser to the same task.",
     since="0.4",
 )
 HTTP2: Final = route_label(
     "swarmlet.http.http2",
     parse_switch,
     "",
-    "Offer HTTP/2 also with an HAProxy that hides cut answers.",
+    "Offer HTTP/2 even if the node's HAProxy makes interrupted downloads look complete.",
     since="0.4",
 )
 MAX_BODY: Final = route_label(
@@ -179,7 +183,7 @@ RATE_LIMIT: Final = route_label(
     "swarmlet.http.rate-limit",
     _parse_rate,
     "N/s|m|h",
-    "The most requests of one client at one node.",
+    "Maximum request rate per client, on each node.",
     since="0.4",
 )
 MAINTENANCE: Final = route_label(

@@ -105,7 +105,8 @@ NOTICE: Final = Label(
     _parse_notice,
     "--http-notice",
     "TIME",
-    "How long a node serves on after its health path fails, if that is checked (default: 60s).",
+    "How long a node keeps serving after its health path begins to fail, if something checks that "
+    "path (default: 60s).",
     places=(Place.CLUSTER,),
     since="0.5",
 )

@@ -162,7 +162,7 @@ _CACHE: Final = Label(
     _parse_registries,
     "--image-cache",
     "REGISTRIES",
-    "Registries whose public images nodes get from each other, such as docker.io,ghcr.io.",
+    "Let nodes get public images from each other for these registries, such as docker.io,ghcr.io.",
     places=(Place.CLUSTER,),
     since="0.2",
 )

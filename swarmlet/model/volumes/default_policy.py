@@ -22,7 +22,7 @@ SETTING: Final = Label(
     one_of("move", "none"),
     "--default-volume-policy",
     "move|none",
-    "Keep each service of one replica with its local volumes (move), or act as Swarm does (none).",
+    "Keep each single-replica service with its local volumes (move), or act as Swarm does (none).",
     places=(Place.CLUSTER,),
     since="0.5",
     needs_upgrade=lambda policy: policy == "move",

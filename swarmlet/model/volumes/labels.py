@@ -80,7 +80,8 @@ POLICY: Final = Label(
     one_of("stay", "move", "none"),
     "--volume-policy",
     "POLICY",
-    "Keep tasks with their local volumes (stay), also move these in a drain (move), or not (none).",
+    "stay keeps tasks with their local volumes; move also moves the volumes in a drain; none does "
+    "neither.",
     since="0.2",
 )
 COPIES: Final = Label(
@@ -88,7 +89,7 @@ COPIES: Final = Label(
     _parse_copies,
     "--volume-copies",
     "N",
-    "Keep the data of local volumes on so many nodes.",
+    "Number of nodes that keep the data of local volumes.",
     since="0.2",
 )
 DATABASE: Final = Label(
@@ -104,7 +105,7 @@ EVERY: Final = Label(
     _parse_period,
     "--volume-copy-every",
     "DURATION",
-    "Refresh the copies so often (default 10m).",
+    "How often the copies are refreshed (default 10m).",
     since="0.2",
 )
 FAILOVER_AFTER: Final = Label(
@@ -112,7 +113,7 @@ FAILOVER_AFTER: Final = Label(
     _parse_period,
     "--volume-failover-after",
     "DURATION",
-    "Start from a copy when the node has been down for so long (default 5m; database: 3s).",
+    "Start from a copy when the node has been down for this long (default 5m; database: 3s).",
     since="0.2",
 )
 MAX_AGE: Final = Label(
@@ -120,7 +121,8 @@ MAX_AGE: Final = Label(
     _parse_period,
     "--volume-max-age",
     "DURATION",
-    "Start from a copy only if it lacks at most so much (default: three rounds and 30s).",
+    "Start from a copy only if it is at most this far behind (default: three copy intervals plus "
+    "30s).",
     since="0.3",
 )
 MAX_PAUSE: Final = Label(
@@ -136,7 +138,8 @@ REPOSITORY: Final = Label(
     _parse_destination,
     "--backup-to",
     "PLACE",
-    "Back up local volumes to this folder or s3: address, and not with the cluster; or none.",
+    "Back up local volumes to this folder or s3: address instead of with the cluster; none turns "
+    "backups off.",
     since="0.2",
 )
 SCHEDULE: Final = Label(
@@ -183,7 +186,8 @@ VERIFY: Final = Label(
     _parse_verify,
     "--backup-verify",
     "WHEN",
-    "Start the service on its latest backup: after each (true), or by a cron expression.",
+    "Test the latest backup by starting the service on it: after each backup (true), or on a cron "
+    "schedule.",
     since="0.3",
 )
 VERIFY_COMMAND: Final = Label(
