@@ -7,6 +7,7 @@ from swarmlet.control.problems.services import CRASH_GAP
 from swarmlet.control.stacks.turns import services_with_one_offs
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.stacks import ExportedReplica, ExportedService, StackExport
+from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.constraints import normalize_architecture
 from swarmlet.model.objects import Config, Node, Secret, Service, TaskState
 from swarmlet.model.secret_files import files_of
@@ -133,9 +134,11 @@ def _contexts(view: StoreView, service: Service) -> list[TemplateContext]:
         return [_context(service, 0, view.node(node_id)) for node_id in node_ids]
     latest = {task.slot: task.node_id for task in placed}
     # After scaling down, the slots that run need not be the first ones, and volumes follow them.
-    running = sorted({task.slot for task in tasks if task.is_active})
-    count = max(main.spec.replicas, 1)
-    slots = list(dict.fromkeys([*running, *range(1, count + 1)]))[:count]
+    # A stopped service starts again in the slots of its last tasks.
+    used = [task.slot for task in reversed(tasks) if task.desired < TaskState.REMOVE]
+    policy = scaling_policy(main.spec)
+    count = main.spec.replicas or (policy.clamp(1) if policy else 1)
+    slots = list(dict.fromkeys([*used, *range(1, count + 1)]))[:count]
     return [_context(service, slot, view.node(latest.get(slot, ""))) for slot in sorted(slots)]
 
 

@@ -62,6 +62,27 @@ def test_each_replica_gets_its_own_volume_and_rendered_config(shop, deploy):
         assert written == {"key": "sesame", "conf": f"{number} sesame"}
 
 
+PER_SLOT = {"volumes": {"data": {"name": "shop_data{{.Task.Slot}}"}}}
+
+
+def test_a_stopped_service_gets_the_volumes_of_the_slots_that_it_ran_in(shop, deploy):
+    deploy(PER_SLOT, volumes=["data:/data"], deploy={"replicas": 3})
+    [first] = (each for each in shop.containers() if "shop_db.1." in str(each))
+    shop.engine.end(first["Id"], 3)
+    shop.cluster.sleep(1)
+    shop.run("service scale shop_db=2")
+    shop.run("stack stop shop")
+    assert "the data of shop_data2, shop_data3" in shop.run("export shop out").err
+
+
+def test_a_sleeping_service_gets_the_volumes_of_all_replicas_that_would_wake(shop, deploy):
+    scale = {"min": 0, "max": 2, "idle": "10m"}
+    deploy(PER_SLOT, volumes=["data:/data"], deploy={"replicas": 2, "x-swarmlet": {"scale": scale}})
+    shop.run("service scale shop_db=0")
+    shop.cluster.sleep(15)
+    assert "the data of shop_data1, shop_data2" in shop.run("export shop out").err
+
+
 def test_a_folder_with_files_and_an_unknown_stack_are_refused(shop, deploy):
     assert "there is no stack shop" in shop.run("export shop out", 3).err
     OUT.mkdir()
