@@ -83,6 +83,15 @@ def test_a_sleeping_service_gets_the_volumes_of_all_replicas_that_would_wake(sho
     assert "the data of shop_data1, shop_data2" in shop.run("export shop out").err
 
 
+def test_an_export_names_the_stacks_volumes_that_no_replica_uses(shop, deploy):
+    deploy(PER_SLOT, volumes=["data:/data"], deploy={"replicas": 2})
+    assert "no replica uses" not in shop.run("export shop whole").err
+    shop.run("service scale shop_db=0")
+    shop.cluster.sleep(15)
+    assert "no replica uses the volume shop_data2" in shop.run("export shop out").err
+    assert "shop_data2" in (OUT / "README.md").read_text()
+
+
 def test_a_folder_with_files_and_an_unknown_stack_are_refused(shop, deploy):
     assert "there is no stack shop" in shop.run("export shop out", 3).err
     OUT.mkdir()

@@ -19,7 +19,7 @@ from swarmlet.cli.stacks.export.core.project import ExportedProject, translate
 from swarmlet.cli.stacks.export.core.unpacking import SCRIPT_FILE
 from swarmlet.cli.stacks.export.folder import drafting, require_empty, write_entries
 from swarmlet.cli.stacks.export.images import save_images
-from swarmlet.cli.stacks.export.volumes import have_attributes, save_volumes
+from swarmlet.cli.stacks.export.volumes import have_attributes, save_volumes, unused_volumes
 from swarmlet.cli.stacks.turn import describe, read_turns
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask
@@ -69,6 +69,10 @@ def export(app: App, stack: str, folder: str) -> None:
             ) from exc
         project.remarks.missing += on_versions.missing
         project.remarks.differences += [*on_versions.differences, *_doubts_about_data(exported)]
+        project.remarks.differences += (
+            f"no replica uses the volume {name} now, so its data is not in the folder"
+            for name in unused_volumes(app, stack, volumes_to_save(exported))
+        )
         steps = [f"docker load -i {IMAGES_FILE}"] if images else []
         steps.append("docker compose up -d")
         _write_project(draft, project, _readme(stack, steps, project.remarks))

@@ -17,6 +17,9 @@ from swarmlet.client.typed import ask, download, find
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.api.volume_operations import EXPORT, VolumeExportQuery
 from swarmlet.model.api.volumes import LIST_VOLUMES, SHOW_VOLUME, VolumeDetails, VolumeListQuery
+from swarmlet.model.ids import ENGINE_ID
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.volumes.anchors import is_anchor
 
 #: Seconds to wait for an archive's first byte. Its node copies all files before it sends any.
 _PATIENCE: Final = 24 * 3600.0
@@ -58,6 +61,18 @@ def save_volumes(
             ):
                 file.writelines(download(client, EXPORT, query, name=batch[0]))
     return frozenset(name for batch in batches.values() for name in batch), missing
+
+
+def unused_volumes(app: App, stack: str, used: Iterable[str]) -> list[str]:
+    """The stack's other volumes, such as those of replicas that were scaled away."""
+    listed = ask(app.client, LIST_VOLUMES, VolumeListQuery()).volumes
+    own = (each for each in listed if each.labels.get(STACK_LABEL) == stack)
+    with_data = {each.name for each in own if each.role in {"primary", "local"}}
+    return sorted(name for name in with_data.difference(used) if not _is_internal(name))
+
+
+def _is_internal(name: str) -> bool:
+    return is_anchor(name) or bool(ENGINE_ID.match(name))
 
 
 @contextmanager
