@@ -71,11 +71,13 @@ def _is_failing(view: StoreView, service: Service, now: Instant) -> bool:
         return False
     wanted = list(view.active_tasks(service.id))
     none_comes_up = bool(wanted) and not any(task.is_up for task in wanted)
-    # Between two failures, a task may run for a moment, or the slot may be empty.
+    # Between two failures, a task may run for a moment, or the slot may be empty. But a task that
+    # has run for long has shown that its version works.
     has_just_failed = any(
         task.status.state in {TaskState.FAILED, TaskState.REJECTED}
         and task.spec.container == service.spec.template.container
         and now - task.ended_at < CRASH_GAP
+        and task.ended_at - (task.running_at or task.ended_at) < CRASH_GAP
         for task in view.tasks_of_service(service.id)
     )
     return last is TaskState.FAILED or none_comes_up or has_just_failed

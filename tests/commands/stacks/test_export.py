@@ -201,6 +201,35 @@ def test_an_update_of_another_service_does_not_hide_a_failed_deployment(shop):
     assert "has failed" not in shop.run("export shop mended").err
 
 
+def test_a_successful_deployment_of_other_services_does_not_hide_a_failed_one(shop, deploy):
+    broken = f"crashes:1@sha256:{'b' * 64}"
+    shop.cluster.add_images(broken)
+    shop.deploy({"services": {"db": {"image": IMAGE}, "web": {"image": broken}}}, status=9)
+    deploy(environment={"VERSION": "2"})
+    shop.cluster.sleep(90)
+    assert "shop_web: a version that works" in shop.run("export shop out", 1).err
+
+
+def test_an_export_warns_of_crashes_that_began_after_a_successful_deployment(shop, deploy):
+    deploy()
+    shop.cluster.sleep(120)
+    assert "crashed" not in shop.run("export shop before").err
+    shop.engine.end(shop.containers()[0]["Id"], 3)
+    shop.cluster.sleep(30)
+    assert "shop_db has just crashed" in shop.run("export shop out").err
+
+
+def test_one_crash_long_after_a_failed_deployment_does_not_fail_an_export(shop):
+    late = f"late:1@sha256:{'b' * 64}"
+    shop.deploy({"services": {"db": {"image": late}}}, status=9)
+    shop.cluster.add_images(late)
+    shop.cluster.until(shop.containers, within=600)
+    shop.cluster.sleep(1000)
+    shop.engine.end(shop.containers()[0]["Id"], 3)
+    shop.cluster.sleep(30)
+    assert "a version that works" not in shop.run("export shop out").err
+
+
 def test_an_export_is_refused_during_a_migration_and_warns_after_its_failure(shop):
     def file(version, migration):
         after = {"migrate": {"condition": "service_completed_successfully"}}

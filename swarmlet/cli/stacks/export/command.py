@@ -23,7 +23,7 @@ from swarmlet.cli.stacks.export.volumes import have_attributes, save_volumes, un
 from swarmlet.cli.stacks.turn import describe, read_turns
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask
-from swarmlet.model.api.stacks import EXPORT_STACK, STACK_HISTORY, StackExport
+from swarmlet.model.api.stacks import EXPORT_STACK, STACK_HISTORY, HistoryEntry, StackExport
 from swarmlet.model.objects import UpdateState
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ContainerSpec
@@ -128,25 +128,39 @@ def _remarks_on_versions(app: App, stack: str, exported: StackExport) -> Remarks
                 f"{service.spec.name}: the version from before its update, which has not "
                 "succeeded; finish that or roll it back, and export again"
             )
-    states = [version.state for version in ask(app.client, STACK_HISTORY, name=stack)]
-    # An update of one service adds a version, which does not mend the other services.
-    since_success = takewhile(lambda state: state != DeploymentState.SUCCEEDED, states)
-    if remarks.missing or DeploymentState.FAILED not in since_success:
+    if remarks.missing:
         return remarks
     # Any later write, such as a second try, clears the state of the update that has failed.
-    remarks.missing += (
-        f"{service.spec.name}: a version that works, because a deployment has failed and "
-        "this one crashes or does not run; mend it or roll the stack back, and export again"
-        for service in exported.services
-        if service.is_failing
-    )
-    # Only a warning, because the services have all come up since.
-    if not remarks.missing and states[0] == DeploymentState.FAILED:
+    history = ask(app.client, STACK_HISTORY, name=stack)
+    for name in (service.spec.name for service in exported.services if service.is_failing):
+        if _has_failed_version(name, history):
+            remarks.missing.append(
+                f"{name}: a version that works, because a deployment has failed and "
+                "this one crashes or does not run; mend it or roll the stack back, and export again"
+            )
+        else:
+            remarks.differences.append(
+                f"{name} has just crashed or does not run, and may do no better under Compose; "
+                f"see swarmlet service why {name}"
+            )
+    # Only a warning, because its services have all come up since.
+    if not remarks.missing and history and history[0].state == DeploymentState.FAILED:
         remarks.differences.append(
             f"the last deployment of {stack} has failed, so the project may not start, or may mix "
             f"two versions; see swarmlet stack history {stack}"
         )
     return remarks
+
+
+def _has_failed_version(service: str, history: Sequence[HistoryEntry]) -> bool:
+    """Whether a deployment of a service has failed, and none of it has succeeded since."""
+    states = (
+        version.state
+        for version in history
+        if service in {version.failed_service, *(step.service for step in version.changes)}
+    )
+    since_success = takewhile(lambda state: state != DeploymentState.SUCCEEDED, states)
+    return DeploymentState.FAILED in since_success
 
 
 def _doubts_about_data(exported: StackExport) -> Iterator[str]:
