@@ -56,8 +56,6 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
 
         if is_held or not _can_leave(view, nodes, here[0]):
             down_until_return += here
-            if here[0].slot and _lacks_other_worker(view, service, node):
-                result.stacks_without_worker.add(stack_of(service.spec))
             if serves_only_here:
                 _add_gap(result, service, GapKind.UNTIL_RETURN)
             continue
@@ -75,6 +73,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
 
     # The task of a global service belongs to its node: it is no reason to keep that node.
     result.staying = {task.service_name for task in down_until_return if task.slot}
+    result.stacks_without_worker = _stacks_without_worker(view, node)
     result.waiting = sorted({planned_work.job_line(gate, task) for task in tasks} - {""})
     result.waiting += _budget_waits(gate, down_until_return, down_while_moving)
     result.waiting += planned_work.one_off_lines(view, node.id)
@@ -148,10 +147,17 @@ def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
     return any(needs.failed_filter(load) is None for load in others)
 
 
-def _lacks_other_worker(view: StoreView, service: Service, node: Node) -> bool:
-    """Whether a deployer's service must run on workers, and no other one takes tasks."""
+def _stacks_without_worker(view: StoreView, node: Node) -> set[str]:
+    """The stacks whose services need workers, if no other one takes tasks.
+
+    Services without a task count too: they could not wake, or start on their schedule.
+    """
     others = (other for other in view.nodes() if other.schedulable and other.id != node.id)
-    return needs_workers(view, service) and all(map(is_manager, others))
+    if not all(map(is_manager, others)):
+        return set()
+    here = {task.service_id for task in view.tasks_on_node(node.id) if task.is_active}
+    services = (each for each in view.services() if each.id in here or not is_manager(node))
+    return {stack_of(service.spec) for service in services if needs_workers(view, service)}
 
 
 def _unrecovered_services(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:

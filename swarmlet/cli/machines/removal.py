@@ -170,8 +170,13 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
     lines: list[str] = []
     if node.is_ready:
         outlook = reports.reboot_outlook(app, node.id) or Outlook()
-        if outlook.stacks_without_worker and not force:
-            raise _last_worker(node, sorted(outlook.stacks_without_worker))
+        stuck = [
+            stack
+            for stack in sorted(outlook.stacks_without_worker)
+            if any(name.startswith(f"{stack}_") for name in outlook.staying)
+        ]
+        if stuck and not force:
+            raise _last_worker(node, stuck)
         if outlook.staying and not force:
             raise FailedPrecondition(
                 f"data or constraints keep {', '.join(sorted(outlook.staying))} on {node.hostname}",

@@ -85,6 +85,8 @@ def update(app: App, /, node: str, **given: Unpack[_UpdateOptions]) -> None:
 
     if given["availability"] == "drain":
         _warn_of_drain(app, node)
+    elif given["availability"] == "pause":
+        _warn_of_last_worker(app, node)
     edit_node(app, node, edit)
     warn_of_ignored_labels(app, list(added), "node")
     app.out(node)
@@ -187,19 +189,23 @@ def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
     node_id = get_node(app, name).id
     for line in reports.visitors(app, node_id).drain_warnings(name):
         app.warn(line)
-    outlook = reports.reboot_outlook(app, node_id) or Outlook()
-    for stack in sorted(outlook.stacks_without_worker):
-        app.warn(
-            f"the tasks of {stack} on {name} stop, because a deployer's tasks run only on workers "
-            "and no other worker can take them; add or activate one, or allow managers: "
-            f"{command_to_allow_managers(stack)}"
-        )
+    _warn_of_last_worker(app, name)
     budgets = reports.drain_budgets(app, node_id)
     for line in budgets.warnings:
         app.warn(line)
     if not waits:  # the wait prints these lines itself
         for line in budgets.waiting:
             app.warn(line)
+
+
+def _warn_of_last_worker(app: App, name: str) -> None:
+    outlook = reports.reboot_outlook(app, get_node(app, name).id) or Outlook()
+    for stack in sorted(outlook.stacks_without_worker):
+        app.warn(
+            f"the tasks of {stack} can run nowhere but on {name}, because a deployer's tasks need "
+            "a worker and no other one can take them; add or activate one, or allow managers: "
+            f"{command_to_allow_managers(stack)}"
+        )
 
 
 def _wait_for_image_copies(app: App, name: str, node_id: str, limit: float | None) -> None:

@@ -250,6 +250,22 @@ def test_a_drain_of_the_last_worker_warns_that_a_deployers_tasks_stop(make_login
     cluster.until(cluster.machines["n1"].engine.running)
 
 
+@pytest.mark.parametrize("option", ["--mode=global", "--replicas=0"])
+def test_the_last_worker_is_missed_by_global_services_and_those_without_a_task(make_logins, option):
+    cluster, logins = make_logins(workers=1)
+    cluster.ok("client", "create", "bob", "--role=deployer", "--stack=shop")
+    bob = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("shop",))
+    create = ("service", "create", "--name=shop_web", "--label=com.docker.stack.namespace=shop")
+    cluster.ok(*create, option, "serves:1", caller=bob)
+    assert "--managers" not in cluster.run("node", "drain", "n1").err
+    for availability in ("pause", "drain"):
+        changed = cluster.run("node", "update", "--availability", availability, "n2")
+        assert "swarmlet grant add shop --managers" in changed.err
+        cluster.ok("node", "activate", "n1", "n2")
+    # Without any worker, they may run on the managers.
+    assert logins.run(*UNINSTALL, "n2").status == 0
+
+
 def test_uninstall_first_repairs_a_daemon_that_cannot_start(make_logins, monkeypatch):
     _, logins = make_logins(workers=1)
     monkeypatch.setattr(Machine, "repair", lambda *_, **__: logins.steps.append("repair"))
