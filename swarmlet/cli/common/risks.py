@@ -2,18 +2,19 @@
 
 import shlex
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.client.system import get_editable_swarm, write_swarm
-from swarmlet.client.typed import ask
+from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.access import stack_patterns
 from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.paths import name_first
-from swarmlet.model.risks import ACCEPTED, Risk, acceptance_entry, accepting_selectors
+from swarmlet.model.risks import ACCEPTED, Risk, RiskKind, acceptance_entry, accepting_selectors
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -34,6 +35,17 @@ def print_risks(app: App) -> None:
     if risks := [risk for risk in listed if not risk.is_accepted]:
         text = f": {_summary(risks)}; for details and fixes: swarmlet doctor --only risks"
         app.note(console.join(app.colorize("risks", "yellow", err=True), one_line(text)))
+
+
+def warn_of_lockouts(app: App) -> None:
+    """Warn of stacks that their deployers cannot deploy, after a change of the nodes' roles.
+
+    Raises nothing: the change is made, and the node that answers may be a worker now.
+    """
+    with suppress(SwarmletError):
+        for risk in find(app.client, LIST_RISKS) or ():
+            if risk.kind == RiskKind.LOCKED_OUT and not risk.is_accepted:
+                app.warn(f"{risk.title}; {risk.advice}")
 
 
 def _summary(risks: Sequence[Risk]) -> str:

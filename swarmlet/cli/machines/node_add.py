@@ -8,6 +8,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import current_context
 from swarmlet.cli.common.options import NODE
 from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.risks import warn_of_lockouts
 from swarmlet.cli.errors import CliError, UsageError
 from swarmlet.cli.machines import removal, saved_context, ssh
 from swarmlet.cli.machines.core import plan
@@ -90,6 +91,7 @@ def add(
     nodes = parse_nodes(read("/nodes"))
     app.note(f"\nWith {count_of(len(nodes), 'node')}, {plan.describe_quorum(nodes)}.")
     run.note_unchecked()
+    warn_of_lockouts(app)
     if sum(bool(node.manager_address) for node in nodes) < 3 <= len(nodes):
         app.note("With three managers, one may fail: swarmlet node promote NODE")
 

@@ -11,6 +11,7 @@ from swarmlet.cli.common import current_context, polling, tasks
 from swarmlet.cli.common.labels import warn_of_ignored_labels
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.risks import warn_of_lockouts
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node import reports
@@ -88,6 +89,8 @@ def update(app: App, /, node: str, **given: Unpack[_UpdateOptions]) -> None:
     elif given["availability"] == "pause":
         _warn_of_last_worker(app, node)
     edit_node(app, node, edit)
+    if given["role"]:
+        warn_of_lockouts(app)
     warn_of_ignored_labels(app, list(added), "node")
     app.out(node)
 
@@ -112,6 +115,7 @@ def _set_roles(app: App, names: tuple[str, ...], role: str) -> None:
         app.out(f"Node {name} {'is now' if has_changed else 'was already'} a {role}.")
 
     for_each_name(app, names, set_role)
+    warn_of_lockouts(app)
 
 
 @click.command(epilog=example("swarmlet node promote wrk-1"))

@@ -204,7 +204,10 @@ def test_status_tells_the_admin_that_the_first_worker_has_locked_deployers_out(m
     cluster.ok("node", "activate", "n2")
     cluster.ok("client", "create", "bob", *DEPLOYER)
     assert "locked-out" not in cluster.run("status").err
-    cluster.ok("node", "demote", "n2")
+    grant = "swarmlet grant add shop --managers"
+    assert grant in cluster.run("node", "update", "--role=worker", "n2").err
+    assert grant not in cluster.run("node", "promote", "n2").err
+    assert grant in cluster.run("node", "demote", "n2").err
     assert "locked-out (shop)" in cluster.run("status").err
     details = cluster.ok("doctor", "--only", "risks").out
     assert "swarmlet volume move shop_data NODE" in details
