@@ -160,9 +160,12 @@ def _data_on_manager_denials(scope: StackScope, old: Service | None) -> Denials:
     view = scope.view
     if spec.is_global or not avoids_managers(scope.view, scope.stack):
         return
-    nodes = [group.primary for group in references.volume_groups(scope)]
-    if old and not _excludes_managers(old.spec.task_template.effective_placement.constraints):
-        nodes += latest_nodes(view, old)
+    groups = references.volume_groups(scope)
+    nodes = [group.primary for group in groups]
+    # Its own groups say where its data is, which may have moved since its tasks last ran.
+    if old and not any(old.id in dict(group.owners) for group in groups):
+        constraints = old.spec.task_template.effective_placement.constraints
+        nodes += () if _excludes_managers(constraints) else latest_nodes(view, old)
     if has_local_data(spec.task_template, spec.labels) and any(
         is_manager(view.node(node_id)) for node_id in nodes
     ):

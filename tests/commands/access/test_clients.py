@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from swarmlet.cli import contexts
 from swarmlet.cli.errors import BadValue
-from swarmlet.model.access.roles import Caller
+from swarmlet.model.access.roles import Caller, ClientRole
 
 from tests.commands.zones import time_zone
 from tests.sim.cluster.backups import DAY
@@ -218,3 +218,19 @@ def test_status_tells_the_admin_that_the_first_worker_has_locked_deployers_out(m
     cluster.ok("grant", "rm", "shop", "--managers")
     cluster.ok("client", "rm", "bob")
     assert "locked-out" not in cluster.run("status").err
+
+
+def test_moving_the_volume_of_a_stopped_service_lets_its_deployers_in_again(make_cluster):
+    cluster = make_cluster(workers=1)
+    in_shop = {"Labels": {"com.docker.stack.namespace": "shop"}}
+    data = {"Mounts": [{"Type": "volume", "Source": "shop_data", "Target": "/data"}]}
+    cluster.ok("node", "drain", "n2")
+    cluster.create(service_spec("shop_db", "serves:1", container=data) | in_shop)
+    cluster.ok("node", "activate", "n2")
+    cluster.ok("client", "create", "bob", *DEPLOYER)
+    cluster.ok("stop", "shop_db")
+    bob = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("shop",))
+    update = ("service", "update", "--detach", "--no-resolve-image", "--env-add=A=1", "shop_db")
+    assert "data is on a manager" in cluster.run(*update, caller=bob).err
+    cluster.ok("volume", "move", "shop_data", "n2")
+    assert cluster.run(*update, caller=bob).status == 0
