@@ -62,6 +62,36 @@ def test_each_replica_gets_its_own_volume_and_rendered_config(shop, deploy):
         assert written == {"key": "sesame", "conf": f"{number} sesame"}
 
 
+PER_SLOT = {"volumes": {"data": {"name": "shop_data{{.Task.Slot}}"}}}
+
+
+def test_a_stopped_service_gets_the_volumes_of_the_slots_that_it_ran_in(shop, deploy):
+    deploy(PER_SLOT, volumes=["data:/data"], deploy={"replicas": 3})
+    [first] = (each for each in shop.containers() if "shop_db.1." in str(each))
+    shop.engine.end(first["Id"], 3)
+    shop.cluster.sleep(1)
+    shop.run("service scale shop_db=2")
+    shop.run("stack stop shop")
+    assert "the data of shop_data2, shop_data3" in shop.run("export shop out").err
+
+
+def test_a_sleeping_service_gets_the_volumes_of_all_replicas_that_would_wake(shop, deploy):
+    scale = {"min": 0, "max": 2, "idle": "10m"}
+    deploy(PER_SLOT, volumes=["data:/data"], deploy={"replicas": 2, "x-swarmlet": {"scale": scale}})
+    shop.run("service scale shop_db=0")
+    shop.cluster.sleep(15)
+    assert "the data of shop_data1, shop_data2" in shop.run("export shop out").err
+
+
+def test_an_export_names_the_stacks_volumes_that_no_replica_uses(shop, deploy):
+    deploy(PER_SLOT, volumes=["data:/data"], deploy={"replicas": 2})
+    assert "no replica uses" not in shop.run("export shop whole").err
+    shop.run("service scale shop_db=0")
+    shop.cluster.sleep(15)
+    assert "no replica uses the volume shop_data2" in shop.run("export shop out").err
+    assert "shop_data2" in (OUT / "README.md").read_text()
+
+
 def test_a_folder_with_files_and_an_unknown_stack_are_refused(shop, deploy):
     assert "there is no stack shop" in shop.run("export shop out", 3).err
     OUT.mkdir()
@@ -169,6 +199,35 @@ def test_an_update_of_another_service_does_not_hide_a_failed_deployment(shop):
     assert "shop_web: a version that works" in shop.run("export shop out", 1).err
     shop.run(f"service update --no-resolve-image --image {IMAGE} shop_web")
     assert "has failed" not in shop.run("export shop mended").err
+
+
+def test_a_successful_deployment_of_other_services_does_not_hide_a_failed_one(shop, deploy):
+    broken = f"crashes:1@sha256:{'b' * 64}"
+    shop.cluster.add_images(broken)
+    shop.deploy({"services": {"db": {"image": IMAGE}, "web": {"image": broken}}}, status=9)
+    deploy(environment={"VERSION": "2"})
+    shop.cluster.sleep(90)
+    assert "shop_web: a version that works" in shop.run("export shop out", 1).err
+
+
+def test_an_export_warns_of_crashes_that_began_after_a_successful_deployment(shop, deploy):
+    deploy()
+    shop.cluster.sleep(120)
+    assert "crashed" not in shop.run("export shop before").err
+    shop.engine.end(shop.containers()[0]["Id"], 3)
+    shop.cluster.sleep(30)
+    assert "shop_db has just crashed" in shop.run("export shop out").err
+
+
+def test_one_crash_long_after_a_failed_deployment_does_not_fail_an_export(shop):
+    late = f"late:1@sha256:{'b' * 64}"
+    shop.deploy({"services": {"db": {"image": late}}}, status=9)
+    shop.cluster.add_images(late)
+    shop.cluster.until(shop.containers, within=600)
+    shop.cluster.sleep(1000)
+    shop.engine.end(shop.containers()[0]["Id"], 3)
+    shop.cluster.sleep(30)
+    assert "a version that works" not in shop.run("export shop out").err
 
 
 def test_an_export_is_refused_during_a_migration_and_warns_after_its_failure(shop):
