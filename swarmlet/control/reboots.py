@@ -10,6 +10,7 @@ from swarmlet.control.autoscaling.sleepers import has_unmanaged_data
 from swarmlet.control.budgets import Gate, member_count
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.restart import runs_once
+from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Node, Service, Task
 from swarmlet.model.reboots import Gap, GapKind, Outlook, Reboot, turn_of
@@ -17,7 +18,7 @@ from swarmlet.model.specs import stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
 from swarmlet.state.budgets import serving_slots
-from swarmlet.state.sidecars import as_unplaced, group_spec
+from swarmlet.state.sidecars import as_unplaced, group_spec, sidecars_of
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
@@ -54,8 +55,13 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
         result.serving[service.id] = len(serving)
         serves_only_here = bool(serving) and serving <= {task.slot_key for task in here}
 
-        if is_held or not _can_leave(view, nodes, here[0]):
+        groups = volumes.groups_of(view, here[0])
+        can_leave = _can_leave(view, nodes, here[0])
+        is_asked_for = all(volumes.is_move_asked_for(view, group) for group in groups)
+        if is_held or not can_leave or not is_asked_for:
             down_until_return += here
+            if can_leave and groups and not _leaves_data_behind(view, service):
+                result.moved_by_drain.add(service.spec.name)
             if serves_only_here:
                 _add_gap(result, service, GapKind.UNTIL_RETURN)
             continue
@@ -63,7 +69,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
         policy = update_policy(service.spec.update_config)
         # A managed volume moves only after all tasks that use it have stopped, whatever the
         # service's update_config says.
-        is_gradual = not volumes.groups_of(view, here[0])
+        is_gradual = not groups
         if is_gradual and policy.start_first:
             continue
         down_while_moving += here
@@ -73,6 +79,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
 
     # The task of a global service belongs to its node: it is no reason to keep that node.
     result.staying = {task.service_name for task in down_until_return if task.slot}
+    result.staying -= result.moved_by_drain
     result.stacks_without_worker = _stacks_without_worker(view, node)
     result.waiting = sorted({planned_work.job_line(gate, task) for task in tasks} - {""})
     result.waiting += _budget_waits(gate, down_until_return, down_while_moving)
@@ -140,11 +147,17 @@ def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
 def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
     """Whether a task could move to another node if its own were drained."""
     groups = volumes.groups_of(view, task)
-    if not task.slot or not all(volumes.is_move_asked_for(view, group) for group in groups):
+    if not task.slot or any(volumes.group_policy(view, group) != "move" for group in groups):
         return False
     needs = scheduler.requirements(view, nodes.policies, as_unplaced(view, task))
     others = (load for load in nodes.loads.values() if load.node.id != task.node_id)
     return any(needs.failed_filter(load) is None for load in others)
+
+
+def _leaves_data_behind(view: StoreView, service: Service) -> bool:
+    """Whether a service or a sidecar of it writes to a place that no move takes along."""
+    members = (service, *sidecars_of(view, service))
+    return any(mount for member in members for mount in unmanaged_mounts(view, member))
 
 
 def _stacks_without_worker(view: StoreView, node: Node) -> set[str]:

@@ -48,6 +48,8 @@ class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
     warnings: list[str] = []
     #: The replicated services that cannot leave the node, or only without their data.
     staying: set[str] = set()
+    #: The services whose volumes wait for a reboot, but move in any other drain. Since 0.6.
+    moved_by_drain: set[str] = set()
     #: The stacks whose tasks must run on workers, and have no other one. Since 0.6.
     stacks_without_worker: set[str] = set()
     held: dict[str, list[int]] = {}

@@ -185,7 +185,6 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
         if outlook.staying and not force:
             raise FailedPrecondition(
                 f"data or constraints keep {', '.join(sorted(outlook.staying))} on {node.hostname}",
-                # The policy alone does not help a service of Compose, which has it implicitly.
                 advice="move the data with swarmlet volume move VOLUME NODE (a service without a "
                 "volume policy first needs swarmlet service update --volume-policy move SERVICE), "
                 f"or change the constraints; {_FORCE}",
@@ -217,6 +216,8 @@ def _effects_of_drain(app: App, node: ClusterNode, outlook: Outlook) -> Iterator
         yield f"{name} stops, or starts without its data"
     for gap in _gaps_of_removal(outlook):
         yield f"interrupts {gap}"
+    for name in sorted(outlook.moved_by_drain):
+        yield f"interrupts {name}, while its data moves"
     yield from outlook.waiting
     yield from outlook.warnings
     if names := _volumes_left_behind(app, node):

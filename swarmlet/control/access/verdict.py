@@ -163,7 +163,8 @@ def _data_on_manager_denials(scope: StackScope, old: Service | None) -> Denials:
     groups = references.volume_groups(scope)
     nodes = [group.primary for group in groups]
     # Its own groups say where its data is, which may have moved since its tasks last ran.
-    if old and not any(old.id in dict(group.owners) for group in groups):
+    shared = (group for group in groups if spec.name not in group.apart)
+    if old and not any(old.id in dict(group.owners) for group in shared):
         constraints = old.spec.task_template.effective_placement.constraints
         nodes += () if _excludes_managers(constraints) else latest_nodes(view, old)
     if has_local_data(spec.task_template, spec.labels) and any(

@@ -229,6 +229,26 @@ def test_uninstall_says_that_a_deployers_tasks_need_the_last_worker(make_logins)
     cluster.until(cluster.machines["n1"].engine.running)
 
 
+def test_uninstall_moves_the_volume_of_a_service_without_settings(make_logins):
+    cluster, logins = make_logins(workers=1)
+    cluster.ok("node", "update", "--availability=pause", "n1")
+    cluster.ok("service", "create", "--name=db", "--mount=source=data,target=/data", "writes:1")
+    cluster.ok("node", "activate", "n1")
+    result = logins.run(*UNINSTALL, "n2")
+    assert (result.status, names(cluster)) == (0, ["n1"]), result.err
+    assert "interrupts db, while its data moves" in result.err
+    assert cluster.world.view.volumes.get("data").primary == cluster.machines["n1"].node_id
+
+
+def test_uninstall_refuses_if_a_drain_would_move_only_part_of_a_services_data(make_logins):
+    cluster, logins = make_logins(workers=1)
+    cluster.ok("node", "update", "--availability=pause", "n1")
+    mounts = ("--mount=source=data,target=/data", "--mount=type=bind,source=/srv,target=/srv")
+    cluster.ok("service", "create", "--name=db", *mounts, "writes:1")
+    cluster.ok("node", "activate", "n1")
+    assert "data or constraints keep db on n2" in refusal(logins, "n2")
+
+
 def test_uninstall_advises_to_move_a_volume_that_keeps_a_service_on_the_node(make_logins):
     cluster, logins = make_logins(workers=1)
     create = ("service", "create", "--name=db", "--mount=source=data,target=/data")
