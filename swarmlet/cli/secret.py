@@ -256,6 +256,8 @@ def _print_pretty(app: App, obj: ApiFile) -> None:
         data = base64.b64decode(obj.spec.data)
         app.out("Data:")
         app.out_lines(data.splitlines(keepends=True))
+        if not data:  # no config is empty
+            app.note(f"the data of {obj.spec.name} is hidden from your role")
 
 
 def _rm(kind: FileObjectKind) -> click.Command:

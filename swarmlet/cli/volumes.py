@@ -440,6 +440,8 @@ def restore(app: App, /, volume: str, *, yes: bool, **options: Unpack[_RestoreOp
         request = replace(request, replace=True, discard=options["discard"])
         fate = "deleted" if options["discard"] else "set aside"
         data = f"the data of {volume} at {source}" if options["at"] else f"{source} of {volume}"
+        # Its clients would be refused, although the database runs and passes its health check.
+        app.note(f"a database in {options['into']} will have the users and passwords of {volume}")
         _confirm_replacement(app, options["into"], data, fate, yes=yes)
     elif not options["name"]:
         app.confirm(f"Restart the tasks of {volume} with the data of {source}?", assume_yes=yes)

@@ -173,7 +173,9 @@ def test_a_restore_into_another_volume_asks_about_the_target_and_changes_only_th
     assert "there is no volume staging_data yet" in cli(*words).err
     deploy(cluster, "staging_web", ("staging_data", "/srv", {}), labels={})
     (folder_of(cluster, "staging_data") / "test").write_text("row")
-    assert "Give staging_data a backup of shop_data" in cli(*words).err
+    question = cli(*words).err
+    assert "Give staging_data a backup of shop_data" in question
+    assert "will have the users and passwords of shop_data" in question
     assert files_of(cluster, "staging_data") == {"test": "row"}
     assert not cluster.sent(f"POST {DATA}/restore"), "it would change the files only later"
     assert cluster.ok(*words, "--yes").out.startswith("staging_data: restored")

@@ -178,6 +178,7 @@ def test_only_those_who_may_deploy_a_stack_get_its_dotenv(cluster, compose, shop
         assert "COLOUR: red" in compose("config", caller=caller).out.replace('"', "")
         shown = cluster.run("config", "inspect", "--pretty", "shop.swarmlet.env", caller=caller)
         assert "blue" not in shown.out
+        assert ("is hidden from your role" in shown.err) == (caller is viewer)
 
 
 def test_a_dotenv_that_a_deployer_has_stored_is_not_used_by_an_admins_command(compose, shop):
