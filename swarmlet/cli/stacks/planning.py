@@ -168,7 +168,7 @@ class Planner:
                 afterwards[name] = current[name]
         routes = plan_routes(app, self._name, afterwards, current, prune=prune)
         ports = routes.with_holders(port_holders(app, afterwards, current, prune=prune))
-        writers = renames.former_writers(in_file, current, prune=prune)
+        writers = renames.former_writers(afterwards, current, prune=prune)
         return _Transfers(routes, ports, in_the_way=writers.union(*ports.values()))
 
     def _with_checked_origins(self, change: StackChange) -> StackChange:

@@ -401,17 +401,21 @@ def port_holders(view: StoreView, step: Step) -> set[str]:
 
 
 def volume_holders(step: Step, steps: Sequence[Step]) -> list[Step]:
-    """The removals among ``steps`` that must precede a step, as when it undoes a service's rename.
+    """The ``steps`` that must precede a step, as when it undoes a service's rename.
 
-    The service would begin to write to their volume. Two databases on the same files destroy them.
+    They take a service off a volume to which the step's service would begin to write. Two databases
+    on the same files destroy them.
     """
-    present = step.service.spec if step.service and step.service.spec.replicas else None
-
-    def shares(spec: ServiceSpec | None, other: Step) -> bool:
-        return bool(spec and other.service and rivals.volume_of_both(spec, other.service.spec))
-
-    removals = (other for other in steps if other.action is Action.REMOVE)
-    return [each for each in removals if shares(step.restored, each) and not shares(present, each)]
+    present = step.service.spec if step.service else None
+    return [
+        other
+        for other in steps
+        if other.service and other.name != step.name
+        if other.action in {Action.REMOVE, Action.UPDATE}
+        if rivals.write_together(step.restored, other.service.spec)
+        if not rivals.write_together(present, other.service.spec)
+        if not rivals.write_together(step.restored, other.restored)
+    ]
 
 
 def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: Instant) -> str:

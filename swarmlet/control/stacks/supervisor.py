@@ -387,7 +387,7 @@ class _OpenDeployment:
         return self._fail(_failure(problem).of(due[0].name))
 
     def _write(self, step: Step, steps: Sequence[Step]) -> list[AnyCommand]:
-        """Roll back a service, or first remove the services that have its volume."""
+        """Roll back a service, or first those that must give up its volume."""
         untaken = rollback.untaken_steps(self._view, self._stack, self._deployment)
         holders = rollback.volume_holders(step, untaken)
         if spared := [holder.name for holder in holders if holder not in steps]:
