@@ -241,7 +241,8 @@ def _volumes_left_behind(app: App, node: ClusterNode) -> list[str]:
     names = []
     for volume in listing.volumes:
         is_anonymous = ENGINE_ID.match(volume.name)
-        if volume.node_id == node.id and volume.role != "primary" and not is_anonymous:
+        is_moved = volume.role == "primary" and volume.services
+        if volume.node_id == node.id and not is_moved and not is_anonymous:
             names.append(f"{volume.name} ({volume.role})")
     return names
 

@@ -240,6 +240,18 @@ def test_uninstall_moves_the_volume_of_a_service_without_settings(make_logins):
     assert cluster.world.view.volumes.get("data").primary == cluster.machines["n1"].node_id
 
 
+@pytest.mark.parametrize(("change", "is_left"), [("rm db", True), ("scale db=0", False)])
+def test_uninstall_names_the_volume_of_a_removed_service(make_logins, change, is_left):
+    cluster, logins = make_logins(workers=1)
+    cluster.ok("node", "update", "--availability=pause", "n1")
+    cluster.ok("service", "create", "--name=db", "--mount=source=data,target=/data", "writes:1")
+    cluster.ok("node", "activate", "n1")
+    cluster.ok("service", *change.split())
+    cluster.sleep(15)
+    assert ("leave the cluster with it: data" in logins.run(*UNINSTALL, "n2").err) is is_left
+    assert ("data" not in cluster.machines["n1"].engine.volumes) is is_left
+
+
 def test_uninstall_refuses_if_a_drain_would_move_only_part_of_a_services_data(make_logins):
     cluster, logins = make_logins(workers=1)
     cluster.ok("node", "update", "--availability=pause", "n1")
