@@ -19,16 +19,13 @@ def former_writers(
     old_specs = [spec for name, spec in current.items() if name not in desired]
     former = set()
     for old in old_specs:
-        old_image = old.task_template.container.image
-        may_run = not is_switched_off(old)
         for name, new in desired.items():
             if name in current and not _joins(old, current[name], new):
                 continue
-            new_image = new.task_template.container.image
             volume = rivals.volume_of_both(old, new)
             if volume and prune:
                 former.add(old.name)
-            elif volume and may_run and rivals.is_same_software(old_image, new_image):
+            elif volume and _is_rival(old, new, is_created=name not in current):
                 raise InvalidSpec(
                     f"{new.name} would write to volume {volume} beside {old.name}, "
                     "which is not in the file, but still runs",
@@ -37,6 +34,15 @@ def former_writers(
                     f"if both shall run, put {old.name} back into the file",
                 )
     return former
+
+
+def _is_rival(old: ServiceSpec, new: ServiceSpec, *, is_created: bool) -> bool:
+    """Whether a service that has left the file may run the same program as one in the file."""
+    one, other = old.task_template.container, new.task_template.container
+    if is_created and old.replicas:  # a rename, which may change the command too
+        return rivals.is_same_software(one.image, other.image)
+    # An application may share a volume with its former worker, which has the same image.
+    return not is_switched_off(old) and rivals.is_same_program(one, other)
 
 
 def _joins(writer: ServiceSpec, before: ServiceSpec, after: ServiceSpec) -> bool:

@@ -86,3 +86,10 @@ def test_an_application_restarts_while_its_worker_is_slow_to_leave_their_volume(
     shop.engine.end(shop.containers("web")[0]["Id"], 1)
     shop.cluster.until(lambda: shop.containers("web"), within=60)
     one_writer.clear()
+
+
+def test_an_application_may_join_the_volume_of_a_worker_that_has_left_the_file(shop, one_writer):
+    shop.deploy(file(web=database("other"), worker=database(command="work")))
+    shop.deploy(file(web=database()))
+    assert shop.running() == ["web", "worker"]
+    one_writer.clear()
