@@ -2,7 +2,6 @@
 
 import shlex
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from typing import Final
 
 from swarmlet.cli.app import App
@@ -42,10 +41,19 @@ def warn_of_lockouts(app: App) -> None:
 
     Raises nothing: the change is made, and the node that answers may be a worker now.
     """
-    with suppress(SwarmletError):
-        for risk in find(app.client, LIST_RISKS) or ():
-            if risk.kind == RiskKind.LOCKED_OUT and not risk.is_accepted:
-                app.warn(f"{risk.title}; {risk.advice}")
+    try:
+        risks = find(app.client, LIST_RISKS) or []
+    except SwarmletError:
+        others = [address for address in app.addresses if address != app.path]
+        if others:
+            app.use_only(others)
+            warn_of_lockouts(app)
+        else:
+            app.note("to see whether this locks any deployer out, run swarmlet status on a manager")
+        return
+    for risk in risks:
+        if risk.kind == RiskKind.LOCKED_OUT and not risk.is_accepted:
+            app.warn(f"{risk.title}; {risk.advice}")
 
 
 def _summary(risks: Sequence[Risk]) -> str:

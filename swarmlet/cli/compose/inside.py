@@ -9,7 +9,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup
 from swarmlet.cli.common.options import FILE, F
-from swarmlet.cli.compose.options import INDEX, SHORT_NAME, ignored
+from swarmlet.cli.compose.options import INDEX, SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stand_in import is_standing_in
@@ -100,6 +100,7 @@ class _CopyOptions(TypedDict):
 @click.option("-L", "--follow-link", is_flag=True, help="If SOURCE is a link, copy its target.")
 @INDEX
 @ignored("--all")
+@refused("--backup", way="use swarmlet cp --backup, with the service's full name", takes_value=True)
 @click.argument("source", type=FILE)
 @click.argument("destination", type=FILE)
 @pass_app

@@ -195,6 +195,11 @@ def test_an_admin_is_told_when_a_change_locks_the_deployers_of_a_stack_out(clust
     assert "only an admin can deploy this" in deploy("shop", volumes=["/srv:/srv:ro"])
 
 
+def test_a_manager_that_demotes_itself_says_that_it_cannot_check_for_a_lockout(make_cluster):
+    demoted = make_cluster(managers=2).ok("node", "demote", "n2", on="n2")
+    assert "run swarmlet status on a manager" in demoted.err
+
+
 def test_status_tells_the_admin_that_the_first_worker_has_locked_deployers_out(make_cluster):
     cluster = make_cluster(managers=2)
     in_shop = {"Labels": {"com.docker.stack.namespace": "shop"}}

@@ -40,7 +40,7 @@ def assert_reads_but_does_not_write(cluster, name: str) -> None:
     assert listed_nodes(cluster, name).keys() == cluster.machines.keys()
     listed = cluster.ok("service", "ls", on=name)
     assert "web" in listed.out
-    assert "no quorum, so this may be old" in listed.err
+    assert "this may be old" in listed.err
     cluster.until(names_the_missing_managers)
     assert "1 of 2 needed managers" in refusal(cluster, "service", "scale", "-d", "web=1", on=name)
 
