@@ -252,7 +252,7 @@ class App:
     def _warn_stale(self, reason: str) -> None:
         if not self._stale_warned:
             self._stale_warned = True
-            self.warn(f"this may be old or incomplete: {reason}")
+            self.warn(f"this may be old: {reason}")
 
     def expect_node_error(self, error: str) -> None:
         """Do not warn of this error of the node, because the command is about to mend it."""

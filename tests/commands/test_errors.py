@@ -40,7 +40,7 @@ def test_a_stale_answer_warns_once_and_succeeds(make_cluster):
     lose_quorum(cluster)
     lines = cluster.ok("service", "ps", "web").err.splitlines()
     assert len(lines) == 1
-    assert lines[0].startswith("warning: this may be old or incomplete: the swarm has no leader")
+    assert lines[0].startswith("warning: this may be old: the swarm has no leader")
 
 
 def test_docker_commands_in_api_errors_are_rewritten_to_swarmlet(make_cluster):
