@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import write_together
 from swarmlet.model.volumes import rivals
 
 
@@ -47,4 +48,4 @@ def _is_rival(old: ServiceSpec, new: ServiceSpec, *, is_created: bool) -> bool:
 
 def _joins(writer: ServiceSpec, before: ServiceSpec, after: ServiceSpec) -> bool:
     """Whether a service's update makes it write to the volume of ``writer``."""
-    return rivals.write_together(writer, after) and not rivals.write_together(writer, before)
+    return write_together(writer, after) and not write_together(writer, before)

@@ -30,9 +30,8 @@ from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
-from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
+from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange, write_together
 from swarmlet.model.validate.specs import service_change_problems
-from swarmlet.model.volumes import rivals
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
 from swarmlet.state.access import grants_of
@@ -412,9 +411,9 @@ def volume_holders(step: Step, steps: Sequence[Step]) -> list[Step]:
         for other in steps
         if other.service and other.name != step.name
         if other.action in {Action.REMOVE, Action.UPDATE}
-        if rivals.write_together(step.restored, other.service.spec)
-        if not rivals.write_together(present, other.service.spec)
-        if not rivals.write_together(step.restored, other.restored)
+        if write_together(step.restored, other.service.spec)
+        if not write_together(present, other.service.spec)
+        if not write_together(step.restored, other.restored)
     ]
 
 

@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from swarmlet.model import capabilities
-from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
@@ -111,7 +110,7 @@ def _leaving_rivals(view: StoreView, task: Task, name: str) -> Iterator[Task]:
     for service in filter(None, map(view.service, view.volumes.service_ids(name))):
         if service.id == task.service_id or not is_single(service.spec):
             continue
-        kept = () if is_switched_off(service.spec) else written_sources(service.spec)
+        kept = written_sources(service.spec) if service.spec.replicas else ()
         for other in view.tasks_of_service(service.id) if name not in kept else ():
             mounts = other.spec.container.mounts
             writes = any(mount.source == name and not mount.read_only for mount in mounts)

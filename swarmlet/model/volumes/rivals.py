@@ -7,7 +7,6 @@ would trouble an application and its worker, which share an image, the commands 
 import posixpath
 from collections.abc import Iterable
 
-from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.json_types import Json
 from swarmlet.model.specs import ContainerSpec, ServiceSpec
 from swarmlet.model.volumes import labels
@@ -38,13 +37,6 @@ def volume_of_both(first: ServiceSpec, second: ServiceSpec) -> str:
             return ""
     shared = _written_places(first) & _written_places(second)
     return min((source for source, _ in shared), default="")
-
-
-def write_together(first: ServiceSpec | None, second: ServiceSpec | None) -> bool:
-    """Whether both services exist, run or may wake, and have a :func:`volume_of_both`."""
-    if first is None or second is None or is_switched_off(first) or is_switched_off(second):
-        return False
-    return bool(volume_of_both(first, second))
 
 
 def _written_places(spec: ServiceSpec) -> set[tuple[str, str]]:
