@@ -42,6 +42,8 @@ def refused(*flags: str, way: str, takes_value: bool = False) -> Callable[[F], F
         *flags,
         cls=RefusedOption,
         is_flag=not takes_value,
+        flag_value=True,  # also when its value is missing
+        type=str if takes_value else None,
         hidden=True,
         expose_value=False,
         callback=refuse,

@@ -306,6 +306,7 @@ def test_a_mistaken_or_unsupported_compose_command_gives_advice_and_changes_noth
         ("--project-directory / up", 2, "has a compose.yaml"),
         ("run -v .:x web", 2, "must be below /"),
         ("run --service-ports web", 16, "has no --service-ports"),
+        ("cp web:/a b --backup", 16, "has no --backup"),
         ("up -d --exit-code-from web", 2, "contradict"),
         ("pause", 16, "swarmlet compose stop"),
         ("--dry-run down", 16, "only up has it"),
