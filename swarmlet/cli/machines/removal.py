@@ -94,26 +94,23 @@ def delete_node(app: App, node: ClusterNode, *, force: bool) -> None:
     current_context.record_role(app, node.id, None)
 
 
-def _describe_losses(app: App, node: ClusterNode, *, images: bool = True) -> list[str]:
-    """Fetch a line for each volume and for the images that only this node has."""
-    lines = [loss.message for loss in reports.volume_losses(app, node.id)]
-    if images:
-        lines += (loss.message for loss in reports.image_losses(app, node.id))
-    return lines
-
-
 def check_losses(app: App, node: ClusterNode, *, force: bool) -> None:
     """Raise FailedPrecondition if only this node has some data; with ``force``, warn of it."""
-    # A node that runs hands its images over during a forced removal.
-    losses = _describe_losses(app, node, images=not (force and node.is_ready))
+    losses = [loss.message for loss in reports.volume_losses(app, node.id)]
+    if not (force and node.is_ready):  # such a node hands its images over during the removal
+        losses += (loss.message for loss in reports.image_losses(app, node.id))
     if losses and not force:
-        remedy = "swarmlet volume move VOLUME NODE takes a volume along"
-        if not node.is_ready:
-            remedy = "start it again, or use a copy or a backup as swarmlet status says"
-        later = "if the machine joins again, swarmlet volume ls shows how to use its volumes"
-        raise FailedPrecondition("; ".join(losses), advice=f"{remedy}; {_FORCE}; {later}")
+        raise _would_lose(node, losses)
     for loss in losses:
         app.warn(f"{loss}; that data leaves the cluster with it")
+
+
+def _would_lose(node: ClusterNode, losses: list[str]) -> FailedPrecondition:
+    remedy = "swarmlet volume move VOLUME NODE takes a volume along"
+    if not node.is_ready:
+        remedy = "start it again, or use a copy or a backup as swarmlet status says"
+    later = "if the machine joins again, swarmlet volume ls shows how to use its volumes"
+    return FailedPrecondition("; ".join(losses), advice=f"{remedy}; {_FORCE}; {later}")
 
 
 def _take_out(app: App, reference: str, *, force: bool, yes: bool) -> None:
@@ -189,6 +186,13 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
                 "volume policy first needs swarmlet service update --volume-policy move SERVICE), "
                 f"or change the constraints; {_FORCE}",
             )
+        losses = reports.volume_losses(app, node.id)
+        orphaned = [loss.message for loss in losses if loss.orphaned]
+        if orphaned and not force:  # after the drain, services would have moved for nothing
+            raise _would_lose(node, orphaned)
+        copied = [loss.message for loss in losses if not loss.orphaned]
+        copied += (loss.message for loss in reports.image_losses(app, node.id))
+        lines += (f"{loss}, until the drain has copied it" for loss in copied)
         lines += _effects_of_drain(app, node, outlook)
     else:
         # No drain can save the data of a node that is down.
@@ -210,8 +214,6 @@ def _last_worker(node: ClusterNode, stacks: list[str]) -> FailedPrecondition:
 
 
 def _effects_of_drain(app: App, node: ClusterNode, outlook: Outlook) -> Iterator[str]:
-    for loss in _describe_losses(app, node):
-        yield f"{loss}, until the drain has copied it"
     for name in sorted(outlook.staying):
         yield f"{name} stops, or starts without its data"
     for gap in _gaps_of_removal(outlook):
@@ -244,7 +246,7 @@ def _volumes_left_behind(app: App, node: ClusterNode) -> list[str]:
         is_moved = volume.role == "primary" and volume.services
         if volume.node_id == node.id and not is_moved and not is_anonymous:
             names.append(f"{volume.name} ({volume.role})")
-    return names
+    return sorted(names)
 
 
 def _log_in(

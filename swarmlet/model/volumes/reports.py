@@ -21,6 +21,8 @@ class VolumeLoss(msgspec.Struct, frozen=True, rename="pascal"):
     message: str
     #: For a drained node: why its last copy cannot be made; "" if it can, or if none is needed.
     last_copy_failed: str = ""
+    #: Its services were removed, so a drain neither moves nor copies it.
+    orphaned: bool = False
 
 
 class VolumeRemoval(msgspec.Struct, frozen=True, rename="pascal"):

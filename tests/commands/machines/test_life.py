@@ -252,6 +252,23 @@ def test_uninstall_names_the_volume_of_a_removed_service(make_logins, change, is
     assert ("data" not in cluster.machines["n1"].engine.volumes) is is_left
 
 
+def test_uninstall_refuses_before_the_drain_if_no_drain_would_save_a_volume(make_logins):
+    cluster, logins = make_logins(workers=1)
+    cluster.ok("node", "update", "--availability=pause", "n1")
+    mount = "--mount=source=data,target=/data"
+    cluster.ok("service", "create", "--name=db", "--volume-policy=move", mount, "writes:1")
+    cluster.ok("node", "activate", "n1")
+    cluster.ok("service", "rm", "db")
+    cluster.sleep(15)
+    refused = logins.run(*UNINSTALL, "n2")
+    assert refused.status == 1
+    assert "only node n2 has volume data" in refused.err
+    assert "Drain" not in cluster.run("node", "ls").out
+    forced = logins.run(*UNINSTALL, "--force", "n2")
+    assert forced.status == 0
+    assert "until the drain has copied it" not in forced.err
+
+
 def test_uninstall_refuses_if_a_drain_would_move_only_part_of_a_services_data(make_logins):
     cluster, logins = make_logins(workers=1)
     cluster.ok("node", "update", "--availability=pause", "n1")

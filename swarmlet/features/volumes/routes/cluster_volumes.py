@@ -396,7 +396,11 @@ async def list_losses(call: ApiCall, _: Nothing) -> list[VolumeLoss]:
     """
     view = await fresh_view(call)
     return [
-        VolumeLoss(text, protection.last_copy_failure(view, group))
+        VolumeLoss(
+            text,
+            protection.last_copy_failure(view, group),
+            orphaned=not (group.owners or group.by_default),
+        )
         for group, text in protection.losses(view, find_node(view, call.params["id"]).id)
     ]
 
