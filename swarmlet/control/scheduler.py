@@ -40,7 +40,7 @@ from swarmlet.control.placement.preferences import NO_AFFINITIES, PolicyIndex
 from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.sidecars import room
 from swarmlet.control.updater import is_unschedulable, scheduling_priority
-from swarmlet.control.volumes import left_data
+from swarmlet.control.volumes import handover, left_data
 from swarmlet.model import capabilities
 from swarmlet.model.constraints import node_attribute
 from swarmlet.model.defaults import update_policy
@@ -270,10 +270,12 @@ class _SchedulingPass:
         # could take the place of another's predecessor, and start before that has stopped.
         has_plugin = any(map(replacement.is_plugin_volume, group[0].spec.container.mounts))
         stays = has_plugin or (needs.max_replicas > 0 and len(group) > 1)
+        service = self._view.service(group[0].service_id)
+        may_sleep = has_mounts and service is not None and sleepers.may_sleep(service.spec)
         for task in group:
             data_node, wait = volumes.affinity(self._view, task) if has_mounts else ("", "")
             if has_mounts and not wait:
-                wait = left_data.former_writer(self._view, task)
+                wait = handover.reason_to_wait(self._view, task, may_sleep=may_sleep)
             data_node = data_node or sleepers.data_node(self._view, task)
             data_node = data_node or self._held_slots.get((task.service_id, task.slot), "")
             if task.nominated_node:

@@ -14,8 +14,8 @@ from swarmlet.cli.stacks import (
     changes,
     compose_projects,
     config,
-    renames,
     secrets,
+    volume_transfers,
 )
 from swarmlet.cli.stacks import networks as stack_networks
 from swarmlet.cli.stacks.build import build_images
@@ -63,6 +63,8 @@ class _Transfers(NamedTuple):
     ports: Mapping[str, list[str]]
     #: The services that must give up a port or a volume before another one can have it.
     in_the_way: set[str]
+    #: By service: its dependencies, among them those that give a volume up to it.
+    after: Mapping[str, Sequence[Dependency]]
 
 
 class Planner:
@@ -135,7 +137,7 @@ class Planner:
         change = StackChange(
             asked=asked,
             desired=transfers.routes.ordered(desired),
-            after=with_port_dependencies(_among(stack.after, desired), transfers.ports),
+            after=with_port_dependencies(_among(transfers.after, desired), transfers.ports),
             in_the_way={name: existing[name] for name in obsolete if name in in_the_way},
             obsolete={name: existing[name] for name in obsolete if name not in in_the_way},
             atomic=stack.atomic if options.atomic is None else options.atomic,
@@ -168,8 +170,11 @@ class Planner:
                 afterwards[name] = current[name]
         routes = plan_routes(app, self._name, afterwards, current, prune=prune)
         ports = routes.with_holders(port_holders(app, afterwards, current, prune=prune))
-        writers = renames.former_writers(afterwards, current, prune=prune)
-        return _Transfers(routes, ports, in_the_way=writers.union(*ports.values()))
+        writers = volume_transfers.former_writers(afterwards, current, prune=prune)
+        order = volume_transfers.volume_order(afterwards, current, loaded.stack.after)
+        for text in order.warnings:
+            app.warn(text)
+        return _Transfers(routes, ports, writers.union(*ports.values()), order.after)
 
     def _with_checked_origins(self, change: StackChange) -> StackChange:
         # The files of an import are on another machine.

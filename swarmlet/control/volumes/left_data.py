@@ -12,16 +12,13 @@ from swarmlet.model import capabilities
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes import labels, rivals
-from swarmlet.model.volumes.default_policy import is_single, written_sources
-from swarmlet.model.volumes.records import task_volumes
+from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.requests import NodeVolume
 from swarmlet.model.volumes.uses import VolumeUse, written_volumes
 from swarmlet.state import volumes
 from swarmlet.state.commands import NoteVolumeData
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
-from swarmlet.state.task_claims import may_run
 
 # --- the node that a new task prefers -------------------------------------------------------------
 
@@ -80,43 +77,6 @@ def _nodes_of_other_replicas(
         latest = {use.slot: use.node_id for use in uses if use.service == service_name}
         nodes.update(node for slot, node in latest.items() if slot != task.slot)
     return nodes
-
-
-def former_writer(view: StoreView, task: Task) -> str:
-    """Why a task waits for a service that is leaving its volume; "" if it need not.
-
-    The node cannot know: it hears of that stop only when no other node sends clients there.
-    """
-    for name in task_volumes(task):
-        removed = {ident for ident in view.volumes.service_ids(name) if not view.service(ident)}
-        for other in map(view.task, view.volumes.task_ids(name) if removed else ()):
-            if other and other.service_id in removed and may_run(view, other):
-                return f"waiting for the task of a removed service to give up volume {name}"
-    if not volumes.follows_volumes(view, task):
-        return ""
-    # Only a slot's first task waits. An application must restart while its worker leaves. And an
-    # update stops a task only when the next has a node, so a swap of volumes would never end.
-    if any(each.running_at or may_run(view, each) for each in view.tasks_in_slot(task.slot_key)):
-        return ""
-    for name in task_volumes(task):
-        for other in _leaving_rivals(view, task, name):
-            return f"waiting for the task of {other.service_name} to give up volume {name}"
-    return ""
-
-
-def _leaving_rivals(view: StoreView, task: Task, name: str) -> Iterator[Task]:
-    """The tasks with a task's software on its volume, whose services have given that volume up."""
-    image = task.spec.container.image
-    for service in filter(None, map(view.service, view.volumes.service_ids(name))):
-        if service.id == task.service_id or not is_single(service.spec):
-            continue
-        kept = written_sources(service.spec) if service.spec.replicas else ()
-        for other in view.tasks_of_service(service.id) if name not in kept else ():
-            mounts = other.spec.container.mounts
-            writes = any(mount.source == name and not mount.read_only for mount in mounts)
-            if writes and may_run(view, other):
-                if rivals.is_same_software(image, other.spec.container.image):
-                    yield other
 
 
 def _written_by_group(service: Service, task: Task) -> list[tuple[str, str]]:

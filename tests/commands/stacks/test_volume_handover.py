@@ -4,6 +4,8 @@ import pytest
 
 from tests.sim.cluster.engine import volumes_of
 
+SLEEPS = {"x-swarmlet": {"scale": {"min": 0, "max": 1, "idle": "10m"}}}
+
 
 def database(volume="data", replicas=1, **keys):
     deploy = {"replicas": replicas}
@@ -11,7 +13,7 @@ def database(volume="data", replicas=1, **keys):
 
 
 def file(**services):
-    return {"services": services, "volumes": {"data": {}, "other": {}}}
+    return {"services": services, "volumes": {"data": {}, "other": {}, "third": {}}}
 
 
 @pytest.fixture(autouse=True)
@@ -40,10 +42,17 @@ def test_a_database_waits_until_the_one_that_was_scaled_to_0_has_stopped(shop):
 
 def test_services_that_swap_their_volumes_do_not_wait_for_each_other_for_ever(shop, one_writer):
     shop.deploy(file(a=database(), b=database("other")))
-    shop.deploy(file(a=database("other"), b=database()))
+    assert "scale them to 0 first" in shop.deploy(file(a=database("other"), b=database())).err
     shop.run("stack rollback shop")
     assert shop.running() == ["a", "b"]
     one_writer.clear()
+
+
+def test_databases_swap_their_volumes_safely_after_they_were_scaled_to_0(shop):
+    shop.deploy(file(a=database(), b=database("other", stop_grace_period="3s")))
+    shop.run("service scale --detach shop_a=0 shop_b=0")
+    shop.deploy(file(a=database("other"), b=database()))
+    assert shop.running() == ["a", "b"]
 
 
 @pytest.mark.parametrize("away", [{"volume": "other"}, {"replicas": 0}], ids=["moved", "scaled"])
@@ -71,8 +80,7 @@ def test_a_service_that_already_shares_a_volume_is_deployed_without_the_other(sh
 
 
 def test_the_rename_of_a_sleeping_database_needs_prune_since_it_could_wake(shop):
-    scale = {"min": 0, "max": 1, "idle": "10m"}
-    shop.deploy(file(db=database(deploy={"x-swarmlet": {"scale": scale}})))
+    shop.deploy(file(db=database(deploy=SLEEPS)))
     shop.run("service scale shop_db=0")
     assert "deploy with --prune" in shop.deploy(file(pg=database()), status=8).err
 
@@ -92,4 +100,76 @@ def test_an_application_may_join_the_volume_of_a_worker_that_has_left_the_file(s
     shop.deploy(file(web=database("other"), worker=database(command="work")))
     shop.deploy(file(web=database()))
     assert shop.running() == ["web", "worker"]
+    one_writer.clear()
+
+
+def test_the_rename_of_a_sleeping_database_needs_prune_also_if_its_command_changes(shop):
+    shop.deploy(file(db=database(deploy=SLEEPS)))
+    shop.run("service scale shop_db=0")
+    assert "deploy with --prune" in shop.deploy(file(pg=database(command="-v")), status=8).err
+
+
+def test_a_new_database_waits_for_one_that_comes_later_in_the_file(shop):
+    shop.deploy(file(z=database()))
+    shop.deploy(file(b=database(command="-v"), z=database("other")))
+    assert shop.running() == ["b", "z"]
+
+
+@pytest.fixture
+def slow_holder(shop):
+    """Service ``a`` writes to the volume and is slow to stop; ``b`` runs, and stops at once."""
+    shop.deploy(file(a=database(), b=database("third", stop_grace_period="0s")))
+
+
+def test_a_running_database_joins_a_volume_after_the_other_has_left_and_back(shop, slow_holder):
+    shop.deploy(file(a=database("other", stop_grace_period="0s"), b=database()))
+    shop.run("stack rollback shop")
+    assert shop.running() == ["a", "b"]
+
+
+def test_a_database_keeps_its_old_volume_while_the_other_cannot_leave(shop, slow_holder):
+    nowhere = "--constraint-add node.labels.gpu==yes"
+    shop.run(f"service update --detach --mount-rm /data {nowhere} shop_a")
+    shop.run("service update --detach --mount-add source=shop_data,target=/data shop_b")
+    shop.cluster.sleep(60)
+    assert shop.running() == ["a", "b"]
+    assert "shop_a to give up volume" in shop.run("service ps --no-trunc shop_b").out
+    shop.run("service update --constraint-rm node.labels.gpu==yes shop_a")
+    shop.cluster.until(lambda: ["shop_data"] in [[*volumes_of(c)] for c in shop.containers("b")])
+
+
+def test_depends_on_cannot_start_a_database_before_the_other_has_left_its_volume(shop):
+    shop.deploy(file(db=database()))
+    upgrade = file(db=database("other", depends_on=["old"]), old=database())
+    assert "swarmlet service scale shop_db=0" in shop.deploy(upgrade, status=8).err
+    shop.run("service scale shop_db=0")
+    shop.deploy(upgrade)
+    assert shop.running() == ["db", "old"]
+
+
+def test_an_application_takes_the_volume_of_a_worker_that_depends_on_it(shop, one_writer):
+    worker = {"command": "work", "depends_on": ["web"]}
+    shop.deploy(file(web=database("third"), worker=database(**worker)))
+    shop.deploy(file(web=database(), worker=database("other", **worker)))
+    assert shop.running() == ["web", "worker"]
+    one_writer.clear()
+
+
+def test_a_failed_database_is_not_rolled_back_to_a_volume_that_another_has_taken(shop):
+    undoes = {"update_config": {"failure_action": "rollback"}}
+    shop.deploy(file(db=database(deploy=undoes)))
+    shop.deploy(file(db=database("other", deploy=undoes), old=database()))
+    shop.engine.end(shop.containers("db")[0]["Id"], 1)
+    shop.cluster.sleep(60)
+    assert "taken over volume shop_data" in shop.run("service inspect shop_db").out
+
+
+def test_an_application_wakes_while_its_worker_is_slow_to_leave_their_volume(shop, one_writer):
+    worker = {"command": "work", "stop_grace_period": "10m"}
+    shop.deploy(file(web=database(deploy=SLEEPS), worker=database(**worker)))
+    shop.run("service scale shop_web=0")
+    shop.cluster.sleep(30)
+    shop.engine.shutdown_seconds = (300, 300)
+    shop.run("service scale --detach shop_worker=0 shop_web=1")
+    shop.cluster.until(lambda: shop.containers("web"), within=60)
     one_writer.clear()
