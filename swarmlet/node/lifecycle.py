@@ -63,6 +63,9 @@ WRONG_KEY_PAUSE: Final = 1.0
 #: Timeout in seconds for the first manager of a new cluster to become ready.
 INIT_TIMEOUT: Final = 10.0
 
+#: Seconds after which ``init`` gives up and undoes its work. A busy machine needs tens of them.
+FIRST_SESSION_TIMEOUT: Final = 45.0
+
 #: Seconds that a halted manager looks for a leader before it may force a new cluster.
 LEADER_SEARCH: Final = 10.0
 
@@ -214,10 +217,17 @@ class MembershipOperations:
         host, _ = addresses.split_host_port(membership.file.advertise_addr)
         if not addresses.has_address(host):
             addresses.warn_if_not_local(host)
-        with trio.move_on_after(INIT_TIMEOUT):
+        with trio.move_on_after(FIRST_SESSION_TIMEOUT):
             await membership.wait_ready()
             return
-        raise unreachable_reason(membership.file.advertise_addr, membership.file.listen_addr)
+        # A node does not dial its own advertised address, so that cannot be the cause.
+        dialed = addresses.local_dial_addr(membership.file.listen_addr)
+        raise Unavailable(
+            f"the new manager did not answer at {dialed} within {FIRST_SESSION_TIMEOUT:.0f} s, "
+            "so no cluster was created",
+            advice="repeat the command when the machine is less busy; if it is idle, "
+            "check that no firewall blocks that address",
+        )
 
     async def join(self, request: JoinRequest) -> None:
         """Join a cluster. Returns when the leader has welcomed this node."""
@@ -486,18 +496,13 @@ async def force_new_cluster(membership: Membership, request: InitRequest) -> Non
     # Behind NAT the probe fails, so repeating the current address skips it.
     confirmed = bool(request.advertise_addr) and addr == file.advertise_addr
     if not confirmed and not await membership.agent.probe(node_id, addr):
-        raise unreachable_reason(addr, file.listen_addr)
+        raise InvalidInput(
+            f"this node cannot connect to itself at {addr}",
+            advice="set --advertise-addr to an address of this machine, with the port on which it "
+            f"listens ({file.listen_addr})",
+        )
     log.warning("forcing-new-cluster", node=node_id, addr=addr)
     await membership.role_manager.force_new_cluster(addr)
-
-
-def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
-    """The error for an advertised address at which this node cannot reach itself."""
-    return InvalidInput(
-        f"this node cannot connect to itself at {advertised}",
-        advice="set --advertise-addr to an address of this machine, with the port on which it "
-        f"listens ({listens})",
-    )
 
 
 async def _require_may_continue(membership: Membership) -> None:

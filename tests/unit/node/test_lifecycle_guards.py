@@ -69,6 +69,22 @@ async def test_a_machine_outside_any_cluster_cannot_leave_but_can_force_an_init(
 
 
 @scenario("")
+async def test_init_waits_for_a_slow_machine_and_does_not_blame_its_address(manager, other):
+    wait_ready = Membership.wait_ready
+    delays = [600, 30]
+
+    async def slowly(membership):
+        await trio.sleep(delays.pop(0) if delays else 0)
+        await wait_ready(membership)
+
+    with mock.patch.object(Membership, "wait_ready", slowly):
+        refusal = await other.call("POST", "/swarm/init", {})
+        assert "did not answer at 127.0.0.1:2377" in refusal.body
+        assert "--advertise-addr" not in refusal.body
+        assert (await other.call("POST", "/swarm/init", {})).ok
+
+
+@scenario("")
 async def test_a_machine_does_not_join_with_an_ipv6_address(manager, other):
     token = (await manager.call("GET", "/swarm")).body["JoinTokens"]["Worker"]
     body = {"JoinToken": token, "RemoteAddrs": [manager.address], "AdvertiseAddr": "[::1]:2377"}
