@@ -17,6 +17,7 @@ from swarmlet.control.autoscaling.sleepers import may_group_sleep
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, is_same_version
+from swarmlet.control.volumes import handover
 from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskCause, TaskState
 from swarmlet.model.serving import is_optional
 from swarmlet.model.sidecars import main_name
@@ -151,9 +152,17 @@ def _has_failed_twice(view: StoreView, task: Task) -> bool:
 
 
 def available(view: StoreView, service: Service) -> Service | None:
-    """The service as it was before its unfinished update; None if a secret or config is gone."""
+    """The service as it was before its unfinished update; None if that cannot start again."""
     fallback = service.fallback
-    return fallback if fallback is not None and has_files(view, fallback.spec) else None
+    return None if fallback is None or _obstacle(view, service, fallback.spec) else fallback
+
+
+def _obstacle(view: StoreView, service: Service, earlier: ServiceSpec) -> str:
+    """Why a service's earlier version cannot start again; "" if it can."""
+    if not has_files(view, earlier):
+        return "a secret or config of it is gone"
+    successor = handover.successor(view, service, earlier)
+    return successor.message if successor else ""
 
 
 def has_files(view: StoreView, spec: ServiceSpec) -> bool:
@@ -266,7 +275,7 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
     """The lines of ``service why`` about the version that tasks keep during a paused update."""
     if not (service.is_paused and service.fallback):
         return
-    if available(view, service):
-        yield "while it is paused, tasks that it has not replaced keep the version that ran before"
+    if obstacle := _obstacle(view, service, service.fallback.spec):
+        yield f"the version that ran before cannot start again: {obstacle}"
     else:
-        yield "the version that ran before cannot start again: a secret or config of it is gone"
+        yield "while it is paused, tasks that it has not replaced keep the version that ran before"

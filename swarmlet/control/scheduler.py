@@ -275,7 +275,7 @@ class _SchedulingPass:
         for task in group:
             data_node, wait = volumes.affinity(self._view, task) if has_mounts else ("", "")
             if has_mounts and not wait:
-                wait = handover.reason_to_wait(self._view, task, may_sleep=may_sleep)
+                wait = handover.reason_to_wait(self._view, task, sleeps=may_sleep)
             data_node = data_node or sleepers.data_node(self._view, task)
             data_node = data_node or self._held_slots.get((task.service_id, task.slot), "")
             if task.nominated_node:

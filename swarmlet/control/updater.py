@@ -432,9 +432,8 @@ class UpdateStep:
         # then, and none could start.
         if self._has_completed and not fallback.has_files(self._view, rollback.service.spec):
             return "a secret or config of the previous version is gone"
-        restored, since = rollback.service.spec, self._status.started_at
-        if obstacle := handover.obstacle_to_rollback(self._view, self.service, restored, since):
-            return obstacle
+        if successor := handover.successor(self._view, self.service, rollback.service.spec):
+            return successor.message
         # If its old port or network is gone, it would be proposed and refused for ever.
         refusal = allocator.allocation_refusal(
             self._view, rollback.service, self.service, self._now

@@ -28,13 +28,15 @@ class Dependency(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     """A service, by its name in the cluster, that another one waits for.
 
     A dependency that is not ``required`` may fail or be missing. With ``restart``, a deployment
-    that replaces its tasks also replaces those of the service that waits.
+    that replaces its tasks also replaces those of the service that waits. One that is not
+    ``awaited`` is met as soon as the deployment has written its spec.
     """
 
     service: str
     condition: DependencyCondition = DependencyCondition.STARTED
     required: bool = True
     restart: bool = False
+    awaited: bool = True
 
 
 _OPTIONAL: Final = ":optional"

@@ -138,6 +138,8 @@ class LoadedStack(NamedTuple):
     #: Only if it was loaded to be deployed.
     checkout: Checkout | None = None
     data_check: DataCheck | None = None
+    #: The files' other services, if the command deploys only some.
+    left_out: Sequence[ServiceSpec] = ()
 
     def specs(self) -> list[ServiceSpec]:
         """The services' specs for reading. Those that are sent are the JSON in ``stack``."""

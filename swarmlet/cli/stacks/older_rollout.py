@@ -373,7 +373,9 @@ class Rollout:
         self._record = record
         self._stack = record.stack
         self._changes = changes
-        self._dependencies = after
+        self._dependencies = {
+            name: [need for need in needs if need.awaited] for name, needs in after.items()
+        }
         self._ends = None if limit is None else app.monotonic() + limit
         self._is_default_timeout = is_default_timeout
         self._unchanged_ids: set[str] = set()

@@ -171,10 +171,28 @@ class Planner:
         routes = plan_routes(app, self._name, afterwards, current, prune=prune)
         ports = routes.with_holders(port_holders(app, afterwards, current, prune=prune))
         writers = volume_transfers.former_writers(afterwards, current, prune=prune)
-        order = volume_transfers.volume_order(afterwards, current, loaded.stack.after)
+        after = self._ordered_for_volumes(loaded, in_file, ports)
+        return _Transfers(routes, ports, writers.union(*ports.values()), after)
+
+    def _ordered_for_volumes(
+        self,
+        loaded: LoadedStack,
+        in_file: Mapping[str, ServiceSpec],
+        ports: Mapping[str, list[str]],
+    ) -> Mapping[str, Sequence[Dependency]]:
+        """The file's dependencies, and those for volumes that pass on. Raises InvalidSpec."""
+        treatments = self._options.treatments
+        kept = {name for name, each in treatments.items() if each.keeps_settings}
+        updated = {name for name in in_file if name not in kept or name not in self._existing}
+        details = {name: service.details for name, service in self._existing.items()}
+        running = {name: each.spec for name, each in details.items() if not each.stopped}
+        whole_file = {spec.name: spec for spec in loaded.left_out} | dict(in_file)
+        passed = list(volume_transfers.transfers(whole_file, running))
+        after = _among(loaded.stack.after, in_file)
+        order = volume_transfers.volume_order(passed, after, ports, updated)
         for text in order.warnings:
-            app.warn(text)
-        return _Transfers(routes, ports, writers.union(*ports.values()), order.after)
+            self._app.warn(text)
+        return order.after
 
     def _with_checked_origins(self, change: StackChange) -> StackChange:
         # The files of an import are on another machine.

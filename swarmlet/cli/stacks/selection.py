@@ -15,7 +15,9 @@ def only_services(loaded: LoadedStack, names: Collection[str]) -> LoadedStack:
     # An external network that only the others join need not exist yet.
     joined = {each["Target"] for s in services for each in s["TaskTemplate"].get("Networks") or ()}
     networks = [network for network in stack.networks if network.name in joined]
-    return loaded._replace(stack=stack._replace(services=services, networks=networks))
+    left_out = [*loaded.left_out, *(spec for spec in loaded.specs() if spec.name not in names)]
+    narrowed = stack._replace(services=services, networks=networks)
+    return loaded._replace(stack=narrowed, left_out=left_out)
 
 
 def with_replicas(loaded: LoadedStack, replicas: Mapping[str, int]) -> LoadedStack:

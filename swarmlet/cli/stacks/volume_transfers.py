@@ -3,7 +3,7 @@
 The second service must not start before the first has stopped writing.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.cli.errors import InvalidSpec
@@ -19,16 +19,18 @@ _Needs = Mapping[str, Sequence[Dependency]]
 
 
 class VolumeOrder(NamedTuple):
-    #: By service: the dependencies of the file, and those that give a volume up to it.
+    #: By service: its other dependencies, and the services that give a volume up to it.
     after: _Needs
     #: About the volumes for which no order is safe.
     warnings: list[str]
 
 
-class _Transfer(NamedTuple):
+class Transfer(NamedTuple):
     giver: str
     taker: str
     volume: str
+    #: Both run the same command, so they are not an application and its worker.
+    is_same_program: bool
 
 
 def former_writers(
@@ -75,59 +77,69 @@ def _joins(writer: ServiceSpec, before: ServiceSpec | None, after: ServiceSpec) 
     return write_together(writer, after) and not write_together(writer, before)
 
 
-def volume_order(
-    desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec], after: _Needs
-) -> VolumeOrder:
-    """Let each service wait for those that stay in the stack, and give their volume up to it.
+def transfers(
+    desired: Mapping[str, ServiceSpec], running: Mapping[str, ServiceSpec]
+) -> Iterator[Transfer]:
+    """The volumes that pass between services with the same software, which both stay.
 
-    ``after`` has the dependencies of the file. Raises InvalidSpec if they demand the other order.
+    ``running`` has the present specs of the services that are not stopped.
     """
-    transfers = list(_transfers(desired, current))
-    needs = {name: list(own) for name, own in after.items()}
-    warnings = []
-
-    def givers(name: str) -> Iterator[str]:
-        return (each.giver for each in transfers if each.taker == name)
-
-    def needed(name: str) -> Iterator[str]:
-        return (need.service for need in needs.get(name, ()))
-
-    for giver, taker, volume in transfers:
-        containers = (spec.task_template.container for spec in (current[giver], desired[taker]))
-        is_twin = rivals.is_same_program(*containers)
-        if taker in reachable([giver], givers):
-            if is_twin:
-                warnings.append(
-                    f"{giver} and {taker} may both write to volume {volume} for some seconds, "
-                    "since they swap volumes; if they are databases, scale them to 0 first"
-                )
-        elif taker not in reachable([giver], needed):
-            # It is required: a giver whose update fails may go back to the volume.
-            needs.setdefault(taker, []).append(Dependency(giver))
-        elif is_twin:
-            raise InvalidSpec(
-                f"{taker} would write to volume {volume} beside {giver}, "
-                f"which leaves it only after {taker} has started, because of depends_on",
-                why="nothing was deployed",
-                advice=f"stop it first, with swarmlet service scale {giver}=0",
-            )
-    return VolumeOrder(needs, warnings)
-
-
-def _transfers(
-    desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec]
-) -> Iterator[_Transfer]:
-    """The volumes that pass between services with the same software, which both stay."""
-    for giver, old in current.items():
+    for giver, old in running.items():
         new = desired.get(giver)
         if new is None or is_sidecar(old) or not _gives_up_volume(old, new):
             continue
         for taker, spec in desired.items():
             if taker == giver or is_sidecar(spec) or write_together(new, spec):
                 continue
-            images = (each.task_template.container.image for each in (old, spec))
-            if _joins(old, current.get(taker), spec) and rivals.is_same_software(*images):
-                yield _Transfer(giver, taker, rivals.volume_of_both(old, spec))
+            one, other = old.task_template.container, spec.task_template.container
+            is_alike = rivals.is_same_software(one.image, other.image)
+            if is_alike and _joins(old, running.get(taker), spec):
+                volume = rivals.volume_of_both(old, spec)
+                yield Transfer(giver, taker, volume, rivals.is_same_program(one, other))
+
+
+def volume_order(
+    passed: Sequence[Transfer],
+    after: _Needs,
+    port_holders: Mapping[str, Sequence[str]],
+    updated: Collection[str],
+) -> VolumeOrder:
+    """Let each service be written after those that give a volume up to it.
+
+    Its task then waits for their tasks to stop. ``updated`` are the services that get their spec
+    from the file. Raises InvalidSpec if one program would run twice on a volume.
+    """
+    needs = {name: list(own) for name, own in after.items()}
+    warnings = []
+
+    def givers(name: str) -> Iterator[str]:
+        return (each.giver for each in passed if each.taker == name)
+
+    def needed(name: str) -> Iterator[str]:
+        yield from (need.service for need in needs.get(name, ()))
+        yield from port_holders.get(name, ())
+
+    for giver, taker, volume, is_same_program in passed:
+        if taker not in updated:
+            continue
+        is_swap = giver in updated and taker in reachable([giver], givers)
+        if giver not in updated:
+            reason = f"this command does not update {giver}"
+        elif is_swap:
+            reason = "they swap volumes"
+        elif taker in reachable([giver], needed):
+            reason = f"{giver} waits for {taker}, because of depends_on or a port"
+        else:
+            # A database whose update fails can then go back to the volume. An application is not
+            # awaited, since it may get healthy only when the other service runs.
+            needs.setdefault(taker, []).append(Dependency(giver, awaited=is_same_program))
+            continue
+        clash = f"{taker} would write to volume {volume} beside {giver}, since {reason}"
+        stop = f"swarmlet service stop {giver}"
+        if is_same_program and not is_swap:
+            raise InvalidSpec(clash, why="nothing was deployed", advice=f"first run {stop}")
+        warnings.append(f"{clash}; if they are databases, first run {stop}")
+    return VolumeOrder(needs, warnings)
 
 
 def _gives_up_volume(old: ServiceSpec, new: ServiceSpec) -> bool:

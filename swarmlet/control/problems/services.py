@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import failure_texts, host_shutdown, planned_work, restart, updater
+from swarmlet.control import failure_texts, fallback, host_shutdown, planned_work, restart, updater
 from swarmlet.control.budgets import BROKEN_AFTER, Gate, budget_of
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.health import (
@@ -24,6 +24,7 @@ from swarmlet.control.images.store import live_holders
 from swarmlet.control.problems.subjects import fault_id, open_problem, service_problem
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.volumes import handover
 from swarmlet.control.volumes.protection import takeover_note
 from swarmlet.model.defaults import LONG_RUN, progress_timeout, restart_policy
 from swarmlet.model.node_faults import DELAY_TASKS
@@ -718,7 +719,15 @@ def _way_out_of_pause(view: StoreView, service: Service) -> str:
     if writers and writers[-1].returns_to:
         # A rollback of the service would bring back the version that was undone.
         return f"swarmlet stack rollback --to {writers[-1].returns_to} {stack}"
-    return f"swarmlet service rollback {name}"
+    rollback = f"swarmlet service rollback {name}"
+    earlier = fallback.with_working_predecessor(service).previous_spec
+    successor = handover.successor(view, service, earlier) if earlier else None
+    if successor is None:
+        return rollback
+    # A rollback of this service alone would put two databases on the same files.
+    if writers and stack_of(successor.spec) == stack:
+        return f"swarmlet stack rollback {stack}"
+    return f"swarmlet service stop {successor.spec.name} && {rollback}"
 
 
 def _with_failure(reason: str, health: ServiceHealth) -> str:

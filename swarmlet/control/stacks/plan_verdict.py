@@ -56,6 +56,8 @@ class PlanJudge:
             return Verdict(Readiness.RUNNING)
         if need.service in self.pending:
             return Verdict(Readiness.STARTING, "its turn has not come")
+        if not need.awaited:
+            return Verdict(Readiness.RUNNING)
         own = self.of_step(need.service)
         service = self._view.service_by_name(need.service)
         main = main_of(self._view, service) if service else None

@@ -4,21 +4,35 @@ Both would write to the same files. The node cannot see to this by itself: it he
 stop only when no other node sends clients there.
 """
 
+import math
 from collections.abc import Iterator
+from itertools import product
+from typing import NamedTuple
 
+from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.model.dependencies import reachable
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import write_together
 from swarmlet.model.volumes import rivals
 from swarmlet.model.volumes.default_policy import is_single, written_sources
 from swarmlet.model.volumes.records import task_volumes
-from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
 
 
-def reason_to_wait(view: StoreView, task: Task, *, may_sleep: bool) -> str:
+class Successor(NamedTuple):
+    spec: ServiceSpec
+    volume: str
+
+    @property
+    def message(self) -> str:
+        return f"{self.spec.name} has taken over volume {self.volume}"
+
+
+def reason_to_wait(view: StoreView, task: Task, *, sleeps: bool) -> str:
     """Why a task waits for a service that is leaving its volume; "" if it need not."""
     for name in task_volumes(task):
         removed = {ident for ident in view.volumes.service_ids(name) if not view.service(ident)}
@@ -30,7 +44,7 @@ def reason_to_wait(view: StoreView, task: Task, *, may_sleep: bool) -> str:
     for name in _joined_volumes(view, task):
         for other in _leaving_rivals(view, task, name):
             # An application must wake while its worker leaves.
-            if may_sleep and not rivals.is_same_program(task.spec.container, other.spec.container):
+            if sleeps and not rivals.is_same_program(task.spec.container, other.spec.container):
                 continue
             # An update stops a task only when the next has a node, so a swap would never end.
             if not (other.is_active and _waits_for(view, other.service_id, task.service_id)):
@@ -38,20 +52,23 @@ def reason_to_wait(view: StoreView, task: Task, *, may_sleep: bool) -> str:
     return ""
 
 
-def obstacle_to_rollback(
-    view: StoreView, service: Service, restored: ServiceSpec, since: Instant
-) -> str:
-    """Why a service must not return to a volume that it gave up at ``since``; "" if it may."""
-    image = restored.task_template.container.image
-    for name in sorted({*written_sources(restored)} - {*written_sources(service.spec)}):
-        for other in _services_on(view, name):
-            if other.id == service.id or not other.spec.replicas:
-                continue
+def successor(view: StoreView, service: Service, earlier: ServiceSpec) -> Successor | None:
+    """The service that has taken over a volume, so that the ``earlier`` spec must not run again."""
+    image = earlier.task_template.container.image
+    for name in sorted({*written_sources(earlier)} - {*written_sources(service.spec)}):
+        for other in view.services():  # also those without a task, which may wake
             is_alike = rivals.is_same_software(image, other.spec.task_template.container.image)
-            if is_alike and rivals.volume_of_both(restored, other.spec):
-                if not _wrote_at(view, other, name, since):  # else they have shared it on purpose
-                    return f"another service has taken over volume {name}"
-    return ""
+            if other.id == service.id or not is_alike or name not in written_sources(other.spec):
+                continue
+            if not write_together(earlier, other.spec):
+                continue
+            if may_sleep(earlier) or may_sleep(other.spec):  # a sleep leaves no history of tasks
+                containers = (spec.task_template.container for spec in (earlier, other.spec))
+                if rivals.is_same_program(*containers):
+                    return Successor(other.spec, name)
+            elif not _have_shared(view, service, other, name):
+                return Successor(other.spec, name)
+    return None
 
 
 def _joined_volumes(view: StoreView, task: Task) -> list[str]:
@@ -78,8 +95,9 @@ def _leaving_tasks(view: StoreView, name: str) -> Iterator[Task]:
 
     Sidecars are left out: one stops only after its main service's next task has a node.
     """
-    for service in _services_on(view, name):
-        is_kept = service.spec.replicas and name in written_sources(service.spec)
+    for service in filter(None, map(view.service, view.volumes.service_ids(name))):
+        is_wanted = service.spec.replicas and not is_stopped(view, service)
+        is_kept = is_wanted and name in written_sources(service.spec)
         if is_single(service.spec) and not is_kept:
             for task in view.tasks_of_service(service.id):
                 if _writes(task, name) and may_run(view, task) and not task.main_task:
@@ -97,14 +115,18 @@ def _waits_for(view: StoreView, service_id: str, other_id: str) -> bool:
     return other_id in reachable([service_id], holders)
 
 
-def _wrote_at(view: StoreView, service: Service, name: str, time: Instant) -> bool:
-    """Whether a service had a task that writes to a volume at that time."""
-    tasks = (task for task in view.tasks_of_service(service.id) if _writes(task, name))
-    return any(task.created_at < time and not 0 < task.ended_at < time for task in tasks)
+def _have_shared(view: StoreView, one: Service, other: Service, name: str) -> bool:
+    """Whether two services have written to a volume at the same time, as one and its worker do."""
 
+    def periods(service: Service) -> Iterator[tuple[float, float]]:
+        for task in view.tasks_of_service(service.id):
+            if task.running_at and _writes(task, name):
+                yield task.running_at, task.ended_at or math.inf
 
-def _services_on(view: StoreView, name: str) -> Iterator[Service]:
-    return filter(None, map(view.service, view.volumes.service_ids(name)))
+    return any(
+        start < other_end and other_start < end
+        for (start, end), (other_start, other_end) in product(periods(one), periods(other))
+    )
 
 
 def _writes(task: Task, name: str) -> bool:

@@ -8,6 +8,7 @@ from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import databases, default_policy, left_data, own_places, protection
 from swarmlet.control.volumes.settings import has_other_data, is_lost
 from swarmlet.model import capabilities
+from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.cron import NEVER
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
@@ -118,6 +119,8 @@ def _is_managed_by_other(view: StoreView, spec: ServiceSpec) -> bool:
 
 def _second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warn if another service has a managed volume open that one task of this service writes."""
+    if is_switched_off(spec):
+        return
     for source in labels.exclusive_sources(spec):
         group = view.volumes.get(source)
         if group is None:

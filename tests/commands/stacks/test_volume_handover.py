@@ -42,16 +42,24 @@ def test_a_database_waits_until_the_one_that_was_scaled_to_0_has_stopped(shop):
 
 def test_services_that_swap_their_volumes_do_not_wait_for_each_other_for_ever(shop, one_writer):
     shop.deploy(file(a=database(), b=database("other")))
-    assert "scale them to 0 first" in shop.deploy(file(a=database("other"), b=database())).err
+    assert "they swap volumes" in shop.deploy(file(a=database("other"), b=database())).err
     shop.run("stack rollback shop")
     assert shop.running() == ["a", "b"]
     one_writer.clear()
 
 
-def test_databases_swap_their_volumes_safely_after_they_were_scaled_to_0(shop):
+def test_a_swap_is_warned_of_also_if_the_commands_differ(shop, one_writer):
+    shop.deploy(file(a=database(), b=database("other", command="-v")))
+    swapped = file(a=database("other"), b=database(command="-v"))
+    assert "swarmlet service stop shop_a" in shop.deploy(swapped).err
+    one_writer.clear()
+
+
+@pytest.mark.parametrize("end", ["scale --detach shop_a=0 shop_b=0", "stop --detach shop_a shop_b"])
+def test_databases_swap_their_volumes_safely_after_they_were_told_to_end(shop, end):
     shop.deploy(file(a=database(), b=database("other", stop_grace_period="3s")))
-    shop.run("service scale --detach shop_a=0 shop_b=0")
-    shop.deploy(file(a=database("other"), b=database()))
+    shop.run(f"service {end}")
+    assert "would write" not in shop.deploy(file(a=database("other"), b=database())).err
     assert shop.running() == ["a", "b"]
 
 
@@ -138,13 +146,62 @@ def test_a_database_keeps_its_old_volume_while_the_other_cannot_leave(shop, slow
     shop.cluster.until(lambda: ["shop_data"] in [[*volumes_of(c)] for c in shop.containers("b")])
 
 
-def test_depends_on_cannot_start_a_database_before_the_other_has_left_its_volume(shop):
-    shop.deploy(file(db=database()))
-    upgrade = file(db=database("other", depends_on=["old"]), old=database())
-    assert "swarmlet service scale shop_db=0" in shop.deploy(upgrade, status=8).err
-    shop.run("service scale shop_db=0")
+@pytest.mark.parametrize("deploy", [{}, SLEEPS], ids=["plain", "sleeps"])
+def test_depends_on_cannot_start_a_database_before_the_other_has_left_its_volume(shop, deploy):
+    shop.deploy(file(db=database(deploy=deploy)))
+    upgrade = file(db=database("other", depends_on=["old"], deploy=deploy), old=database())
+    assert "swarmlet service stop shop_db" in shop.deploy(upgrade, status=8).err
+    shop.run("service stop shop_db")
     shop.deploy(upgrade)
     assert shop.running() == ["db", "old"]
+
+
+@pytest.mark.parametrize("words", ["old", "--no-recreate"])
+def test_up_does_not_start_a_database_beside_one_that_it_leaves_unchanged(shop, words):
+    shop.write(file(db=database()))
+    shop.run("compose -p shop up -d")
+    shop.write(file(db=database("other"), old=database()))
+    assert "does not update shop_db" in shop.run(f"compose -p shop up -d {words}", status=8).err
+    shop.run("compose -p shop up -d db")
+    shop.run(f"compose -p shop up -d {words}")
+    assert shop.running() == ["db", "old"]
+
+
+def test_a_port_passes_one_way_and_a_volume_the_other(shop, one_writer):
+    port = {"ports": ["8080:80"]}
+    shop.deploy(file(web=database("third", **port), worker=database(command="work")))
+    shop.deploy(file(web=database(), worker=database("other", command="work", **port)))
+    assert shop.running() == ["web", "worker"]
+    one_writer.clear()
+
+
+def test_a_service_does_not_wait_for_the_health_of_another_program_that_left_its_volume(shop):
+    shop.deploy(file(web=database()))
+    broken = database("other", image="unstartable:1")
+    shop.deploy(file(web=broken, files=database(command="files")), status=9)
+    shop.cluster.until(lambda: shop.running() == ["files"])
+    assert "shop_files has taken over volume shop_data" in shop.run("service why shop_web").out
+
+
+@pytest.mark.parametrize("command", ["", "-v"], ids=["same", "other"])
+def test_a_database_that_cannot_start_does_not_fall_back_beside_its_successor(shop, command):
+    shop.deploy(file(db=database()))
+    broken = database("other", image="unstartable:1")
+    for _ in range(3):
+        shop.deploy(file(db=broken, old=database(command=command)), status=9)
+        shop.cluster.sleep(60)
+    assert shop.running() == ["old"]
+    shop.run("stack rollback shop")
+    assert shop.running() == ["db"]
+
+
+def test_a_worker_that_cannot_start_falls_back_to_the_volume_that_it_shared(shop, one_writer):
+    shop.deploy(file(web=database(), worker=database(command="work")))
+    broken = database("other", command="work", image="unstartable:1")
+    for version in "123":
+        shop.deploy(file(web=database(environment={"V": version}), worker=broken), status=9)
+        shop.cluster.until(lambda: shop.running() == ["web", "worker"])
+    one_writer.clear()
 
 
 def test_an_application_takes_the_volume_of_a_worker_that_depends_on_it(shop, one_writer):
@@ -162,6 +219,41 @@ def test_a_failed_database_is_not_rolled_back_to_a_volume_that_another_has_taken
     shop.engine.end(shop.containers("db")[0]["Id"], 1)
     shop.cluster.sleep(60)
     assert "taken over volume shop_data" in shop.run("service inspect shop_db").out
+    why = shop.run("service why shop_db").out
+    assert "swarmlet stack rollback shop" in why
+    assert "service rollback" not in why
+    shop.run("stack rollback shop")
+    assert shop.running() == ["db"]
+
+
+def test_the_way_back_from_a_paused_update_first_stops_a_successor_made_by_hand(shop):
+    shop.deploy(file(db=database()))
+    shop.deploy(file(db=database("other")))
+    shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
+    shop.engine.end(shop.containers("db")[0]["Id"], 1)
+    shop.cluster.sleep(60)
+    advice = "swarmlet service stop pg && swarmlet service rollback shop_db"
+    assert advice in shop.run("service why shop_db").out
+    shop.run("service stop pg")
+    shop.run("service rollback shop_db")
+    assert shop.running() == ["db"]
+
+
+def test_a_database_does_not_fall_back_to_the_volume_of_one_that_sleeps(shop):
+    shop.deploy(file(db=database()))
+    upgrade = file(db=database("other", image="unstartable:1"), old=database(deploy=SLEEPS))
+    shop.deploy(upgrade, status=9)
+    shop.deploy(upgrade, status=9)
+    shop.run("service scale shop_old=0")
+    shop.cluster.sleep(300)
+    assert not shop.running()
+
+
+def test_a_database_that_is_scaled_to_0_is_not_warned_of_its_successor(shop):
+    shop.deploy(file(db=database()))
+    shop.deploy(file(db=database(replicas=0), old=database()))
+    changed = database(replicas=0, environment={"V": "2"})
+    assert "also has volume" not in shop.deploy(file(db=changed, old=database())).err
 
 
 def test_an_application_wakes_while_its_worker_is_slow_to_leave_their_volume(shop, one_writer):
@@ -170,6 +262,8 @@ def test_an_application_wakes_while_its_worker_is_slow_to_leave_their_volume(sho
     shop.run("service scale shop_web=0")
     shop.cluster.sleep(30)
     shop.engine.shutdown_seconds = (300, 300)
-    shop.run("service scale --detach shop_worker=0 shop_web=1")
+    shop.run("service update --detach --mount-rm /data shop_worker")
+    shop.cluster.sleep(5)
+    shop.run("service scale --detach shop_web=1")
     shop.cluster.until(lambda: shop.containers("web"), within=60)
     one_writer.clear()
