@@ -184,8 +184,12 @@ class Planner:
         treatments = self._options.treatments
         kept = {name for name, each in treatments.items() if each.keeps_settings}
         updated = {name for name in in_file if name not in kept or name not in self._existing}
-        details = {name: service.details for name, service in self._existing.items()}
-        running = {name: each.spec for name, each in details.items() if not each.stopped}
+        running = {
+            name: service.details.spec
+            for name, service in self._existing.items()
+            # One that is not updated could start again with its volume, even by this command.
+            if not (service.details.stopped and name in updated)
+        }
         whole_file = {spec.name: spec for spec in loaded.left_out} | dict(in_file)
         passed = list(volume_transfers.transfers(whole_file, running))
         after = _among(loaded.stack.after, in_file)

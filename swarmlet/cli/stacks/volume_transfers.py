@@ -82,7 +82,7 @@ def transfers(
 ) -> Iterator[Transfer]:
     """The volumes that pass between services with the same software, which both stay.
 
-    ``running`` has the present specs of the services that are not stopped.
+    ``running`` has the present specs of the services that run, or could start with them.
     """
     for giver, old in running.items():
         new = desired.get(giver)
@@ -123,8 +123,10 @@ def volume_order(
         if taker not in updated:
             continue
         is_swap = giver in updated and taker in reachable([giver], givers)
+        remedy = f"first run swarmlet service stop {giver}"
         if giver not in updated:
             reason = f"this command does not update {giver}"
+            remedy = f"let it update {giver} too"
         elif is_swap:
             reason = "they swap volumes"
         elif taker in reachable([giver], needed):
@@ -135,10 +137,9 @@ def volume_order(
             needs.setdefault(taker, []).append(Dependency(giver, awaited=is_same_program))
             continue
         clash = f"{taker} would write to volume {volume} beside {giver}, since {reason}"
-        stop = f"swarmlet service stop {giver}"
         if is_same_program and not is_swap:
-            raise InvalidSpec(clash, why="nothing was deployed", advice=f"first run {stop}")
-        warnings.append(f"{clash}; if they are databases, first run {stop}")
+            raise InvalidSpec(clash, why="nothing was deployed", advice=remedy)
+        warnings.append(f"{clash}; if they are databases, {remedy}")
     return VolumeOrder(needs, warnings)
 
 

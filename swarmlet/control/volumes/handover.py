@@ -4,20 +4,19 @@ Both would write to the same files. The node cannot see to this by itself: it he
 stop only when no other node sends clients there.
 """
 
-import math
 from collections.abc import Iterator
-from itertools import product
 from typing import NamedTuple
 
-from swarmlet.control.autoscaling.sleepers import may_sleep
+from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.dependencies import reachable
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stacks import write_together
 from swarmlet.model.volumes import rivals
 from swarmlet.model.volumes.default_policy import is_single, written_sources
 from swarmlet.model.volumes.records import task_volumes
 from swarmlet.state import volumes
+from swarmlet.state.history import spec_changes
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
@@ -58,17 +57,40 @@ def successor(view: StoreView, service: Service, earlier: ServiceSpec) -> Succes
     for name in sorted({*written_sources(earlier)} - {*written_sources(service.spec)}):
         for other in view.services():  # also those without a task, which may wake
             is_alike = rivals.is_same_software(image, other.spec.task_template.container.image)
-            if other.id == service.id or not is_alike or name not in written_sources(other.spec):
+            if other.id == service.id or not is_alike or not _holds(other.spec, name):
                 continue
-            if not write_together(earlier, other.spec):
-                continue
-            if may_sleep(earlier) or may_sleep(other.spec):  # a sleep leaves no history of tasks
-                containers = (spec.task_template.container for spec in (earlier, other.spec))
-                if rivals.is_same_program(*containers):
-                    return Successor(other.spec, name)
-            elif not _have_shared(view, service, other, name):
+            # Whoever had the volume before has shared it on purpose, as an application's worker.
+            is_later = _joined_at(view, other, name) >= _left_at(view, service, name)
+            if is_later and write_together(earlier, other.spec):
                 return Successor(other.spec, name)
     return None
+
+
+def _joined_at(view: StoreView, service: Service, name: str) -> int:
+    """When a service was given a volume that it has; 0 if that was before its history begins."""
+    changes = spec_changes(view, service)
+    return next((each.revision.at for each in changes if not _holds(each.before, name)), 0)
+
+
+def _left_at(view: StoreView, service: Service, name: str) -> int:
+    """When a service began to give a volume up: by a change, a deployment, or an earlier stop."""
+    changes = spec_changes(view, service)
+    times = [next((each.revision.at for each in changes if _holds(each.before, name)), 0)]
+    # That deployment may have written the other service first.
+    for deployment in reversed(view.deployments.get(stack_of(service.spec), ())):
+        change = deployment.changes.get(service.spec.name)
+        if change and _holds(decode_spec(change.before), name):
+            times.append(deployment.started_at)
+            break
+    ran = [task for task in view.tasks_of_service(service.id) if _writes(task, name)]
+    if ran and all(task.ended_at for task in ran):
+        times.append(max(task.ended_at for task in ran))
+    return min(times)
+
+
+def _holds(spec: ServiceSpec | None, name: str) -> bool:
+    """Whether a spec is known, may run, and writes to a volume."""
+    return spec is not None and not is_switched_off(spec) and name in written_sources(spec)
 
 
 def _joined_volumes(view: StoreView, task: Task) -> list[str]:
@@ -113,20 +135,6 @@ def _waits_for(view: StoreView, service_id: str, other_id: str) -> bool:
         return [task.service_id for name in names for task in _leaving_tasks(view, name)]
 
     return other_id in reachable([service_id], holders)
-
-
-def _have_shared(view: StoreView, one: Service, other: Service, name: str) -> bool:
-    """Whether two services have written to a volume at the same time, as one and its worker do."""
-
-    def periods(service: Service) -> Iterator[tuple[float, float]]:
-        for task in view.tasks_of_service(service.id):
-            if task.running_at and _writes(task, name):
-                yield task.running_at, task.ended_at or math.inf
-
-    return any(
-        start < other_end and other_start < end
-        for (start, end), (other_start, other_end) in product(periods(one), periods(other))
-    )
 
 
 def _writes(task: Task, name: str) -> bool:

@@ -5,6 +5,7 @@ import pytest
 from tests.sim.cluster.engine import volumes_of
 
 SLEEPS = {"x-swarmlet": {"scale": {"min": 0, "max": 1, "idle": "10m"}}}
+UNDOES = {"update_config": {"failure_action": "rollback"}}
 
 
 def database(volume="data", replicas=1, **keys):
@@ -162,6 +163,8 @@ def test_up_does_not_start_a_database_beside_one_that_it_leaves_unchanged(shop, 
     shop.run("compose -p shop up -d")
     shop.write(file(db=database("other"), old=database()))
     assert "does not update shop_db" in shop.run(f"compose -p shop up -d {words}", status=8).err
+    shop.run("service stop shop_db")  # it could start again, and with --no-recreate it would
+    shop.run(f"compose -p shop up -d {words}", status=8)
     shop.run("compose -p shop up -d db")
     shop.run(f"compose -p shop up -d {words}")
     assert shop.running() == ["db", "old"]
@@ -213,9 +216,8 @@ def test_an_application_takes_the_volume_of_a_worker_that_depends_on_it(shop, on
 
 
 def test_a_failed_database_is_not_rolled_back_to_a_volume_that_another_has_taken(shop):
-    undoes = {"update_config": {"failure_action": "rollback"}}
-    shop.deploy(file(db=database(deploy=undoes)))
-    shop.deploy(file(db=database("other", deploy=undoes), old=database()))
+    shop.deploy(file(db=database(deploy=UNDOES)))
+    shop.deploy(file(db=database("other", deploy=UNDOES), old=database()))
     shop.engine.end(shop.containers("db")[0]["Id"], 1)
     shop.cluster.sleep(60)
     assert "taken over volume shop_data" in shop.run("service inspect shop_db").out
@@ -224,6 +226,48 @@ def test_a_failed_database_is_not_rolled_back_to_a_volume_that_another_has_taken
     assert "service rollback" not in why
     shop.run("stack rollback shop")
     assert shop.running() == ["db"]
+
+
+def test_a_database_is_not_rolled_back_beside_one_that_it_has_overlapped_with(shop, one_writer):
+    shop.deploy(file(db=database(deploy=UNDOES)))
+    moved = database("other", deploy=UNDOES, depends_on=["old"])
+    assert "would write" in shop.deploy(file(db=moved, old=database(command="-v"))).err
+    one_writer.clear()
+    shop.engine.end(shop.containers("db")[0]["Id"], 1)
+    shop.cluster.sleep(60)
+    assert "taken over volume shop_data" in shop.run("service inspect shop_db").out
+
+
+def test_a_database_is_not_rolled_back_beside_one_that_started_while_it_was_stopped(shop):
+    shop.deploy(file(db=database(deploy=UNDOES)))
+    shop.run("service stop shop_db")
+    shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
+    shop.deploy(file(db=database("other", image="unstartable:1", deploy=UNDOES)), status=9)
+    shop.cluster.sleep(60)
+    assert shop.running() == ["pg"]
+
+
+@pytest.mark.parametrize("deploy", [{}, SLEEPS], ids=["plain", "sleeps"])
+def test_a_service_is_rolled_back_to_a_volume_that_another_always_had(shop, one_writer, deploy):
+    web = database(deploy=deploy)
+    shop.deploy(file(web=web, worker=database(deploy=UNDOES)))
+    broken = database("other", image="unstartable:1", deploy=UNDOES)
+    shop.deploy(file(web=web, worker=broken), status=9)
+    shop.cluster.until(lambda: shop.running() == ["web", "worker"])
+    one_writer.clear()
+
+
+def test_an_application_is_rolled_back_to_the_volume_of_its_finished_migration(shop):
+    migrate = database(command="migrate", deploy={"restart_policy": {"condition": "none"}})
+    shop.deploy(file(migrate=migrate))
+    shop.engine.end(shop.containers("migrate")[0]["Id"], 0)
+    shop.cluster.sleep(10)
+    shop.deploy(file(migrate=migrate, web=database(deploy=UNDOES)), "--detach")
+    shop.cluster.sleep(120)
+    broken = database("other", image="unstartable:1", deploy=UNDOES)
+    shop.deploy(file(migrate=migrate, web=broken), "--detach")
+    shop.cluster.sleep(120)
+    assert shop.running() == ["web"]
 
 
 def test_the_way_back_from_a_paused_update_first_stops_a_successor_made_by_hand(shop):
