@@ -126,7 +126,7 @@ def volume_order(
         remedy = f"first run swarmlet service stop {giver}"
         if giver not in updated:
             reason = f"this command does not update {giver}"
-            remedy = f"let it update {giver} too"
+            remedy = f"let it update {giver} too, without --no-recreate"
         elif is_swap:
             reason = "they swap volumes"
         elif taker in reachable([giver], needed):

@@ -24,8 +24,8 @@ from swarmlet.control.images.store import live_holders
 from swarmlet.control.problems.subjects import fault_id, open_problem, service_problem
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
-from swarmlet.control.volumes import handover
 from swarmlet.control.volumes.protection import takeover_note
+from swarmlet.control.volumes.takers import first_taker
 from swarmlet.model.defaults import LONG_RUN, progress_timeout, restart_policy
 from swarmlet.model.node_faults import DELAY_TASKS
 from swarmlet.model.objects import (
@@ -721,13 +721,13 @@ def _way_out_of_pause(view: StoreView, service: Service) -> str:
         return f"swarmlet stack rollback --to {writers[-1].returns_to} {stack}"
     rollback = f"swarmlet service rollback {name}"
     earlier = fallback.with_working_predecessor(service).previous_spec
-    successor = handover.successor(view, service, earlier) if earlier else None
-    if successor is None:
+    taker = first_taker(view, service, earlier) if earlier else None
+    if taker is None:
         return rollback
     # A rollback of this service alone would put two databases on the same files.
-    if writers and stack_of(successor.spec) == stack:
+    if writers and stack_of(taker.service.spec) == stack:
         return f"swarmlet stack rollback {stack}"
-    return f"swarmlet service stop {successor.spec.name} && {rollback}"
+    return f"swarmlet service stop {taker.service.spec.name} && {rollback}"
 
 
 def _with_failure(reason: str, health: ServiceHealth) -> str:

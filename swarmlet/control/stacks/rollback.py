@@ -14,6 +14,7 @@ from swarmlet.control.access.denials import Denial
 from swarmlet.control.autoscaling.edits import initial_spec, keep_replicas
 from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.images.logins import login_for
+from swarmlet.control.volumes.takers import takers
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.budgets import budget_labels
@@ -39,7 +40,7 @@ from swarmlet.state.commands import AnyCommand, DeleteService, PutService
 from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.https.routes import is_leftover
 from swarmlet.state.stacks.deployments import changed_since
-from swarmlet.state.stopping import held_for_job
+from swarmlet.state.stopping import held_for_job, is_stopped
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
 from swarmlet.state.task_claims import has_completed
@@ -349,6 +350,8 @@ def obstacles(
         if step.restored is None:
             continue
         reasons = list(_spec_obstacles(view, stack, step.restored, step.service))
+        if step.service:
+            reasons += _volume_obstacles(view, step.service, step.restored, planned)
         try:
             admission.check(view, step.restored, step.service, planned)
         except SwarmletError as exc:
@@ -386,6 +389,20 @@ def _spec_obstacles(
     for config in container.configs:
         if view.configs.get(config.config_id) is None:
             yield f"the config {config.config_name} was removed; create it again under this name"
+
+
+def _volume_obstacles(
+    view: StoreView,
+    service: Service,
+    restored: ServiceSpec,
+    planned: Mapping[str, ServiceSpec | None],
+) -> Iterator[str]:
+    """Name each service that the rollback would leave on a volume, as one made by hand."""
+    for taker in takers(view, service, restored):
+        other = taker.service.spec
+        stays = write_together(restored, planned.get(other.name, other))
+        if stays and not is_stopped(view, taker.service):
+            yield f"{taker.message}; first run swarmlet service stop {other.name}"
 
 
 def port_holders(view: StoreView, step: Step) -> set[str]:

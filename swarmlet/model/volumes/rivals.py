@@ -35,11 +35,11 @@ def volume_of_both(first: ServiceSpec, second: ServiceSpec) -> str:
     for spec in (first, second):
         if not is_single(spec) or labels.is_opted_out(spec.labels):
             return ""
-    shared = _written_places(first) & _written_places(second)
+    shared = written_places(first) & written_places(second)
     return min((source for source, _ in shared), default="")
 
 
-def _written_places(spec: ServiceSpec) -> set[tuple[str, str]]:
+def written_places(spec: ServiceSpec) -> set[tuple[str, str]]:
     """The name and the target path of each local volume that a service writes.
 
     Names with a ``{{.Service.…}}`` template are left out, since they differ for each service.

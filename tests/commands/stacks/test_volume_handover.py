@@ -218,9 +218,7 @@ def test_an_application_takes_the_volume_of_a_worker_that_depends_on_it(shop, on
 def test_a_failed_database_is_not_rolled_back_to_a_volume_that_another_has_taken(shop):
     shop.deploy(file(db=database(deploy=UNDOES)))
     shop.deploy(file(db=database("other", deploy=UNDOES), old=database()))
-    shop.engine.end(shop.containers("db")[0]["Id"], 1)
-    shop.cluster.sleep(60)
-    assert "taken over volume shop_data" in shop.run("service inspect shop_db").out
+    assert "taken over volume shop_data" in crash_and_inspect_db(shop)
     why = shop.run("service why shop_db").out
     assert "swarmlet stack rollback shop" in why
     assert "service rollback" not in why
@@ -233,9 +231,7 @@ def test_a_database_is_not_rolled_back_beside_one_that_it_has_overlapped_with(sh
     moved = database("other", deploy=UNDOES, depends_on=["old"])
     assert "would write" in shop.deploy(file(db=moved, old=database(command="-v"))).err
     one_writer.clear()
-    shop.engine.end(shop.containers("db")[0]["Id"], 1)
-    shop.cluster.sleep(60)
-    assert "taken over volume shop_data" in shop.run("service inspect shop_db").out
+    assert "taken over volume shop_data" in crash_and_inspect_db(shop)
 
 
 def test_a_database_is_not_rolled_back_beside_one_that_started_while_it_was_stopped(shop):
@@ -245,6 +241,40 @@ def test_a_database_is_not_rolled_back_beside_one_that_started_while_it_was_stop
     shop.deploy(file(db=database("other", image="unstartable:1", deploy=UNDOES)), status=9)
     shop.cluster.sleep(60)
     assert shop.running() == ["pg"]
+    assert "swarmlet service stop pg" in shop.run("stack rollback shop", status=1).err
+    shop.run("service stop pg")
+    shop.run("stack rollback shop")
+    assert shop.running() == ["db"]
+
+
+def test_a_rollback_is_refused_if_it_keeps_the_replica_of_a_successor(shop):
+    shop.deploy(file(db=database(), old=database(replicas=0)))
+    shop.run("service stop shop_db")
+    shop.run("service scale shop_old=1")
+    shop.deploy(file(db=database("other"), old=database()))
+    assert "swarmlet service stop shop_old" in shop.run("stack rollback --to 1 shop", status=1).err
+
+
+def crash_and_inspect_db(shop):
+    shop.engine.end(shop.containers("db")[0]["Id"], 1)
+    shop.cluster.sleep(60)
+    return shop.run("service inspect shop_db").out
+
+
+def test_a_database_is_not_rolled_back_beside_a_standby_that_has_started_again(shop):
+    shop.write(file(old=database(), db=database(deploy=UNDOES)))
+    for words in ("up -d old", "stop old", "up -d db"):
+        shop.run(f"compose -p shop {words}")
+    shop.write(file(old=database(), db=database("other", deploy=UNDOES)))
+    shop.run("compose -p shop up -d")
+    assert "shop_old has taken over" in crash_and_inspect_db(shop)
+
+
+def test_a_database_is_not_rolled_back_beside_one_that_had_its_volume_elsewhere(shop, one_writer):
+    shop.deploy(file(db=database(deploy=UNDOES), old=database(volumes=["data:/seed"])))
+    shop.deploy(file(db=database("other", deploy=UNDOES), old=database()))
+    one_writer.clear()
+    assert "shop_old has taken over" in crash_and_inspect_db(shop)
 
 
 @pytest.mark.parametrize("deploy", [{}, SLEEPS], ids=["plain", "sleeps"])

@@ -1,0 +1,95 @@
+"""Finds the services that have taken over a volume, so that its former writer must not return.
+
+A service that had the volume beside that writer has shared it on purpose, as an application's
+worker does, and has taken nothing over.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from swarmlet.control.volumes.handover import writes
+from swarmlet.model.autoscaling import is_switched_off
+from swarmlet.model.objects import Service, TaskState
+from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
+from swarmlet.model.stacks import write_together
+from swarmlet.model.volumes import rivals
+from swarmlet.state.history import spec_changes
+from swarmlet.state.stopping import is_stopped
+from swarmlet.state.store import StoreView
+
+
+class Taker(NamedTuple):
+    service: Service
+    volume: str
+
+    @property
+    def message(self) -> str:
+        return f"{self.service.spec.name} has taken over volume {self.volume}"
+
+
+class _Place(NamedTuple):
+    """A volume, and the path at which a service writes to it."""
+
+    volume: str
+    path: str
+
+    def is_held_by(self, spec: ServiceSpec | None) -> bool:
+        """Whether a spec is known, may run, and writes here."""
+        if spec is None or is_switched_off(spec):
+            return False
+        return self in rivals.written_places(spec)
+
+
+def takers(view: StoreView, service: Service, earlier: ServiceSpec) -> Iterator[Taker]:
+    """The services beside which the ``earlier`` spec of a service must not run again."""
+    image = earlier.task_template.container.image
+    given_up = rivals.written_places(earlier) - rivals.written_places(service.spec)
+    for place in map(_Place._make, sorted(given_up)):
+        for other in view.services():  # also those without a task, which may wake
+            is_alike = rivals.is_same_software(image, other.spec.task_template.container.image)
+            if not (is_alike and place.is_held_by(other.spec)):
+                continue
+            if write_together(earlier, other.spec) and _came_later(view, other, service, place):
+                yield Taker(other, place.volume)
+
+
+def first_taker(view: StoreView, service: Service, earlier: ServiceSpec) -> Taker | None:
+    return next(takers(view, service, earlier), None)
+
+
+def _came_later(view: StoreView, other: Service, service: Service, place: _Place) -> bool:
+    """Whether ``other`` has begun to write to a place only since ``service`` left it."""
+    left_at = _left_at(view, service, place)
+    if _joined_at(view, other, place) >= left_at:
+        return True
+    # It has had the volume for longer, but may have been stopped while the service wrote.
+    before = (task for task in view.tasks_of_service(other.id) if task.created_at < left_at)
+    last = max(before, key=lambda task: (task.created_at, task.id), default=None)
+    if last is None or last.status.state is not TaskState.SHUTDOWN or is_stopped(view, other):
+        return False
+    return last.ended_at <= _joined_at(view, service, place)
+
+
+def _joined_at(view: StoreView, service: Service, place: _Place) -> int:
+    """When a service was last given a place; 0 if that was before its history begins."""
+    for revision, before, after in spec_changes(view, service):
+        # A spec that the history has dropped may have had the place.
+        if (after is None or place.is_held_by(after)) and not place.is_held_by(before):
+            return revision.at
+    return 0
+
+
+def _left_at(view: StoreView, service: Service, place: _Place) -> int:
+    """When a service began to give a place up: by a change, a deployment, or an earlier stop."""
+    changes = spec_changes(view, service)
+    times = [next((each.revision.at for each in changes if place.is_held_by(each.before)), 0)]
+    # That deployment may have written the other service first.
+    for deployment in reversed(view.deployments.get(stack_of(service.spec), ())):
+        change = deployment.changes.get(service.spec.name)
+        if change and place.is_held_by(decode_spec(change.before)):
+            times.append(deployment.started_at)
+            break
+    ran = [task for task in view.tasks_of_service(service.id) if writes(task, place.volume)]
+    if ran and all(task.ended_at for task in ran):
+        times.append(max(task.ended_at for task in ran))
+    return min(times)
