@@ -8,7 +8,6 @@ from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import databases, default_policy, left_data, own_places, protection
 from swarmlet.control.volumes.settings import has_other_data, is_lost
 from swarmlet.model import capabilities
-from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.cron import NEVER
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
@@ -16,7 +15,12 @@ from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import labels, rivals
-from swarmlet.model.volumes.default_policy import is_single, start_first_warnings, written_sources
+from swarmlet.model.volumes.default_policy import (
+    is_single,
+    most_replicas,
+    start_first_warnings,
+    written_sources,
+)
 from swarmlet.model.volumes.records import (
     OperationKind,
     OperationPhase,
@@ -119,7 +123,7 @@ def _is_managed_by_other(view: StoreView, spec: ServiceSpec) -> bool:
 
 def _second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warn if another service has a managed volume open that one task of this service writes."""
-    if is_switched_off(spec):
+    if is_single(spec) and not most_replicas(spec):  # it is scaled to 0
         return
     for source in labels.exclusive_sources(spec):
         group = view.volumes.get(source)

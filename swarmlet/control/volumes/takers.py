@@ -8,11 +8,10 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from swarmlet.control.volumes.handover import writes
-from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
-from swarmlet.model.stacks import write_together
 from swarmlet.model.volumes import rivals
+from swarmlet.model.volumes.default_policy import most_replicas
 from swarmlet.state.history import spec_changes
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
@@ -35,7 +34,7 @@ class _Place(NamedTuple):
 
     def is_held_by(self, spec: ServiceSpec | None) -> bool:
         """Whether a spec is known, may run, and writes here."""
-        if spec is None or is_switched_off(spec):
+        if spec is None or not most_replicas(spec):
             return False
         return self in rivals.written_places(spec)
 
@@ -44,12 +43,12 @@ def takers(view: StoreView, service: Service, earlier: ServiceSpec) -> Iterator[
     """The services beside which the ``earlier`` spec of a service must not run again."""
     image = earlier.task_template.container.image
     given_up = rivals.written_places(earlier) - rivals.written_places(service.spec)
-    for place in map(_Place._make, sorted(given_up)):
+    for place in map(_Place._make, sorted(given_up) if most_replicas(earlier) else ()):
         for other in view.services():  # also those without a task, which may wake
             is_alike = rivals.is_same_software(image, other.spec.task_template.container.image)
-            if not (is_alike and place.is_held_by(other.spec)):
+            if not (is_alike and rivals.volume_of_both(earlier, other.spec)):
                 continue
-            if write_together(earlier, other.spec) and _came_later(view, other, service, place):
+            if place.is_held_by(other.spec) and _came_later(view, other, service, place):
                 yield Taker(other, place.volume)
 
 
