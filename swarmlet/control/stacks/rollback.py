@@ -33,6 +33,7 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange, write_together
 from swarmlet.model.validate.specs import service_change_problems
+from swarmlet.model.volumes import rivals
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
 from swarmlet.state.access import grants_of
@@ -350,8 +351,7 @@ def obstacles(
         if step.restored is None:
             continue
         reasons = list(_spec_obstacles(view, stack, step.restored, step.service))
-        if step.service:
-            reasons += _volume_obstacles(view, step.service, step.restored, planned)
+        reasons += _volume_obstacles(view, step.service, step.restored, steps)
         try:
             admission.check(view, step.restored, step.service, planned)
         except SwarmletError as exc:
@@ -392,17 +392,19 @@ def _spec_obstacles(
 
 
 def _volume_obstacles(
-    view: StoreView,
-    service: Service,
-    restored: ServiceSpec,
-    planned: Mapping[str, ServiceSpec | None],
+    view: StoreView, service: Service | None, restored: ServiceSpec, steps: Sequence[Step]
 ) -> Iterator[str]:
     """Name each service that the rollback would leave on a volume, as one made by hand."""
     for taker in takers(view, service, restored):
-        other = taker.service.spec
-        stays = write_together(restored, planned.get(other.name, other))
-        if stays and not is_stopped(view, taker.service):
-            yield f"{taker.message}; first run swarmlet service stop {other.name}"
+        present = taker.service.spec
+        other = planned_specs(steps).get(present.name, present)
+        if other is None or not write_together(restored, other) or is_stopped(view, taker.service):
+            continue
+        # The earlier version may have an application and its worker on the volume.
+        is_of_version = any(step.name == present.name for step in steps)
+        containers = (spec.task_template.container for spec in (restored, other))
+        if not is_of_version or rivals.is_same_program(*containers):
+            yield f"{taker.message}; first run swarmlet service stop {present.name}"
 
 
 def port_holders(view: StoreView, step: Step) -> set[str]:

@@ -39,16 +39,26 @@ class _Place(NamedTuple):
         return self in rivals.written_places(spec)
 
 
-def takers(view: StoreView, service: Service, earlier: ServiceSpec) -> Iterator[Taker]:
-    """The services beside which the ``earlier`` spec of a service must not run again."""
+def takers(view: StoreView, service: Service | None, earlier: ServiceSpec) -> Iterator[Taker]:
+    """The services beside which the ``earlier`` spec of a service must not run again.
+
+    ``service`` is None if it has been removed.
+    """
+    if not most_replicas(earlier):
+        return
     image = earlier.task_template.container.image
-    given_up = rivals.written_places(earlier) - rivals.written_places(service.spec)
-    for place in map(_Place._make, sorted(given_up) if most_replicas(earlier) else ()):
+    kept = rivals.written_places(service.spec) if service else set()
+    for place in map(_Place._make, sorted(rivals.written_places(earlier) - kept)):
         for other in view.services():  # also those without a task, which may wake
             is_alike = rivals.is_same_software(image, other.spec.task_template.container.image)
-            if not (is_alike and rivals.volume_of_both(earlier, other.spec)):
+            if not (is_alike and place.is_held_by(other.spec)):
                 continue
-            if place.is_held_by(other.spec) and _came_later(view, other, service, place):
+            if service:
+                came_later = _came_later(view, other, service, place)
+            else:
+                removed_at = _deployed_away_at(view, earlier, place) or 0
+                came_later = _joined_at(view, other, place) >= removed_at
+            if came_later and rivals.volume_of_both(earlier, other.spec):
                 yield Taker(other, place.volume)
 
 
@@ -82,13 +92,19 @@ def _left_at(view: StoreView, service: Service, place: _Place) -> int:
     """When a service began to give a place up: by a change, a deployment, or an earlier stop."""
     changes = spec_changes(view, service)
     times = [next((each.revision.at for each in changes if place.is_held_by(each.before)), 0)]
-    # That deployment may have written the other service first.
-    for deployment in reversed(view.deployments.get(stack_of(service.spec), ())):
-        change = deployment.changes.get(service.spec.name)
-        if change and place.is_held_by(decode_spec(change.before)):
-            times.append(deployment.started_at)
-            break
+    # A deployment may have written the other service first.
+    if deployed_at := _deployed_away_at(view, service.spec, place):
+        times.append(deployed_at)
     ran = [task for task in view.tasks_of_service(service.id) if writes(task, place.volume)]
     if ran and all(task.ended_at for task in ran):
         times.append(max(task.ended_at for task in ran))
     return min(times)
+
+
+def _deployed_away_at(view: StoreView, spec: ServiceSpec, place: _Place) -> int | None:
+    """When the last deployment began that found a service at a place; None if none is known."""
+    for deployment in reversed(view.deployments.get(stack_of(spec), ())):
+        change = deployment.changes.get(spec.name)
+        if change and place.is_held_by(decode_spec(change.before)):
+            return deployment.started_at
+    return None

@@ -255,6 +255,36 @@ def test_a_rollback_is_refused_if_it_keeps_the_replica_of_a_successor(shop):
     assert "swarmlet service stop shop_old" in shop.run("stack rollback --to 1 shop", status=1).err
 
 
+@pytest.mark.parametrize(
+    "takeover",
+    ["scale shop_old=1", "create --name pg --mount source=shop_data,target=/data writes:1"],
+    ids=["scaled", "created"],
+)
+def test_a_rollback_does_not_create_a_pruned_database_beside_its_successor(shop, takeover):
+    shop.deploy(file(db=database(), old=database(replicas=0)))
+    shop.deploy(file(old=database(replicas=0)), "--prune")
+    shop.run(f"service {takeover}")
+    assert "has taken over volume" in shop.run("stack rollback shop", status=1).err
+
+
+def test_a_rollback_creates_a_pruned_service_beside_one_that_it_ran_with(shop, one_writer):
+    shop.deploy(file(web=database(), worker=database()))
+    shop.deploy(file(web=database()), "--prune")
+    shop.run("stack rollback shop")
+    assert shop.running() == ["web", "worker"]
+    one_writer.clear()
+
+
+@pytest.mark.parametrize("away", [{"volume": "other"}, {"replicas": 0}], ids=["moved", "scaled"])
+def test_a_rollback_reunites_an_application_and_its_worker_on_a_volume(shop, one_writer, away):
+    shop.deploy(file(web=database(), worker=database(command="work")))
+    shop.deploy(file(web=database("other"), worker=database(command="work", **away)))
+    shop.deploy(file(web=database("other"), worker=database(command="work")))
+    shop.run("stack rollback --to 1 shop")
+    assert shop.running() == ["web", "worker"]
+    one_writer.clear()
+
+
 def crash_and_inspect_db(shop):
     shop.engine.end(shop.containers("db")[0]["Id"], 1)
     shop.cluster.sleep(60)
