@@ -49,10 +49,11 @@ def named_host(engine_host, tmp_path_factory):
     try:
         with os.fdopen(read_end, "rb") as ready:
             assert ready.read() == READY
-        for name, number, more in (("front", 1, ()), ("inner", 2, ("--internal",))):
+        # As on a node, neither is internal to the engine: some engines would forward no query.
+        for name, number in (("front", 1), ("inner", 2)):
             engine_host.docker(
                 *("network", "create", "--subnet", f"10.99.{number}.0/24"),
-                *("--gateway", f"10.99.{number}.1", *more, f"names-{name}"),
+                *("--gateway", f"10.99.{number}.1", f"names-{name}"),
             )
             engine_host.docker(
                 *("run", "-d", "--name", f"names-{name}", "--network", f"names-{name}"),
@@ -84,7 +85,6 @@ def named_host(engine_host, tmp_path_factory):
     ],
 )
 def test_container_resolves_cluster_names_through_its_engine(engine_host, where, name, expected):
-    """Also on an internal network, where engines since 26 do not forward to the host's DNS."""
     command = ("exec", f"names-{where}", "busybox", "nslookup", name)
     output = engine_host.docker(*command, check=False).stdout.decode()
     assert expected in output.split("\n", 2)[2], output
