@@ -31,7 +31,7 @@ from swarmlet.control.volumes import (
     checks,
     databases,
     grouping,
-    left_data,
+    handover,
     operations,
     planner,
     protection,
@@ -210,7 +210,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "renewal-needs-disk": [(CertificateRenewer, "_install", _install_or_fail)],
     "start-beside-ending-task": [
         (TaskHandles, "_sharing_volumes", lambda *_: ()),
-        (left_data, "former_writer", lambda *_: ""),
+        (handover, "reason_to_wait", lambda *_, **__: ""),
     ],
     "start-first-on-one-volume": [
         (module, "must_stop_first", lambda *_: False) for module in (replacement, volume_state)
