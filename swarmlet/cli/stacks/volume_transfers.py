@@ -80,7 +80,7 @@ def _joins(writer: ServiceSpec, before: ServiceSpec | None, after: ServiceSpec) 
 def transfers(
     desired: Mapping[str, ServiceSpec], running: Mapping[str, ServiceSpec]
 ) -> Iterator[Transfer]:
-    """The volumes that pass between services with the same software, which both stay.
+    """The volumes that pass from one service of the file to another with the same image.
 
     ``running`` has the present specs of the services that run, or could start with them.
     """

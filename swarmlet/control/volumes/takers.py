@@ -1,7 +1,7 @@
-"""Finds the services that have taken over a volume, so that its former writer must not return.
+"""Finds the services that have taken a volume over from another service.
 
-A service that had the volume beside that writer has shared it on purpose, as an application's
-worker does, and has taken nothing over.
+That service must not be rolled back to the volume, or both would write to the same files. Services
+that had the volume at the same time, such as an application and its worker, are left out.
 """
 
 from collections.abc import Iterator
@@ -40,7 +40,7 @@ class _Place(NamedTuple):
 
 
 def takers(view: StoreView, service: Service | None, earlier: ServiceSpec) -> Iterator[Taker]:
-    """The services beside which the ``earlier`` spec of a service must not run again.
+    """The services that have taken over a volume which a service had in its ``earlier`` spec.
 
     ``service`` is None if it has been removed.
     """
@@ -67,7 +67,7 @@ def first_taker(view: StoreView, service: Service, earlier: ServiceSpec) -> Take
 
 
 def _came_later(view: StoreView, other: Service, service: Service, place: _Place) -> bool:
-    """Whether ``other`` has begun to write to a place only since ``service`` left it."""
+    """Whether ``other`` began to write to a volume only after ``service`` began to give it up."""
     left_at = _left_at(view, service, place)
     if _joined_at(view, other, place) >= left_at:
         return True
@@ -80,7 +80,7 @@ def _came_later(view: StoreView, other: Service, service: Service, place: _Place
 
 
 def _joined_at(view: StoreView, service: Service, place: _Place) -> int:
-    """When a service was last given a place; 0 if that was before its history begins."""
+    """When a service last got a volume at this path; 0 if its history does not go back so far."""
     for revision, before, after in spec_changes(view, service):
         # A spec that the history has dropped may have had the place.
         if (after is None or place.is_held_by(after)) and not place.is_held_by(before):
@@ -89,7 +89,7 @@ def _joined_at(view: StoreView, service: Service, place: _Place) -> int:
 
 
 def _left_at(view: StoreView, service: Service, place: _Place) -> int:
-    """When a service began to give a place up: by a change, a deployment, or an earlier stop."""
+    """When a service began to give a volume up: by an update, a deployment, or an earlier stop."""
     changes = spec_changes(view, service)
     times = [next((each.revision.at for each in changes if place.is_held_by(each.before)), 0)]
     # A deployment may have written the other service first.
@@ -102,7 +102,7 @@ def _left_at(view: StoreView, service: Service, place: _Place) -> int:
 
 
 def _deployed_away_at(view: StoreView, spec: ServiceSpec, place: _Place) -> int | None:
-    """When the last deployment began that found a service at a place; None if none is known."""
+    """The start of the last deployment that changed a service while it had a volume, or None."""
     for deployment in reversed(view.deployments.get(stack_of(spec), ())):
         change = deployment.changes.get(spec.name)
         if change and place.is_held_by(decode_spec(change.before)):

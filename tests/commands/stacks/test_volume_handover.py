@@ -130,7 +130,7 @@ def slow_holder(shop):
     shop.deploy(file(a=database(), b=database("third", stop_grace_period="0s")))
 
 
-def test_a_running_database_joins_a_volume_after_the_other_has_left_and_back(shop, slow_holder):
+def test_a_volume_passes_between_running_databases_and_back_in_a_rollback(shop, slow_holder):
     shop.deploy(file(a=database("other", stop_grace_period="0s"), b=database()))
     shop.run("stack rollback shop")
     assert shop.running() == ["a", "b"]
@@ -187,7 +187,7 @@ def test_a_service_does_not_wait_for_the_health_of_another_program_that_left_its
 
 
 @pytest.mark.parametrize("command", ["", "-v"], ids=["same", "other"])
-def test_a_database_that_cannot_start_does_not_fall_back_beside_its_successor(shop, command):
+def test_a_failed_update_does_not_restart_the_old_database_on_a_volume_taken_over(shop, command):
     shop.deploy(file(db=database()))
     broken = database("other", image="unstartable:1")
     for _ in range(3):
@@ -247,7 +247,7 @@ def test_a_database_is_not_rolled_back_beside_one_that_started_while_it_was_stop
     assert shop.running() == ["db"]
 
 
-def test_a_rollback_is_refused_if_it_keeps_the_replica_of_a_successor(shop):
+def test_a_rollback_is_refused_if_a_database_that_was_scaled_up_by_hand_has_the_volume(shop):
     shop.deploy(file(db=database(), old=database(replicas=0)))
     shop.run("service stop shop_db")
     shop.run("service scale shop_old=1")
@@ -343,7 +343,7 @@ def test_the_way_back_from_a_paused_update_first_stops_a_successor_made_by_hand(
     assert shop.running() == ["db"]
 
 
-def test_a_database_does_not_fall_back_to_the_volume_of_one_that_sleeps(shop):
+def test_a_failed_update_does_not_restart_the_old_database_on_the_volume_of_a_sleeping_one(shop):
     shop.deploy(file(db=database()))
     upgrade = file(db=database("other", image="unstartable:1"), old=database(deploy=SLEEPS))
     shop.deploy(upgrade, status=9)
@@ -353,7 +353,7 @@ def test_a_database_does_not_fall_back_to_the_volume_of_one_that_sleeps(shop):
     assert not shop.running()
 
 
-def test_a_database_that_is_scaled_to_0_is_not_warned_of_its_successor(shop):
+def test_a_database_that_is_scaled_to_0_causes_no_warning_of_a_shared_volume(shop):
     shop.deploy(file(db=database()))
     shop.deploy(file(db=database(replicas=0), old=database()))
     changed = database(replicas=0, environment={"V": "2"})
