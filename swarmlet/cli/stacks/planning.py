@@ -137,7 +137,7 @@ class Planner:
         change = StackChange(
             asked=asked,
             desired=transfers.routes.ordered(desired),
-            after=with_port_dependencies(_among(transfers.after, desired), transfers.ports),
+            after=with_port_dependencies(transfers.after, transfers.ports),
             in_the_way={name: existing[name] for name in obsolete if name in in_the_way},
             obsolete={name: existing[name] for name in obsolete if name not in in_the_way},
             atomic=stack.atomic if options.atomic is None else options.atomic,
