@@ -62,7 +62,7 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
 
     ``registry_auth`` is the previous registry login. ``was_updating``: the update to ``before`` had
     not ended, so that spec may never have worked. ``networks`` maps the IDs of its networks to
-    their names at that time.
+    their names at that time. ``stopped_at``: the service had been stopped since then; else 0.
     """
 
     before: bytes = b""
@@ -70,6 +70,8 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     registry_auth: str = ""
     was_updating: bool = False
     networks: dict[str, str] = {}
+    #: Since format 10.
+    stopped_at: Instant = Instant(0)
 
 
 def edit_encoded(edit: Callable[[ServiceSpec], ServiceSpec], encoded: bytes) -> bytes:

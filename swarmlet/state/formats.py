@@ -38,7 +38,7 @@ from swarmlet.model.recovery import VolumeGap
 from swarmlet.model.schedules.runs import JobRun
 from swarmlet.model.since import FORMATS, NEWEST_FORMAT
 from swarmlet.model.specs import ResourceRequirements, Role
-from swarmlet.model.stacks import Deployment
+from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.model.volumes import records as volumes
 
 #: The format of swarmlet 0.1, of an empty log, and of a manager that reports no format.
@@ -92,6 +92,7 @@ V0_5: Final = FORMATS["0.5"]
 #: A volume group may owe a backup, and knows which one has failed its verification.
 #: The cluster's backups know whether somebody has set ``keep``.
 #: The versions of a stack have their origins, and an author may name a person.
+#: A version knows since when the services that it changes had been stopped.
 #: The host names of removed nodes are remembered, for their locks in repositories.
 #: Stacks have plans, which may stop a service for a job. What a plan needs cannot be removed, and a
 #: deployment that has ended cannot write the services of a later one.
@@ -121,6 +122,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     RouteRecord: dict.fromkeys(("options", "passwords", "guarded_port"), V0_4)
     | {"newer_options": V0_5},
     Service: {"scaling": V0_2},
+    ServiceChange: {"stopped_at": V0_6},
     StoredImage: dict.fromkeys(("architectures", "open_to", "built_for"), V0_5),
     UpdateStatus: {
         "release": V0_2,

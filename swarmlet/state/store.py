@@ -615,14 +615,13 @@ class Store(StoreView):
             self.change.services.update(labelled)
 
     def delete_service(self, service_id: str) -> None:
-        """Remove a service with its history; its tasks stay."""
+        """Remove a service with its history; its tasks and its entry in ``stopped`` stay."""
         old = self._services.pop(service_id)
         self.delete(self.histories, service_id)
         self.delete(self.schedules, service_id)
         self.delete(self.listened, service_id)
         self.delete(self.exclusive_ports, service_id)
         self.delete(self.confined, service_id)
-        self.delete(self.stopped, service_id)
         self.delete(self.held_for_jobs, service_id)
         self._index_cronjob_tool(service_id, is_tool=False)
         self.record_write(old, None)

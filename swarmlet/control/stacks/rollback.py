@@ -404,7 +404,10 @@ def _volume_obstacles(
         is_of_version = any(step.name == present.name for step in steps)
         containers = (spec.task_template.container for spec in (restored, other))
         if not is_of_version or rivals.is_same_program(*containers):
-            yield f"{taker.message}; first run swarmlet service stop {present.name}"
+            yield (
+                f"{taker.message}; first run swarmlet service stop {present.name}, "
+                "and do not start or deploy it with this volume again"
+            )
 
 
 def port_holders(view: StoreView, step: Step) -> set[str]:

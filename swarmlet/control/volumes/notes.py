@@ -81,8 +81,7 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
     yield from map(SpecNotice, _database_warnings(view, spec))
     if spec.task_template.container.mounts:
         yield from map(SpecNotice, _writer_warnings(view, spec))
-    if not labels.is_opted_out(spec.labels):
-        yield from map(SpecNotice, _second_user_warnings(view, spec))
+    yield from map(SpecNotice, second_user_warnings(view, spec))
     yield from map(SpecNotice, left_data.warnings(view, spec))
     if not volumes.is_default_on(view) and not _is_managed_by_other(view, spec):
         yield from map(SpecNotice, start_first_warnings(spec))
@@ -121,9 +120,10 @@ def _is_managed_by_other(view: StoreView, spec: ServiceSpec) -> bool:
     return any(group and not group.by_default for group in groups)
 
 
-def _second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+def second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warn if another service has a managed volume open that one task of this service writes."""
-    if is_single(spec) and not most_replicas(spec):  # it is scaled to 0
+    is_scaled_to_0 = is_single(spec) and not most_replicas(spec)
+    if is_scaled_to_0 or labels.is_opted_out(spec.labels):
         return
     for source in labels.exclusive_sources(spec):
         group = view.volumes.get(source)

@@ -102,9 +102,12 @@ def _left_at(view: StoreView, service: Service, place: _Place) -> int:
 
 
 def _deployed_away_at(view: StoreView, spec: ServiceSpec, place: _Place) -> int | None:
-    """The start of the last deployment that changed a service while it had a volume, or None."""
+    """The start of the last deployment that changed a service while it had a volume, or None.
+
+    If the service was stopped then, the time of that stop: another may have come in between.
+    """
     for deployment in reversed(view.deployments.get(stack_of(spec), ())):
         change = deployment.changes.get(spec.name)
         if change and place.is_held_by(decode_spec(change.before)):
-            return deployment.started_at
+            return min(deployment.started_at, change.stopped_at or deployment.started_at)
     return None

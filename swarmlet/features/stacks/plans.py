@@ -18,6 +18,7 @@ from swarmlet.control.stacks.cleanup import stopping_tasks
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.pulls import pulls_of
 from swarmlet.control.stacks.verdict import Readiness
+from swarmlet.control.volumes.notes import second_user_warnings
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, NotSupported, OutOfSequence
 from swarmlet.features.stacks.handover import admit_plan
 from swarmlet.features.stacks.removals import admit_cleanup, require_replaceable
@@ -36,6 +37,7 @@ from swarmlet.model.api.plan_routes import (
 )
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.notices import SpecNotice
 from swarmlet.model.origins import Origin, dotenv_config
 from swarmlet.model.stack_plans import (
     FailureCause,
@@ -287,11 +289,15 @@ def _step_report(view: StoreView, plan: Plan, taken: TakenStep) -> StepReport:
     if taken.effect in {StepEffect.HELD, StepEffect.SKIPPED}:
         return report
     service = view.service_by_name(taken.service)
+    was_started = any(step.starts for step in plan.steps if step.service == taken.service)
     if service is not None and taken.effect in {StepEffect.CREATED, StepEffect.UPDATED}:
         before = service.previous_spec
         warnings = admission.state_warnings(view, service.spec, before, in_stack=True)
         report = replace(report, warnings=tuple(warnings))
-    was_started = any(step.starts for step in plan.steps if step.service == taken.service)
+    elif service is not None and was_started:
+        # Another service may have taken its volume while it was stopped.
+        texts = second_user_warnings(view, service.spec)
+        report = replace(report, warnings=tuple(map(SpecNotice, texts)))
     return replace(report, was_started=was_started)
 
 

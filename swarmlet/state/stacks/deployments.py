@@ -432,15 +432,17 @@ def _add_change(
     _replace_version(store, stack, last)
 
 
-def _initial_change(view: StoreView, old: Service | None) -> ServiceChange:
+def _initial_change(store: Store, old: Service | None) -> ServiceChange:
     if old is None:
         return ServiceChange()
-    networks = (view.network(network.target) for network in old.spec.effective_networks)
+    networks = (store.network(network.target) for network in old.spec.effective_networks)
+    stopped_at = store.stopped.get(old.id) if store.effective_format >= formats.V0_6 else None
     return ServiceChange(
         networks={network.id: network.spec.name for network in networks if network},
         before=msgspec.msgpack.encode(old.spec),
         registry_auth=old.registry_auth,
         was_updating=bool(old.update_status and old.update_status.state in _UNFINISHED_UPDATES),
+        stopped_at=stopped_at or Instant(0),
     )
 
 

@@ -267,6 +267,39 @@ def test_a_rollback_does_not_create_a_pruned_database_beside_its_successor(shop,
     assert "has taken over volume" in shop.run("stack rollback shop", status=1).err
 
 
+@pytest.mark.parametrize("is_moved_first", [False, True], ids=["pruned", "moved-and-pruned"])
+def test_a_pruned_database_does_not_return_beside_one_that_came_while_it_was_stopped(
+    shop, is_moved_first
+):
+    shop.deploy(file(db=database(), web=database("third")))
+    shop.run("service stop shop_db")
+    shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
+    if is_moved_first:
+        shop.deploy(file(db=database("other"), web=database("third")))
+    shop.deploy(file(web=database("third")), "--prune")
+    assert "swarmlet service stop pg" in shop.run("stack rollback --to 1 shop", status=1).err
+    shop.cluster.sleep(60)
+    assert shop.running() == ["pg", "web"]
+
+
+def test_a_pruned_service_returns_beside_one_of_another_stack_that_it_ran_with(shop, one_writer):
+    shop.deploy(file(db=database(), web=database("third")))
+    shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
+    shop.run("service stop shop_db")
+    shop.deploy(file(web=database("third")), "--prune")
+    shop.run("stack rollback shop")
+    assert shop.running() == ["db", "pg", "web"]
+    one_writer.clear()
+
+
+def test_a_deployment_warns_if_it_starts_a_stopped_database_beside_another(shop, one_writer):
+    shop.deploy(file(db=database()))
+    shop.run("service stop shop_db")
+    shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
+    assert "service pg also has volume shop_data open" in shop.deploy(file(db=database())).err
+    one_writer.clear()
+
+
 def test_a_rollback_creates_a_pruned_service_beside_one_that_it_ran_with(shop, one_writer):
     shop.deploy(file(web=database(), worker=database()))
     shop.deploy(file(web=database()), "--prune")
