@@ -54,10 +54,14 @@ def takers(view: StoreView, service: Service | None, earlier: ServiceSpec) -> It
             if not (is_alike and place.is_held_by(other.spec)):
                 continue
             if service:
-                came_later = _came_later(view, other, service, place)
+                left_at = _left_at(view, service, place)
             else:
-                removed_at = _deployed_away_at(view, earlier, place) or 0
-                came_later = _joined_at(view, other, place) >= removed_at
+                left_at = _deployed_away_at(view, earlier, place) or 0
+            came_later = (
+                _joined_at(view, other, place) >= left_at
+                or (service is not None and _stood_by(view, other, service, place, left_at))
+                or _is_successor_elsewhere(view, other, earlier, left_at)
+            )
             if came_later and rivals.volume_of_both(earlier, other.spec):
                 yield Taker(other, place.volume)
 
@@ -66,17 +70,31 @@ def first_taker(view: StoreView, service: Service, earlier: ServiceSpec) -> Take
     return next(takers(view, service, earlier), None)
 
 
-def _came_later(view: StoreView, other: Service, service: Service, place: _Place) -> bool:
-    """Whether ``other`` began to write to a volume only after ``service`` began to give it up."""
-    left_at = _left_at(view, service, place)
-    if _joined_at(view, other, place) >= left_at:
-        return True
-    # It has had the volume for longer, but may have been stopped while the service wrote.
+def _stood_by(
+    view: StoreView, other: Service, service: Service, place: _Place, left_at: int
+) -> bool:
+    """Whether ``other`` has had a volume for longer, but was stopped while ``service`` wrote."""
     before = (task for task in view.tasks_of_service(other.id) if task.created_at < left_at)
     last = max(before, key=lambda task: (task.created_at, task.id), default=None)
     if last is None or last.status.state is not TaskState.SHUTDOWN or is_stopped(view, other):
         return False
     return last.ended_at <= _joined_at(view, service, place)
+
+
+def _is_successor_elsewhere(
+    view: StoreView, other: Service, earlier: ServiceSpec, left_at: int
+) -> bool:
+    """Whether ``other`` is the same program in another stack, and did not run at ``left_at``.
+
+    Its history cannot tell: it may have been created in advance, or started at a second attempt.
+    """
+    if stack_of(other.spec) == stack_of(earlier) or is_stopped(view, other):
+        return False
+    containers = (spec.task_template.container for spec in (earlier, other.spec))
+    return rivals.is_same_program(*containers) and not any(
+        task.created_at < left_at and (not task.ended_at or task.ended_at > left_at)
+        for task in view.tasks_of_service(other.id)
+    )
 
 
 def _joined_at(view: StoreView, service: Service, place: _Place) -> int:

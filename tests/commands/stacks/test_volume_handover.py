@@ -282,6 +282,17 @@ def test_a_pruned_database_does_not_return_beside_one_that_came_while_it_was_sto
     assert shop.running() == ["pg", "web"]
 
 
+@pytest.mark.parametrize("left", [{}, {"db": database("other")}], ids=["pruned", "moved"])
+def test_a_database_does_not_return_beside_a_successor_that_started_at_the_second_try(shop, left):
+    shop.deploy(file(db=database(), web=database("third")))
+    shop.run("service stop shop_db")
+    shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
+    for command in ("stop pg", "start shop_db", "stop shop_db", "start pg"):
+        shop.run(f"service {command}")
+    shop.deploy(file(web=database("third"), **left), "--prune")
+    assert "swarmlet service stop pg" in shop.run("stack rollback shop", status=1).err
+
+
 def test_a_pruned_service_returns_beside_one_of_another_stack_that_it_ran_with(shop, one_writer):
     shop.deploy(file(db=database(), web=database("third")))
     shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
