@@ -62,7 +62,7 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
 
     ``registry_auth`` is the previous registry login. ``was_updating``: the update to ``before`` had
     not ended, so that spec may never have worked. ``networks`` maps the IDs of its networks to
-    their names at that time. ``stopped_at``: the service had been stopped since then; else 0.
+    their names at that time.
     """
 
     before: bytes = b""
@@ -70,7 +70,7 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     registry_auth: str = ""
     was_updating: bool = False
     networks: dict[str, str] = {}
-    #: Since format 10.
+    #: When the service was stopped, if the deployment found it so; else 0. Since format 10.
     stopped_at: Instant = Instant(0)
 
 

@@ -615,7 +615,7 @@ class Store(StoreView):
             self.change.services.update(labelled)
 
     def delete_service(self, service_id: str) -> None:
-        """Remove a service with its history; its tasks and its entry in ``stopped`` stay."""
+        """Remove a service with its history. Its tasks stay, and so does the time of its stop."""
         old = self._services.pop(service_id)
         self.delete(self.histories, service_id)
         self.delete(self.schedules, service_id)

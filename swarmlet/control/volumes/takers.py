@@ -73,7 +73,7 @@ def first_taker(view: StoreView, service: Service, earlier: ServiceSpec) -> Take
 def _stood_by(
     view: StoreView, other: Service, service: Service, place: _Place, left_at: int
 ) -> bool:
-    """Whether ``other`` has had a volume for longer, but was stopped while ``service`` wrote."""
+    """Whether ``other`` was a stopped standby for all the time that ``service`` had the volume."""
     before = (task for task in view.tasks_of_service(other.id) if task.created_at < left_at)
     last = max(before, key=lambda task: (task.created_at, task.id), default=None)
     if last is None or last.status.state is not TaskState.SHUTDOWN or is_stopped(view, other):
@@ -84,9 +84,9 @@ def _stood_by(
 def _is_successor_elsewhere(
     view: StoreView, other: Service, earlier: ServiceSpec, left_at: int
 ) -> bool:
-    """Whether ``other`` is the same program in another stack, and did not run at ``left_at``.
+    """Whether a service of another stack has started the same program since the volume was left.
 
-    Its history cannot tell: it may have been created in advance, or started at a second attempt.
+    Its tasks decide, not its history: it may have been created long before it was started.
     """
     if stack_of(other.spec) == stack_of(earlier) or is_stopped(view, other):
         return False
@@ -120,9 +120,9 @@ def _left_at(view: StoreView, service: Service, place: _Place) -> int:
 
 
 def _deployed_away_at(view: StoreView, spec: ServiceSpec, place: _Place) -> int | None:
-    """The start of the last deployment that changed a service while it had a volume, or None.
+    """When a deployment took a service off a volume, by the stack's history; None if unknown.
 
-    If the service was stopped then, the time of that stop: another may have come in between.
+    If the service was stopped already, its stop counts, since the volume was free from then on.
     """
     for deployment in reversed(view.deployments.get(stack_of(spec), ())):
         change = deployment.changes.get(spec.name)

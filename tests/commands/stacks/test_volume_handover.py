@@ -268,7 +268,7 @@ def test_a_rollback_does_not_create_a_pruned_database_beside_its_successor(shop,
 
 
 @pytest.mark.parametrize("is_moved_first", [False, True], ids=["pruned", "moved-and-pruned"])
-def test_a_pruned_database_does_not_return_beside_one_that_came_while_it_was_stopped(
+def test_a_rollback_is_refused_if_a_database_lost_its_volume_between_its_stop_and_its_removal(
     shop, is_moved_first
 ):
     shop.deploy(file(db=database(), web=database("third")))
@@ -283,7 +283,7 @@ def test_a_pruned_database_does_not_return_beside_one_that_came_while_it_was_sto
 
 
 @pytest.mark.parametrize("left", [{}, {"db": database("other")}], ids=["pruned", "moved"])
-def test_a_database_does_not_return_beside_a_successor_that_started_at_the_second_try(shop, left):
+def test_a_rollback_is_refused_if_another_database_took_the_volume_at_a_second_attempt(shop, left):
     shop.deploy(file(db=database(), web=database("third")))
     shop.run("service stop shop_db")
     shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
@@ -293,7 +293,7 @@ def test_a_database_does_not_return_beside_a_successor_that_started_at_the_secon
     assert "swarmlet service stop pg" in shop.run("stack rollback shop", status=1).err
 
 
-def test_a_pruned_service_returns_beside_one_of_another_stack_that_it_ran_with(shop, one_writer):
+def test_a_rollback_restores_a_service_that_shared_a_volume_outside_its_stack(shop, one_writer):
     shop.deploy(file(db=database(), web=database("third")))
     shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
     shop.run("service stop shop_db")
