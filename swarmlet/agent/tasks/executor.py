@@ -23,6 +23,7 @@ from swarmlet.agent.tasks.store import TaskHandle, TaskHandles, TaskPersister
 from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.agent.volumes import other_writers
 from swarmlet.agent.volumes.pause import ContainerPauser
+from swarmlet.agent.volumes.postgres_servers import InspectedTask, require_only_server
 from swarmlet.agent.volumes.stamps import read_stamp, wrong_volume
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
@@ -128,6 +129,7 @@ class TaskExecutor:
                 assert_never(action)
 
     async def _record_and_start(self, handle: TaskHandle) -> None:
+        await self._require_only_postgres(handle)
         if other_writers.written_mounts(handle.task):
             # At each start: after a boot, the engine may have started such a container first.
             task = await self._templates.expand(handle.task)
@@ -146,6 +148,23 @@ class TaskExecutor:
         async with self._calls:
             await self._start(handle)
         await self._watcher.inspect(handle)
+
+    async def _require_only_postgres(self, handle: TaskHandle) -> None:
+        """Raise VolumeInUse if a task would be the second PostgreSQL server on a data folder."""
+        starting = await self._with_pgdata(handle)
+        if starting is None:
+            return
+        # Tasks that are being started count, so two that start at once cannot both pass.
+        others = [other for other in self._handles if other is not handle and other.has_process]
+        running = [await self._with_pgdata(other) for other in others]
+        require_only_server(starting, filter(None, running))
+
+    async def _with_pgdata(self, handle: TaskHandle) -> InspectedTask | None:
+        """A task and its container, if that has the variable ``PGDATA``."""
+        container = handle.observed.container
+        if container is None or not container.pgdata or handle.task.spec.container_spec is None:
+            return None
+        return InspectedTask(await self._templates.expand(handle.task), container)
 
     async def _may_join(self, handle: TaskHandle) -> bool:
         """Inspect a sidecar's main container again, which may have restarted a moment ago."""
@@ -222,6 +241,9 @@ class TaskExecutor:
         volumes = frozenset(m.source for m in task.spec.container.mounts if m.type == "volume")
         created = Container(id=container_id, task_id=task_id, state="created", volumes=volumes)
         self._watcher.observe(handle, created)
+        if any(mount.source and not mount.read_only for mount in task.spec.container.mounts):
+            # Only an inspection shows whether its image makes it a database.
+            handle.stale = True
         handle.observe(remark=await self._volume_warnings(task, container_id))
 
     async def _volume_warnings(self, task: Assignment, container_id: str) -> str:

@@ -418,6 +418,11 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     log_limit: int = 0
     #: The names of the volumes that it mounts.
     volumes: frozenset[str] = frozenset()
+    #: The paths of its mounts, with those that its image declares.
+    mount_paths: frozenset[str] = frozenset()
+    #: Its entry point and command, and its variable ``PGDATA``. Each may come from its image.
+    argv: tuple[str, ...] = ()
+    pgdata: str = ""
     #: The engine has listed its mounts, with those of its image, and none is an anonymous volume.
     no_anonymous_volumes: bool = False
     #: Its exposed TCP ports, and whether the host's kernel lists its sockets, and no others.
@@ -465,6 +470,7 @@ def parse_container(details: JsonObject) -> Container:
     addresses = filter(None, (endpoint.get("IPAddress") for endpoint in endpoints))
     mounts = details.get("Mounts")
     volumes = frozenset(filter(None, (mount.get("Name") for mount in mounts or ())))
+    variables = dict(entry.partition("=")[::2] for entry in config.get("Env") or ())
     return Container(
         id=details["Id"],
         task_id=(config.get("Labels") or {}).get(TASK_LABEL, ""),
@@ -491,6 +497,9 @@ def parse_container(details: JsonObject) -> Container:
         shows_ports=not is_on_host and bool(_PLAIN_RUNTIME.search(host.get("Runtime") or "runc")),
         address="127.0.0.1" if is_on_host else next(addresses, ""),
         volumes=volumes,
+        mount_paths=frozenset(filter(None, (mount.get("Destination") for mount in mounts or ()))),
+        argv=(*(config.get("Entrypoint") or ()), *(config.get("Cmd") or ())),
+        pgdata=variables.get("PGDATA", ""),
         no_anonymous_volumes=mounts is not None and not any(map(ENGINE_ID.fullmatch, volumes)),
     )
 

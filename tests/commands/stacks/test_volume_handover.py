@@ -415,3 +415,44 @@ def test_an_application_wakes_while_its_worker_is_slow_to_leave_their_volume(sho
     shop.run("service scale --detach shop_web=1")
     shop.cluster.until(lambda: shop.containers("web"), within=60)
     one_writer.clear()
+
+
+def postgres(volume="data", command="postgres", **keys):
+    return database(volume, command=command, environment={"PGDATA": "/data"}, **keys)
+
+
+def test_postgres_servers_swap_their_volumes_without_an_overlap(shop):
+    shop.deploy(file(a=postgres(), b=postgres("other")))
+    shop.deploy(file(a=postgres("other"), b=postgres()))
+    shop.run("stack rollback shop")
+    assert shop.running() == ["a", "b"]
+
+
+def test_postgres_that_is_rolled_back_by_hand_starts_only_when_its_successor_has_stopped(shop):
+    shop.deploy(file(db=postgres()))
+    shop.deploy(file(db=postgres("other"), pg=postgres(command="postgres -c jit=off")))
+    shop.run("service rollback --detach shop_db")
+    shop.cluster.sleep(60)
+    assert "waiting for a task of shop_pg" in shop.run("service ps --no-trunc shop_db").out
+    shop.run("service stop shop_pg")
+    shop.cluster.until(lambda: shop.running() == ["db"], within=60)
+
+
+def test_only_one_of_two_postgres_servers_that_are_deployed_together_starts(shop):
+    shop.deploy(file(a=postgres(), b=postgres(command="postgres -c jit=off")), "--detach")
+    shop.cluster.sleep(60)
+    assert len(shop.running()) == 1
+
+
+def test_a_second_replica_of_postgres_does_not_start_on_the_volume_of_the_first(shop):
+    shop.deploy(file(db=postgres()))
+    shop.run("service scale --detach shop_db=2")
+    shop.cluster.sleep(60)
+    assert len(shop.containers("db")) == 1
+
+
+def test_a_start_first_update_of_postgres_ends_without_an_overlap(shop):
+    deploy = {"update_config": {"order": "start-first"}}
+    shop.deploy(file(db=postgres(deploy=deploy)))
+    shop.deploy(file(db=postgres(command="postgres -c jit=off", deploy=deploy)))
+    assert shop.containers("db")[0]["Config"]["Cmd"] == ["postgres", "-c", "jit=off"]

@@ -272,6 +272,7 @@ class MachineEngine(FakeEngine):
             {"Name": m["Source"], "Destination": m.get("Target"), "RW": not m.get("ReadOnly")}
             for m in mounts
         ]
+        container["Config"] |= {key: body[key] for key in ("Env", "Cmd") if key in body}
         container["Image"], container["CreatedAt"] = body["Image"], trio.current_time()
         tagged, _, digest = body["Image"].partition("@")
         container["Program"] = self.programs.get(tagged) or self.programs.get(digest)

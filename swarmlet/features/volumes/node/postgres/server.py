@@ -82,13 +82,12 @@ def _parse(details: Json) -> DatabaseContainer | None:
     container = convert.parse_container(details)
     if not container.running:
         return None
-    variables = dict(entry.partition("=")[::2] for entry in details["Config"].get("Env") or ())
     return DatabaseContainer(
         id=container.id,
         pid=container.pid,
         started_at=container.started_at,
-        data_folder=variables.get("PGDATA", ""),
-        targets=frozenset(mount["Destination"] for mount in details.get("Mounts") or ()),
+        data_folder=container.pgdata,
+        targets=container.mount_paths,
         shows_ports=container.shows_ports,
     )
 

@@ -1,0 +1,113 @@
+"""Which tasks count as a second PostgreSQL server on a data folder."""
+
+import shlex
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.agent.volumes.postgres_servers import InspectedTask, require_only_server
+from swarmlet.engine.core.convert import parse_container
+from swarmlet.errors import VolumeInUse
+from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec, VolumeOptions
+
+from tests.rig import task
+
+DATA = "/var/lib/postgresql/data"
+VOLUME = Mount(type="volume", source="data", target=DATA)
+
+
+def postgres(command="postgres", *, mount=VOLUME, pgdata=DATA, name="new", **spec):
+    """A task of an image that is built on the official one."""
+    words = shlex.split(command)
+    config = {"Entrypoint": ["docker-entrypoint.sh"], "Cmd": words, "Env": [f"PGDATA={pgdata}"]}
+    details = {"Id": name, "Config": config, "Mounts": [{"Destination": DATA}]}
+    container = ContainerSpec(**{"image": "shop-db", "mounts": (mount,)} | spec)
+    own = TaskSpec(container_spec=container)
+    assignment = replace(task(), service_id=name, service_name=name, slot=1, spec=own)
+    return InspectedTask(assignment, parse_container(details))
+
+
+def reason_to_wait(starting, running=None):
+    try:
+        require_only_server(starting, [running or postgres(name="old")])
+    except VolumeInUse as exc:
+        return exc.message
+    return ""
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "postgres",
+        "postgres -c max_connections=200",
+        "-c max_connections=200",
+        f"/usr/lib/postgresql/17/bin/postgres -D {DATA}/",
+        "gosu postgres postgres",
+        "bash /usr/local/bin/docker-entrypoint.sh postgres",
+        "sh -c 'chown postgres /key&&exec docker-entrypoint.sh postgres -c ssl=on'",
+        'bash -e -c "# the server\'s key\ncp /a /b # first\npostgres -D $PGDATA"',
+    ],
+)
+def test_a_second_server_waits_however_its_command_is_written(command):
+    assert "a task of old, which runs PostgreSQL on data;" in reason_to_wait(postgres(command))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "sleep infinity",
+        "/backup.sh postgres",
+        "su-exec postgres pgbackrest server",
+        "sh -c 'postgres --version; pg_dump -U \\\n postgres'",
+        "sh -c 'echo \"done; postgres is saved\"'",
+        "sh -c 'echo \"open'",
+        "",
+    ],
+)
+def test_a_tool_from_the_servers_image_and_the_server_do_not_wait_for_each_other(command):
+    assert not reason_to_wait(postgres(command))
+    assert not reason_to_wait(postgres(), postgres(command, name="old"))
+
+
+def test_the_own_command_of_a_known_image_counts_as_the_server():
+    assert reason_to_wait(postgres("/start", image="postgis/postgis:17"))
+    assert not reason_to_wait(postgres("/dump", image="postgis/postgis:17", args=("/dump",)))
+
+
+def test_a_single_run_of_pgautoupgrade_does_not_wait_for_the_server():
+    assert not reason_to_wait(postgres(env=("PGAUTO_ONESHOT=yes",)))
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        postgres(pgdata=f"{DATA}/17"),
+        postgres(f"postgres -D {DATA}/17"),
+        postgres(f"postgres -c data_directory={DATA}/17"),
+        postgres(mount=replace(VOLUME, source="other")),
+        postgres(mount=replace(VOLUME, volume_options=VolumeOptions(subpath="17"))),
+    ],
+)
+def test_a_server_with_another_data_folder_starts(other):
+    assert not reason_to_wait(other)
+
+
+def test_a_server_waits_if_it_has_the_same_folder_at_another_path():
+    assert reason_to_wait(postgres(mount=replace(VOLUME, target="/pg/"), pgdata="/pg"))
+
+
+def test_a_server_waits_for_one_in_the_same_folder_of_the_host():
+    inner = Mount(type="bind", source="/srv/db/", target=DATA)
+    outer = Mount(type="bind", source="/srv", target="/host")
+    running = postgres(mount=outer, pgdata="/host/db", name="old")
+    assert "on /srv/db;" in reason_to_wait(postgres(mount=inner), running)
+
+
+def test_servers_start_if_their_images_anonymous_volume_hides_the_shared_one():
+    above = replace(VOLUME, target="/var/lib/postgresql")
+    assert not reason_to_wait(postgres(mount=above), postgres(mount=above, name="old"))
+
+
+@pytest.mark.parametrize(("slot", "remedy"), [(1, "stop-first"), (2, "run one replica")])
+def test_a_second_server_of_one_service_is_told_which_setting_to_change(slot, remedy):
+    own, container = postgres(name="old")
+    assert remedy in reason_to_wait(InspectedTask(replace(own, slot=slot), container))
