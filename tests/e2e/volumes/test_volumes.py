@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.e2e import database
+from tests.e2e import database, postgres
 from tests.e2e.cluster import NO_STALLS, eventually
 
 pytestmark = database.MARKS
@@ -55,10 +55,27 @@ def wait_for_the_background_process(db):
     eventually(lambda: not db.cluster.swarmlet(*has_ended, check=False).returncode, "it goes on")
 
 
+def try_a_second_server_on_the_volume(db):
+    mount = "--mount=src=app_data,dst=/var/lib/postgresql/data"
+    options = (
+        "-d",
+        "--no-resolve-image",
+        "--name=second",
+        f"--constraint=node.hostname=={db.host}",
+    )
+    db.cli("service", "create", *options, mount, postgres.IMAGE)
+    eventually(
+        lambda: "waiting for a task of app_db" in db.cli("service", "ps", "--no-trunc", "second"),
+        "the second server waits",
+    )
+    db.cluster.docker("m1", "service", "rm", "second")
+
+
 @pytest.mark.timeout(900)
 def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db, tmp_path):
     cluster = db.cluster
     with db.writes():
+        try_a_second_server_on_the_volume(db)
         assert "moved from node w1 to m1" in db.cli("volume", "move", "app_data", "m1")
     db.wait_on("m1")
     db.wait_locations(("m1", "primary"), ("w1", "copy"))
