@@ -92,7 +92,7 @@ def _is_successor_elsewhere(
         return False
     containers = (spec.task_template.container for spec in (earlier, other.spec))
     return rivals.is_same_program(*containers) and not any(
-        task.created_at < left_at and (not task.ended_at or task.ended_at > left_at)
+        0 < task.running_at < left_at and (not task.ended_at or task.ended_at > left_at)
         for task in view.tasks_of_service(other.id)
     )
 
