@@ -157,7 +157,7 @@ class TaskExecutor:
         # Tasks that are being started count, so two that start at once cannot both pass.
         others = [other for other in self._handles if other is not handle and other.has_process]
         running = [await self._with_pgdata(other) for other in others]
-        require_only_server(starting, filter(None, running))
+        await require_only_server(self._engine, starting, filter(None, running))
 
     async def _with_pgdata(self, handle: TaskHandle) -> InspectedTask | None:
         """A task and its container, if that has the variable ``PGDATA``."""

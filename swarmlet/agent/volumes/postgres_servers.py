@@ -5,27 +5,23 @@ so a second server starts, and the two overwrite each other's commits. The rule 
 runs now, so it holds whichever command has led to the start.
 """
 
+import os
 import posixpath
-import re
-import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
-from itertools import groupby
 from typing import Final, NamedTuple
 
+import trio
+
+from swarmlet.agent.core.postgres_commands import served_folder
+from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
-from swarmlet.errors import VolumeInUse
-from swarmlet.model.volumes.databases import find_data, looks_like_postgres
+from swarmlet.errors import NotFound, VolumeInUse
+from swarmlet.model.volumes.databases import find_data, inner_path, looks_like_postgres, volume_of
 from swarmlet.rpc.core.messages import Assignment
 
-_SHELLS: Final = frozenset({"sh", "ash", "bash", "dash"})
-_SEPARATORS: Final = ";&|\n"
-
-#: With one of these as its first option, ``postgres`` prints something and ends.
-_QUERIES: Final = frozenset({"-V", "--version", "-C", "--help", "--describe-config"})
-
-#: An option that takes the place of ``PGDATA``.
-_FOLDER_OPTION: Final = re.compile(r"(?:^-D ?| -D ?|data[_-]directory=)(/\S*)")
+#: Seconds to follow a path's links. One database's hung disk must not keep another from starting.
+_RESOLVE_TIMEOUT: Final = 10.0
 
 
 class InspectedTask(NamedTuple):
@@ -35,37 +31,52 @@ class InspectedTask(NamedTuple):
     container: Container
 
 
-def require_only_server(starting: InspectedTask, running: Iterable[InspectedTask]) -> None:
+async def require_only_server(
+    engine: Engine, starting: InspectedTask, running: Iterable[InspectedTask]
+) -> None:
     """Raise VolumeInUse if a task would run PostgreSQL on the files of a running server."""
-    folder = _served_folder(starting)
-    if not folder:
+    own_folder = _mounted_folder(starting)
+    servers = [(other.task, folder) for other in running if (folder := _mounted_folder(other))]
+    if not own_folder or not servers:
         return
-    for other in running:
-        if _served_folder(other) != folder:
-            continue
-        name = other.task.service_name
-        if other.task.service_id != starting.task.service_id:
-            remedy = "stop one of the two services, or give it another volume"
-        elif other.task.slot == starting.task.slot:
-            remedy = "set the order of its updates and rollbacks to stop-first"
-        else:
-            remedy = "run one replica, or give each its own volume"
-        raise VolumeInUse(
-            f"waiting for a task of {name}, which runs PostgreSQL on {folder}; "
-            f"a second server would destroy the data, so {remedy}"
-        )
+    location = await _location(engine, own_folder)
+    for other, folder in servers:
+        if folder == own_folder or await _location(engine, folder) == location:
+            raise VolumeInUse(
+                f"waiting for a task of {other.service_name}, which runs PostgreSQL on {folder}; "
+                f"a second server would destroy the data, so {_remedy(starting.task, other)}"
+            )
 
 
-def _served_folder(server: InspectedTask) -> str:
+def _remedy(starting: Assignment, running: Assignment) -> str:
+    if running.service_id != starting.service_id:
+        return "stop one of the two services, or give it another volume"
+    if running.slot != starting.slot:
+        return "run one replica, or give each its own volume"
+    return "stop the service and start it again, and use the order stop-first from now on"
+
+
+def _folder_in_container(server: InspectedTask) -> str:
+    """A server's data folder; "" if the task runs another program.
+
+    ``PGDATA`` alone does not tell. Backup tools are built on the same image, and must keep running
+    beside the server.
+    """
+    spec = server.task.spec.container
+    variables = dict(entry.partition("=")[::2] for entry in spec.env)
+    if variables.get("PGAUTO_ONESHOT") == "yes":
+        return ""  # pgautoupgrade has the server's command, but only checks or upgrades the files
+    runs_image_command = not spec.command and not spec.args
+    if runs_image_command and looks_like_postgres(spec):
+        return server.container.pgdata
+    return served_folder(server.container.argv, variables | {"PGDATA": server.container.pgdata})
+
+
+def _mounted_folder(server: InspectedTask) -> str:
     """A server's data folder, as a volume's name or a host's path, with the path below it.
 
     It is "" for other programs, and for a folder that no other task can mount.
     """
-    options = _server_options(server)
-    if options is None:
-        return ""
-    named = _FOLDER_OPTION.findall(" ".join(options))
-    folder = named[-1] if named else server.container.pgdata
     targets = set(server.container.mount_paths)
     sources = {}
     for mount in server.task.spec.container.mounts:
@@ -74,57 +85,30 @@ def _served_folder(server: InspectedTask) -> str:
         if mount.source and not mount.read_only:
             subpath = mount.volume_options.subpath if mount.volume_options else ""
             sources[target] = posixpath.join(mount.source, subpath)
-    return find_data(folder, sources, targets).path
+    return find_data(_folder_in_container(server), sources, targets).path
 
 
-def _server_options(server: InspectedTask) -> Sequence[str] | None:
-    """The options with which a container runs the server; None if it runs something else.
-
-    ``PGDATA`` alone does not tell. Backup tools are built on the same image, and must keep running
-    beside the server.
-    """
-    spec = server.task.spec.container
-    if "PGAUTO_ONESHOT=yes" in spec.env:
-        return None  # pgautoupgrade has the server's command, but only checks or upgrades the files
-    for program, *options in _commands_in(server.container.argv):
-        if program == "postgres" and _QUERIES.isdisjoint(options[:1]):
-            return options
-    runs_image_command = not spec.command and not spec.args
-    return () if runs_image_command and looks_like_postgres(spec) else None
+async def _location(engine: Engine, folder: str) -> str:
+    """Where a folder really is. Links and the options of volumes give one folder several names."""
+    if name := volume_of(folder):
+        with suppress(NotFound):  # the other task has just been removed, with its volume
+            folder = posixpath.join(await _volume_location(engine, name), inner_path(folder))
+    if posixpath.isabs(folder):
+        with trio.move_on_after(_RESOLVE_TIMEOUT):
+            return await trio.to_thread.run_sync(os.path.realpath, folder, abandon_on_cancel=True)
+    return posixpath.normpath(folder)
 
 
-def _commands_in(argv: Sequence[str]) -> Iterator[list[str]]:
-    """The commands that a command line runs, without the shells and wrappers around them."""
-    if not argv:
-        return
-    program = posixpath.basename(argv[0])
-    rest = argv[1:]
-    if program in _SHELLS and len(rest) > 1 and rest[0].startswith("-"):
-        for command in _script_commands(rest[-1]):
-            yield from _commands_in(command)
-    elif program == "docker-entrypoint.sh" and rest and rest[0].startswith("-"):
-        yield ["postgres", *rest]  # the official image takes options without the program's name
-    elif program in {"exec", *_SHELLS} or "entrypoint" in program:
-        yield from _commands_in(rest)
-    elif program in {"gosu", "su-exec"}:
-        yield from _commands_in(rest[1:])  # after the user, who is called postgres too
-    else:
-        yield [program, *rest]
-
-
-def _script_commands(script: str) -> Iterator[list[str]]:
-    """The words of each command in a shell script, up to the first quote that is not closed."""
-    lines = script.replace("\\\n", " ").splitlines()
-    code = "\n".join(line for line in lines if not line.lstrip().startswith("#"))
-    words = shlex.shlex(code, posix=True, punctuation_chars=_SEPARATORS)
-    words.whitespace = " \t"
-    words.whitespace_split = True
-    words.commenters = ""  # it would swallow the line's end, and so join two commands
-    with suppress(ValueError):
-        for is_separator, command in groupby(words, _is_separator):
-            if not is_separator:
-                yield list(command)
-
-
-def _is_separator(word: str) -> bool:
-    return bool(word) and not word.strip(_SEPARATORS)
+async def _volume_location(engine: Engine, name: str) -> str:
+    """The folder, disk or network share behind a volume. Raises NotFound."""
+    volume = await engine.volume(name)
+    if volume.get("Driver", "local") != "local":
+        return name  # only its plugin knows what its options mean
+    options: dict[str, str] = volume.get("Options") or {}
+    device = options.get("device", "")
+    if "/" not in device:  # none, or a word such as tmpfs
+        return volume.get("Mountpoint") or name
+    # These tell apart the shares of two servers, and the parts of one btrfs disk.
+    flags = options.get("o", "").split(",")
+    origin = sorted(flag for flag in flags if flag.startswith(("addr=", "subvol")))
+    return ",".join([*origin, device])

@@ -456,3 +456,23 @@ def test_a_start_first_update_of_postgres_ends_without_an_overlap(shop):
     shop.deploy(file(db=postgres(deploy=deploy)))
     shop.deploy(file(db=postgres(command="postgres -c jit=off", deploy=deploy)))
     assert shop.containers("db")[0]["Config"]["Cmd"] == ["postgres", "-c", "jit=off"]
+
+
+def test_a_stop_and_a_start_end_a_start_first_update_of_postgres_without_a_policy(shop):
+    deploy = {"update_config": {"order": "start-first"}, "labels": ["swarmlet.volumes.policy=none"]}
+    shop.deploy(file(db=postgres(deploy=deploy)))
+    newer = file(db=postgres(command="postgres -i", deploy=deploy))
+    assert "stop the service and start it again" in shop.deploy(newer, "--timeout=1m", status=9).err
+    shop.run("service stop shop_db")
+    shop.run("service start shop_db")
+    assert [each["Config"]["Cmd"] for each in shop.containers("db")] == [["postgres", "-i"]]
+
+
+def test_a_rollback_is_refused_if_a_database_that_waited_for_the_volume_has_started(shop):
+    shop.deploy(file(db=postgres()))
+    options = "--no-resolve-image -e PGDATA=/data --mount src=shop_data,dst=/data"
+    shop.run(f"service create --detach --name next {options} writes:1 postgres")
+    shop.cluster.sleep(30)
+    shop.deploy(file(db=postgres("other")))
+    shop.cluster.sleep(60)
+    assert "next has taken over volume shop_data" in shop.run("stack rollback shop", status=1).err

@@ -1,8 +1,10 @@
 """Which tasks count as a second PostgreSQL server on a data folder."""
 
 import shlex
+from unittest import mock
 
 import pytest
+import trio
 from msgspec.structs import replace
 from swarmlet.agent.volumes.postgres_servers import InspectedTask, require_only_server
 from swarmlet.engine.core.convert import parse_container
@@ -26,9 +28,14 @@ def postgres(command="postgres", *, mount=VOLUME, pgdata=DATA, name="new", **spe
     return InspectedTask(assignment, parse_container(details))
 
 
-def reason_to_wait(starting, running=None):
+def reason_to_wait(starting, running=None, **volume_options):
+    engine = mock.AsyncMock()
+    engine.volume.side_effect = lambda name: {
+        "Mountpoint": f"/volumes/{name}/_data",
+        "Options": volume_options.get(name),
+    }
     try:
-        require_only_server(starting, [running or postgres(name="old")])
+        trio.run(require_only_server, engine, starting, [running or postgres(name="old")])
     except VolumeInUse as exc:
         return exc.message
     return ""
@@ -42,6 +49,13 @@ def reason_to_wait(starting, running=None):
         "-c max_connections=200",
         f"/usr/lib/postgresql/17/bin/postgres -D {DATA}/",
         "gosu postgres postgres",
+        "tini -- nice -n 5 env TZ=UTC postgres",
+        "su postgres -c 'postgres -i'",
+        "sh -c 'TZ=UTC postgres'",
+        "sh -c 'if [ -f $PGDATA/PG_VERSION ]; then exec postgres; fi'",
+        "sh -c 'exec postgres \"$@\"' -- -c jit=off",
+        "bash -o pipefail -ec '(postgres 2>&1 | cat) & wait'",
+        "bash docker-entrypoint.sh postgres -c jit=off",
         "bash /usr/local/bin/docker-entrypoint.sh postgres",
         "sh -c 'chown postgres /key&&exec docker-entrypoint.sh postgres -c ssl=on'",
         'bash -e -c "# the server\'s key\ncp /a /b # first\npostgres -D $PGDATA"',
@@ -55,6 +69,9 @@ def test_a_second_server_waits_however_its_command_is_written(command):
     "command",
     [
         "sleep infinity",
+        "su postgres -c 'pg_dump postgres'",
+        "bash -c 'DBS=(shop postgres mail); pg_dump -U $(whoami) postgres'",
+        "sh -c 'case $DB in\npostgres) pg_dump;; esac'",
         "/backup.sh postgres",
         "su-exec postgres pgbackrest server",
         "sh -c 'postgres --version; pg_dump -U \\\n postgres'",
@@ -81,6 +98,8 @@ def test_a_single_run_of_pgautoupgrade_does_not_wait_for_the_server():
     "other",
     [
         postgres(pgdata=f"{DATA}/17"),
+        postgres("sh -c 'export PGDATA=$PGDATA/17; exec docker-entrypoint.sh postgres'"),
+        postgres("sh -c 'postgres -D ${PGDATA}/17'"),
         postgres(f"postgres -D {DATA}/17"),
         postgres(f"postgres -c data_directory={DATA}/17"),
         postgres(mount=replace(VOLUME, source="other")),
@@ -111,3 +130,38 @@ def test_servers_start_if_their_images_anonymous_volume_hides_the_shared_one():
 def test_a_second_server_of_one_service_is_told_which_setting_to_change(slot, remedy):
     own, container = postgres(name="old")
     assert remedy in reason_to_wait(InspectedTask(replace(own, slot=slot), container))
+
+
+@pytest.mark.parametrize(
+    ("name", "waits"), [("$PART", True), ("$HOSTNAME", False), ("$(hostname)", False)]
+)
+def test_a_folder_that_a_script_names_counts_only_if_it_is_known_before_the_start(name, waits):
+    server = postgres(f"sh -c 'export PGDATA=$PGDATA/{name}; postgres'", env=("PART=a",))
+    assert bool(reason_to_wait(server, server)) == waits
+
+
+def test_a_server_waits_if_a_link_leads_it_to_the_folder_behind_a_volume(tmp_path):
+    (tmp_path / "link").symlink_to(tmp_path / "db")
+    linked = postgres(mount=Mount(type="bind", source=f"{tmp_path}/link", target=DATA))
+    assert reason_to_wait(linked, data={"o": "bind", "device": f"{tmp_path}/db"})
+
+
+def test_a_server_waits_if_it_binds_the_engines_folder_of_a_volume():
+    bind = Mount(type="bind", source="/volumes/data/_data", target=DATA)
+    assert reason_to_wait(postgres(mount=bind))
+
+
+@pytest.mark.parametrize(
+    ("device", "flags", "other_flags", "waits"),
+    [
+        ("/srv/db", "bind", "rw,bind", True),
+        (":/db", "addr=nas", "rw,addr=nas", True),
+        (":/db", "addr=nas", "addr=other", False),
+        ("/dev/sdz", "subvol=a", "subvol=b", False),
+        ("tmpfs", "", "", False),
+    ],
+)
+def test_two_volumes_count_as_one_if_they_have_the_same_storage(device, flags, other_flags, waits):
+    server = postgres(mount=replace(VOLUME, source="other"))
+    data = {"device": device, "o": flags}
+    assert bool(reason_to_wait(server, data=data, other=data | {"o": other_flags})) == waits
