@@ -83,13 +83,18 @@ async def require_no_twin(
         if posixpath.normpath(mount.target) not in data_paths:
             continue
         for twin in twins:
-            places = {(own.source, own.target) for own in written_mounts(twin)}
-            if (mount.source, mount.target) in places:
+            if _place(mount) in map(_place, written_mounts(twin)):
                 raise VolumeInUse(
                     "waiting for another service that runs the same program on volume "
                     f"{mount.source}; remove that one, or, if both may write there, set the "
                     f"service label {POLICY.name} to none"
                 )
+
+
+def _place(mount: Mount) -> tuple[str, str, str]:
+    """A mount's volume, subpath and target. Databases in different subpaths share no files."""
+    subpath = mount.volume_options.subpath if mount.volume_options else ""
+    return mount.source, posixpath.normpath(subpath), mount.target
 
 
 def _is_twin(task: Assignment, other: Assignment) -> bool:

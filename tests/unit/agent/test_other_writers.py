@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.agent.volumes.other_writers import check_other_writers, require_no_twin
 from swarmlet.engine.core.convert import ATTACHED_LABEL, ONE_OFF_LABEL, OWNS_DATA, TASK_LABEL
 from swarmlet.errors import VolumeInUse
-from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec
+from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec, VolumeOptions
 from swarmlet.model.volumes.labels import POLICY
 
 from tests.rig import task
@@ -90,8 +90,9 @@ async def test_with_policy_none_a_task_reports_another_writer_but_does_not_wait_
     assert await outcome(container(), service_labels=labels) == "old-db-1"
 
 
-def database(service_id, *, labels=None, **container):
-    mounts = (Mount(type="volume", source="data", target="/db"),)
+def database(service_id, *, labels=None, subpath="", **container):
+    options = VolumeOptions(subpath=subpath)
+    mounts = (Mount(type="volume", source="data", target="/db", volume_options=options),)
     spec = ContainerSpec(**{"image": "postgres:17", "mounts": mounts} | container)
     return replace(
         task(),
@@ -110,6 +111,7 @@ def database(service_id, *, labels=None, **container):
         pytest.param(database("pg"), "/elsewhere", False, id="equal-workers"),
         pytest.param(database("pg", args=("backup",)), "/db", False, id="other-command"),
         pytest.param(database("pg", env=("ROLE=cron",)), "/db", False, id="other-variables"),
+        pytest.param(database("pg", subpath="pg"), "/db", False, id="other-subpath"),
         pytest.param(database("db"), "/db", False, id="replica"),
         pytest.param(replace(database("pg"), volumes={}), "/db", False, id="no-policy"),
         pytest.param(database("pg", labels={POLICY.name: "stay"}), "/db", False, id="own-policy"),
