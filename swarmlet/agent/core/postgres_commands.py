@@ -2,30 +2,57 @@
 
 import posixpath
 import re
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from itertools import dropwhile, groupby
+from itertools import dropwhile
 from string import Template
 from typing import Final
 
 _SHELLS: Final = frozenset({"sh", "ash", "bash", "dash"})
-_SEPARATORS: Final = ";&|\n"
 
 #: Words of the shell and programs that are followed by a command, or by assignments.
 _PREFIXES: Final = frozenset(
-    {"(", "if", "then", "elif", "else", "while", "until", "do", "{", "!", "exec", "export"}
-    | {"env", "nice", "ionice", "nohup", "setsid", "time", "tini", "dumb-init"}
+    {"(", "if", "then", "elif", "else", "while", "until", "do", "{", "!"}
+    | {"eval", "exec", "export", "set", "--"}
+    | {"env", "setpriv", "nice", "ionice", "nohup", "setsid", "time", "tini", "dumb-init"}
 )
 
 #: With one of these as its first option, ``postgres`` prints something and ends.
 _QUERIES: Final = frozenset({"-V", "--version", "-C", "--help", "--describe-config"})
 
+#: How much is read of a variable, of one command, and in all. Without these limits, a script that
+#: calls itself or doubles a variable would stall the node's daemon.
+_MAX_VALUE: Final = 500
+_MAX_WORDS: Final = 200
+_MAX_CHARACTERS: Final = 50_000
+
 _ASSIGNMENT: Final = re.compile(r"(\w+)=(.*)", re.DOTALL)
+_WITH_DEFAULT: Final = re.compile(r"\$\{(PGDATA):?[-=?]([^}]*)\}")
 _SCRIPT_OPTION: Final = re.compile(r"-[a-z]*c[a-z]*")
 
 #: An option that takes the place of ``PGDATA``.
 _FOLDER_OPTION: Final = re.compile(r"(?:^-D ?| -D ?|data[_-]directory=)(\S+)")
+
+# shlex does not know substitutions or here-documents, and gives up at an apostrophe in them.
+_HERE_DOCUMENT: Final = re.compile(
+    r"""(?<!<)<<-? *['"\\]?(?P<mark>[A-Za-z_][\w-]*)['"]?(?P<rest>.*)\n"""
+    r"(?:.*\n)*?(?:\t*(?P=mark)$|\Z)",
+    re.MULTILINE,
+)
+_QUOTED: Final = re.compile(r"""'[^']*'|"(?:\\.|[^"\\])*(?:"|\\?\Z)""")
+_TOKEN: Final = re.compile(
+    rf"""
+    \#.*                                      # a comment
+    | (?P<end> [;&|\n] )
+    | (?P<word> (?:
+        {_QUOTED.pattern}
+        | [$=] \( (?: [^()] | \( [^()]* \) )* \)   # a command's output, or a list
+        | `[^`]*`
+        | \\.
+        | [^\s;&|<>]
+    )+ )
+    """,
+    re.VERBOSE,
+)
 
 
 def served_folder(argv: Sequence[str], environment: Mapping[str, str]) -> str:
@@ -34,38 +61,56 @@ def served_folder(argv: Sequence[str], environment: Mapping[str, str]) -> str:
     It is "" for any other program, and for a folder whose name is only computed in the container.
     Such a name may differ for each replica.
     """
-    variables = dict(environment)
+    variables = {name: value[:_MAX_VALUE] for name, value in environment.items()}
     for program, *options in _commands_in(argv):
         if assignment := _ASSIGNMENT.fullmatch(program):
-            variables[assignment[1]] = Template(assignment[2]).safe_substitute(variables)
+            variables[assignment[1]] = _expanded(assignment[2], variables)
         elif program == "postgres" and _QUERIES.isdisjoint(options[:1]):
             named = _FOLDER_OPTION.findall(" ".join(options)) or ["$PGDATA"]
-            folder = Template(named[-1]).safe_substitute(variables)
+            folder = _expanded(named[-1], variables)
             is_computed = "$" in folder or "`" in folder
             return "" if is_computed else folder
     return ""
 
 
+def _expanded(text: str, variables: Mapping[str, str]) -> str:
+    text = _WITH_DEFAULT.sub(lambda use: variables.get(use[1]) or use[2], text[:_MAX_VALUE])
+    return Template(text).safe_substitute(variables)[:_MAX_VALUE]
+
+
 def _commands_in(argv: Sequence[str]) -> Iterator[list[str]]:
-    """The commands and assignments in a command line, without the shells and wrappers."""
-    words = list(argv)
+    """The commands and assignments in a command line, with those of its scripts."""
+    pending = [list(argv[:_MAX_WORDS])]
+    characters = 0
+    while pending:
+        words = pending.pop()
+        characters += sum(len(word) + 1 for word in words)
+        if characters > _MAX_CHARACTERS:
+            return
+        for command in _without_wrappers(words):
+            if script := _inline_script(command[0], command[1:]):
+                pending += reversed(list(_script_commands(*script)))
+            else:
+                yield command
+
+
+def _without_wrappers(words: list[str]) -> Iterator[list[str]]:
+    """The assignments at the start of a command, and then the program that it really runs."""
     while words:
         first = words.pop(0)
         program = posixpath.basename(first.removeprefix("(")) or first
         if _ASSIGNMENT.fullmatch(first):
             yield [first]
-            if first.count("(") > first.count(")"):
-                return  # the rest belongs to its value, as in a list of databases
-        elif program in _SHELLS | {"su"} and (script := _inline_script(words)):
-            for command in _script_commands(script):
-                yield from _commands_in(command)
-            return
         elif program == "docker-entrypoint.sh" and words and words[0].startswith("-"):
             words.insert(0, "postgres")  # the official image also takes the options alone
-        elif program in _PREFIXES | _SHELLS:
+        elif program in _PREFIXES or (program in _SHELLS and not _inline_script(program, words)):
             words = list(dropwhile(_is_option, words))
         elif program in {"gosu", "su-exec"}:
             del words[:1]  # the user, who is called postgres too
+        elif program in {"runuser", "case"}:
+            del words[:2]  # -u and the user, or a value and "in"
+        elif program.endswith(")"):
+            continue  # a pattern of case, or the name of a function
         elif "entrypoint" not in program:
             yield [program, *words]
             return
@@ -75,29 +120,29 @@ def _is_option(word: str) -> bool:
     return word.startswith("-") or word.isdecimal()
 
 
-def _inline_script(arguments: Sequence[str]) -> str:
-    """The text that a shell gets with ``-c``; "" if it runs a file."""
+def _inline_script(program: str, arguments: Sequence[str]) -> list[str]:
+    """The text that a shell gets with ``-c``, and the words after it; empty if it runs a file."""
+    if program not in _SHELLS and program != "su":
+        return []
     for index, word in enumerate(arguments):
         if _SCRIPT_OPTION.fullmatch(word):
-            return next(dropwhile(_is_option, arguments[index:]), "")
+            return list(dropwhile(_is_option, arguments[index:]))
         if "/" in word or word.endswith(".sh"):
             break  # a later -c is an option of that file
-    return ""
+    return []
 
 
-def _script_commands(script: str) -> Iterator[list[str]]:
-    """The words of each command in a shell script, up to the first quote that is not closed."""
-    lines = script.replace("\\\n", " ").splitlines()
-    code = "\n".join(line for line in lines if not line.lstrip().startswith("#"))
-    words = shlex.shlex(code, posix=True, punctuation_chars=_SEPARATORS)
-    words.whitespace = " \t"
-    words.whitespace_split = True
-    words.commenters = ""  # it would swallow the line's end, and so join two commands
-    with suppress(ValueError):
-        for is_separator, command in groupby(words, _is_separator):
-            if not is_separator:
-                yield list(command)
-
-
-def _is_separator(word: str) -> bool:
-    return bool(word) and not word.strip(_SEPARATORS)
+def _script_commands(script: str, *arguments: str) -> Iterator[list[str]]:
+    """The words of each command in a shell script. The first argument is its ``$0``."""
+    parameters = {f"${number}": arguments[number : number + 1] for number in range(10)}
+    parameters |= dict.fromkeys(("$@", "${@}", "$*"), arguments[1:])
+    code = _HERE_DOCUMENT.sub(r"\g<rest>", script.replace("\\\n", " ") + "\n")
+    command: list[str] = []
+    for token in _TOKEN.finditer(code):
+        if token["end"]:
+            yield command
+            command = []
+        elif token["word"] and len(command) < _MAX_WORDS:
+            word = _QUOTED.sub(lambda quoted: quoted[0][1:-1], token["word"])
+            command += parameters.get(word, [word])
+    yield command

@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import trio
 from msgspec.structs import replace
+from swarmlet.agent.core.postgres_commands import served_folder
 from swarmlet.agent.volumes.postgres_servers import InspectedTask, require_only_server
 from swarmlet.engine.core.convert import parse_container
 from swarmlet.errors import VolumeInUse
@@ -52,6 +53,16 @@ def reason_to_wait(starting, running=None, **volume_options):
         "tini -- nice -n 5 env TZ=UTC postgres",
         "su postgres -c 'postgres -i'",
         "sh -c 'TZ=UTC postgres'",
+        "sh -c 'set -- postgres -i; exec docker-entrypoint.sh $@'",
+        "sh -c 'case $ROLE in primary) postgres>/log;; esac'",
+        "sh -c 'main() { eval postgres -D ${PGDATA:-/data}; }; main'",
+        "runuser -u postgres -- postgres",
+        "sh -c 'KEY=$(cat $(ls /key) | head -1) ID=`id -u` exec docker-entrypoint.sh postgres'",
+        """sh -c 'KEY="$(cat "$FILE")" postgres'""",
+        """sh -c 'echo ready; exec docker-entrypoint.sh "$@"' -- postgres -c jit=off""",
+        """sh -c 'exec "$0" "$@"' postgres -i""",
+        """sh -c "umask 077 # don't share it\npostgres -c 'jit=off'" """,
+        """sh -c "cat <<-'END' >/a.sql\n-- the app's role\n\tEND\npostgres -c 'jit=off'" """,
         "sh -c 'if [ -f $PGDATA/PG_VERSION ]; then exec postgres; fi'",
         "sh -c 'exec postgres \"$@\"' -- -c jit=off",
         "bash -o pipefail -ec '(postgres 2>&1 | cat) & wait'",
@@ -69,6 +80,9 @@ def test_a_second_server_waits_however_its_command_is_written(command):
     "command",
     [
         "sleep infinity",
+        "runuser -u postgres -- pg_dump postgres",
+        "sh -c 'xargs -n1 pg_dump <<END\npostgres\nEND'",
+        """sh -c 'pg_dump "$@" # dump; postgres runs elsewhere' -- postgres""",
         "su postgres -c 'pg_dump postgres'",
         "bash -c 'DBS=(shop postgres mail); pg_dump -U $(whoami) postgres'",
         "sh -c 'case $DB in\npostgres) pg_dump;; esac'",
@@ -165,3 +179,8 @@ def test_two_volumes_count_as_one_if_they_have_the_same_storage(device, flags, o
     server = postgres(mount=replace(VOLUME, source="other"))
     data = {"device": device, "o": flags}
     assert bool(reason_to_wait(server, data=data, other=data | {"o": other_flags})) == waits
+
+
+@pytest.mark.parametrize("script", ['sh -c "$0" "$0"', "A=a;" + "A=$A$A;" * 25 + "postgres -D $A"])
+def test_a_script_that_grows_without_end_is_read_only_up_to_a_limit(script):
+    assert len(served_folder(["sh", "-c", script, script], {})) < 1000
