@@ -3,7 +3,7 @@
 import posixpath
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import dropwhile
+from itertools import dropwhile, pairwise
 from string import Template
 from typing import Final
 
@@ -16,8 +16,8 @@ _PREFIXES: Final = frozenset(
     | {"env", "setpriv", "nice", "ionice", "nohup", "setsid", "time", "tini", "dumb-init"}
 )
 
-#: With one of these as its first option, ``postgres`` prints something and ends.
-_QUERIES: Final = frozenset({"-V", "--version", "-C", "--help", "--describe-config"})
+#: With one of these options, ``postgres`` does one thing and ends, as in a job that sets it up.
+_NO_SERVER: Final = frozenset({"--single", "-V", "--version", "-C", "--help", "--describe-config"})
 
 #: How much is read of a variable, of one command, and in all. Without these limits, a script that
 #: calls itself or doubles a variable would stall the node's daemon.
@@ -29,8 +29,9 @@ _ASSIGNMENT: Final = re.compile(r"(\w+)=(.*)", re.DOTALL)
 _WITH_DEFAULT: Final = re.compile(r"\$\{(PGDATA):?[-=?]([^}]*)\}")
 _SCRIPT_OPTION: Final = re.compile(r"-[a-z]*c[a-z]*")
 
-#: An option that takes the place of ``PGDATA``.
-_FOLDER_OPTION: Final = re.compile(r"(?:^-D ?| -D ?|data[_-]directory=)(\S+)")
+_DATA_SETTING: Final = re.compile(r"(?:--|-c ?)?data[_-]directory=(.+)")
+#: ``-D`` may name a folder that has only the settings, as in Supabase's image.
+_SETTINGS_FOLDER: Final = re.compile(r"^/etc/|/conf(ig)?/?$")
 
 # shlex does not know substitutions or here-documents, and gives up at an apostrophe in them.
 _HERE_DOCUMENT: Final = re.compile(
@@ -42,6 +43,7 @@ _QUOTED: Final = re.compile(r"""'[^']*'|"(?:\\.|[^"\\])*(?:"|\\?\Z)""")
 _TOKEN: Final = re.compile(
     rf"""
     \#.*                                      # a comment
+    | (?: [\w*"'.-]+ \ * \| \ * ){{1,20}} [\w*"'.-]+ \)   # patterns of case, which are no pipe
     | (?P<end> [;&|\n] )
     | (?P<word> (?:
         {_QUOTED.pattern}
@@ -65,12 +67,23 @@ def served_folder(argv: Sequence[str], environment: Mapping[str, str]) -> str:
     for program, *options in _commands_in(argv):
         if assignment := _ASSIGNMENT.fullmatch(program):
             variables[assignment[1]] = _expanded(assignment[2], variables)
-        elif program == "postgres" and _QUERIES.isdisjoint(options[:1]):
-            named = _FOLDER_OPTION.findall(" ".join(options)) or ["$PGDATA"]
-            folder = _expanded(named[-1], variables)
+        elif program == "postgres" and _NO_SERVER.isdisjoint(options):
+            folder = _data_folder([_expanded(option, variables) for option in options])
+            folder = folder or variables.get("PGDATA", "")
             is_computed = "$" in folder or "`" in folder
             return "" if is_computed else folder
     return ""
+
+
+def _data_folder(options: Sequence[str]) -> str:
+    """The folder that a server's options put in the place of ``PGDATA``; "" for none."""
+    folder = ""
+    for option, following in pairwise([*options, ""]):
+        if setting := _DATA_SETTING.fullmatch(option):
+            return setting[1]
+        if option.startswith("-D"):
+            folder = option.removeprefix("-D") or following
+    return "" if _SETTINGS_FOLDER.search(folder) else folder
 
 
 def _expanded(text: str, variables: Mapping[str, str]) -> str:
@@ -107,7 +120,7 @@ def _without_wrappers(words: list[str]) -> Iterator[list[str]]:
             words = list(dropwhile(_is_option, words))
         elif program in {"gosu", "su-exec"}:
             del words[:1]  # the user, who is called postgres too
-        elif program in {"runuser", "case"}:
+        elif program == "case" or (program in {"runuser", "sudo"} and words[:1] == ["-u"]):
             del words[:2]  # -u and the user, or a value and "in"
         elif program.endswith(")"):
             continue  # a pattern of case, or the name of a function
@@ -127,7 +140,7 @@ def _inline_script(program: str, arguments: Sequence[str]) -> list[str]:
     for index, word in enumerate(arguments):
         if _SCRIPT_OPTION.fullmatch(word):
             return list(dropwhile(_is_option, arguments[index:]))
-        if "/" in word or word.endswith(".sh"):
+        if program != "su" and ("/" in word or word.endswith(".sh")):
             break  # a later -c is an option of that file
     return []
 
@@ -143,6 +156,11 @@ def _script_commands(script: str, *arguments: str) -> Iterator[list[str]]:
             yield command
             command = []
         elif token["word"] and len(command) < _MAX_WORDS:
-            word = _QUOTED.sub(lambda quoted: quoted[0][1:-1], token["word"])
+            word = _QUOTED.sub(_unquoted, token["word"])
             command += parameters.get(word, [word])
     yield command
+
+
+def _unquoted(quoted: re.Match[str]) -> str:
+    text = quoted[0][1:-1]
+    return re.sub(r'\\([$`"\\])', r"\1", text) if quoted[0].startswith('"') else text

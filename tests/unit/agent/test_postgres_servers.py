@@ -53,6 +53,10 @@ def reason_to_wait(starting, running=None, **volume_options):
         "tini -- nice -n 5 env TZ=UTC postgres",
         "su postgres -c 'postgres -i'",
         "sh -c 'TZ=UTC postgres'",
+        "postgres -D /etc/postgresql -c jit=off",
+        "postgres -c 'archive_command=install -D %p /archive/%f'",
+        r"""sh -c 'su -s /bin/sh postgres -c "postgres -D \"$PGDATA\""'""",
+        "sudo -u postgres postgres",
         "sh -c 'set -- postgres -i; exec docker-entrypoint.sh $@'",
         "sh -c 'case $ROLE in primary) postgres>/log;; esac'",
         "sh -c 'main() { eval postgres -D ${PGDATA:-/data}; }; main'",
@@ -80,6 +84,9 @@ def test_a_second_server_waits_however_its_command_is_written(command):
     "command",
     [
         "sleep infinity",
+        "sh -c 'case $DB in template0|postgres|template*) continue;; esac'",
+        "sh -c 'postgres -D $PGDATA -C port'",
+        "sh -c 'test -d $PGDATA/base || { initdb; postgres --single </setup.sql; }'",
         "runuser -u postgres -- pg_dump postgres",
         "sh -c 'xargs -n1 pg_dump <<END\npostgres\nEND'",
         """sh -c 'pg_dump "$@" # dump; postgres runs elsewhere' -- postgres""",
@@ -184,3 +191,12 @@ def test_two_volumes_count_as_one_if_they_have_the_same_storage(device, flags, o
 @pytest.mark.parametrize("script", ['sh -c "$0" "$0"', "A=a;" + "A=$A$A;" * 25 + "postgres -D $A"])
 def test_a_script_that_grows_without_end_is_read_only_up_to_a_limit(script):
     assert len(served_folder(["sh", "-c", script, script], {})) < 1000
+
+
+def test_servers_that_share_only_the_folder_of_their_settings_both_start():
+    settings = Mount(type="bind", source="/srv/settings", target="/etc/postgresql")
+    first, second = (
+        postgres("postgres -D /etc/postgresql", mounts=(settings, replace(VOLUME, source=name)))
+        for name in "ab"
+    )
+    assert not reason_to_wait(first, second)
