@@ -30,8 +30,6 @@ _WITH_DEFAULT: Final = re.compile(r"\$\{(PGDATA):?[-=?]([^}]*)\}")
 _SCRIPT_OPTION: Final = re.compile(r"-[a-z]*c[a-z]*")
 
 _DATA_SETTING: Final = re.compile(r"(?:--|-c ?)?data[_-]directory=(.+)")
-#: ``-D`` may name a folder that has only the settings, as in Supabase's image.
-_SETTINGS_FOLDER: Final = re.compile(r"^/etc/|/conf(ig)?/?$")
 
 # shlex does not know substitutions or here-documents, and gives up at an apostrophe in them.
 _HERE_DOCUMENT: Final = re.compile(
@@ -58,7 +56,7 @@ _TOKEN: Final = re.compile(
 
 
 def served_folder(argv: Sequence[str], environment: Mapping[str, str]) -> str:
-    """The data folder of the server that a command line runs.
+    """The folder with the data or the settings of the server that a command line runs.
 
     It is "" for any other program, and for a folder whose name is only computed in the container.
     Such a name may differ for each replica.
@@ -68,14 +66,14 @@ def served_folder(argv: Sequence[str], environment: Mapping[str, str]) -> str:
         if assignment := _ASSIGNMENT.fullmatch(program):
             variables[assignment[1]] = _expanded(assignment[2], variables)
         elif program == "postgres" and _NO_SERVER.isdisjoint(options):
-            folder = _data_folder([_expanded(option, variables) for option in options])
+            folder = _named_folder([_expanded(option, variables) for option in options])
             folder = folder or variables.get("PGDATA", "")
             is_computed = "$" in folder or "`" in folder
             return "" if is_computed else folder
     return ""
 
 
-def _data_folder(options: Sequence[str]) -> str:
+def _named_folder(options: Sequence[str]) -> str:
     """The folder that a server's options put in the place of ``PGDATA``; "" for none."""
     folder = ""
     for option, following in pairwise([*options, ""]):
@@ -83,7 +81,7 @@ def _data_folder(options: Sequence[str]) -> str:
             return setting[1]
         if option.startswith("-D"):
             folder = option.removeprefix("-D") or following
-    return "" if _SETTINGS_FOLDER.search(folder) else folder
+    return folder
 
 
 def _expanded(text: str, variables: Mapping[str, str]) -> str:
@@ -135,12 +133,12 @@ def _is_option(word: str) -> bool:
 
 def _inline_script(program: str, arguments: Sequence[str]) -> list[str]:
     """The text that a shell gets with ``-c``, and the words after it; empty if it runs a file."""
-    if program not in _SHELLS and program != "su":
+    if program not in _SHELLS | {"su", "runuser"}:
         return []
     for index, word in enumerate(arguments):
         if _SCRIPT_OPTION.fullmatch(word):
             return list(dropwhile(_is_option, arguments[index:]))
-        if program != "su" and ("/" in word or word.endswith(".sh")):
+        if program in _SHELLS and ("/" in word or word.endswith(".sh")):
             break  # a later -c is an option of that file
     return []
 

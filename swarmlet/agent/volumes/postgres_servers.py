@@ -20,8 +20,8 @@ from swarmlet.errors import NotFound, VolumeInUse
 from swarmlet.model.volumes.databases import find_data, inner_path, looks_like_postgres, volume_of
 from swarmlet.rpc.core.messages import Assignment
 
-#: Seconds to follow a path's links. One database's hung disk must not keep another from starting.
-_RESOLVE_TIMEOUT: Final = 10.0
+#: Seconds to look at a folder. One database's hung disk must not keep another from starting.
+_DISK_TIMEOUT: Final = 10.0
 
 
 class InspectedTask(NamedTuple):
@@ -31,21 +31,42 @@ class InspectedTask(NamedTuple):
     container: Container
 
 
+class _Folder(NamedTuple):
+    #: A volume's name or a host's path, with the path below it.
+    name: str
+    #: Where it really is. Links and the options of volumes give one folder several names.
+    location: str
+    has_only_settings: bool = False
+
+
 async def require_only_server(
     engine: Engine, starting: InspectedTask, running: Iterable[InspectedTask]
 ) -> None:
     """Raise VolumeInUse if a task would run PostgreSQL on the files of a running server."""
-    own_folder = _mounted_folder(starting)
-    servers = [(other.task, folder) for other in running if (folder := _mounted_folder(other))]
-    if not own_folder or not servers:
+    others = list(running)
+    own = await _data_folder(engine, starting) if others else None
+    if own is None:
         return
-    location = await _location(engine, own_folder)
-    for other, folder in servers:
-        if folder == own_folder or await _location(engine, folder) == location:
+    for other in others:
+        folder = await _data_folder(engine, other)
+        if folder and (folder.name == own.name or folder.location == own.location):
             raise VolumeInUse(
-                f"waiting for a task of {other.service_name}, which runs PostgreSQL on {folder}; "
-                f"a second server would destroy the data, so {_remedy(starting.task, other)}"
+                f"waiting for a task of {other.task.service_name}, which runs PostgreSQL on "
+                f"{folder.name}; a second server would destroy the data, so "
+                f"{_remedy(starting.task, other.task)}"
             )
+
+
+async def _data_folder(engine: Engine, server: InspectedTask) -> _Folder | None:
+    """A server's data folder; None for other programs, and if no other task can mount it."""
+    named = _folder_in_container(server)
+    if not posixpath.isabs(named):
+        return None
+    folder = await _locate(engine, _mounted_name(server, named))
+    if folder and not folder.has_only_settings:
+        return folder
+    # -D may name the folder of the settings, as in Supabase's image. They then lead to PGDATA.
+    return await _locate(engine, _mounted_name(server, server.container.pgdata))
 
 
 def _remedy(starting: Assignment, running: Assignment) -> str:
@@ -57,7 +78,7 @@ def _remedy(starting: Assignment, running: Assignment) -> str:
 
 
 def _folder_in_container(server: InspectedTask) -> str:
-    """A server's data folder; "" if the task runs another program.
+    """The folder with which a server is started; "" if the task runs another program.
 
     ``PGDATA`` alone does not tell. Backup tools are built on the same image, and must keep running
     beside the server.
@@ -72,11 +93,8 @@ def _folder_in_container(server: InspectedTask) -> str:
     return served_folder(server.container.argv, variables | {"PGDATA": server.container.pgdata})
 
 
-def _mounted_folder(server: InspectedTask) -> str:
-    """A server's data folder, as a volume's name or a host's path, with the path below it.
-
-    It is "" for other programs, and for a folder that no other task can mount.
-    """
+def _mounted_name(server: InspectedTask, folder: str) -> str:
+    """What a task has at a folder; "" if that is not writable, or no other task can mount it."""
     targets = set(server.container.mount_paths)
     sources = {}
     for mount in server.task.spec.container.mounts:
@@ -85,18 +103,26 @@ def _mounted_folder(server: InspectedTask) -> str:
         if mount.source and not mount.read_only:
             subpath = mount.volume_options.subpath if mount.volume_options else ""
             sources[target] = posixpath.join(mount.source, subpath)
-    return find_data(_folder_in_container(server), sources, targets).path
+    return find_data(folder, sources, targets).path
 
 
-async def _location(engine: Engine, folder: str) -> str:
-    """Where a folder really is. Links and the options of volumes give one folder several names."""
-    if name := volume_of(folder):
+async def _locate(engine: Engine, name: str) -> _Folder | None:
+    if not name:
+        return None
+    path = name
+    if volume := volume_of(name):
         with suppress(NotFound):  # the other task has just been removed, with its volume
-            folder = posixpath.join(await _volume_location(engine, name), inner_path(folder))
-    if posixpath.isabs(folder):
-        with trio.move_on_after(_RESOLVE_TIMEOUT):
-            return await trio.to_thread.run_sync(os.path.realpath, folder, abandon_on_cancel=True)
-    return posixpath.normpath(folder)
+            path = posixpath.join(await _volume_location(engine, volume), inner_path(name))
+    if posixpath.isabs(path):
+        with trio.move_on_after(_DISK_TIMEOUT):
+            return await trio.to_thread.run_sync(_look_at, name, path, abandon_on_cancel=True)
+    return _Folder(name, posixpath.normpath(path))
+
+
+def _look_at(name: str, path: str) -> _Folder:
+    has_settings = os.access(f"{path}/postgresql.conf", os.F_OK)
+    has_data = os.access(f"{path}/PG_VERSION", os.F_OK)
+    return _Folder(name, os.path.realpath(path), has_only_settings=has_settings and not has_data)
 
 
 async def _volume_location(engine: Engine, name: str) -> str:

@@ -57,6 +57,8 @@ def reason_to_wait(starting, running=None, **volume_options):
         "postgres -c 'archive_command=install -D %p /archive/%f'",
         r"""sh -c 'su -s /bin/sh postgres -c "postgres -D \"$PGDATA\""'""",
         "sudo -u postgres postgres",
+        "runuser postgres -c postgres",
+        "postgres -D /pgconf",
         "sh -c 'set -- postgres -i; exec docker-entrypoint.sh $@'",
         "sh -c 'case $ROLE in primary) postgres>/log;; esac'",
         "sh -c 'main() { eval postgres -D ${PGDATA:-/data}; }; main'",
@@ -193,10 +195,21 @@ def test_a_script_that_grows_without_end_is_read_only_up_to_a_limit(script):
     assert len(served_folder(["sh", "-c", script, script], {})) < 1000
 
 
-def test_servers_that_share_only_the_folder_of_their_settings_both_start():
-    settings = Mount(type="bind", source="/srv/settings", target="/etc/postgresql")
+def test_servers_that_share_only_the_folder_of_their_settings_both_start(tmp_path):
+    (tmp_path / "postgresql.conf").touch()
+    settings = Mount(type="bind", source=str(tmp_path), target="/etc/postgresql")
     first, second = (
         postgres("postgres -D /etc/postgresql", mounts=(settings, replace(VOLUME, source=name)))
         for name in "ab"
     )
     assert not reason_to_wait(first, second)
+    assert "on a;" in reason_to_wait(first, first)
+
+
+@pytest.mark.parametrize("files", [(), ("postgresql.conf", "PG_VERSION")], ids=["new", "in-use"])
+def test_a_data_folder_is_told_by_its_files_and_not_by_its_name(tmp_path, files):
+    for name in files:
+        (tmp_path / name).touch()
+    data = Mount(type="bind", source=str(tmp_path), target="/config")
+    server = postgres("postgres -D /config", mount=data)
+    assert f"on {tmp_path};" in reason_to_wait(server, server)
