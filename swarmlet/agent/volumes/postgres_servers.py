@@ -20,6 +20,8 @@ from swarmlet.errors import NotFound, VolumeInUse
 from swarmlet.model.volumes.databases import find_data, inner_path, looks_like_postgres, volume_of
 from swarmlet.rpc.core.messages import Assignment
 
+_SETTINGS: Final = "postgresql.conf"
+
 #: Seconds to look at a folder. One database's hung disk must not keep another from starting.
 _DISK_TIMEOUT: Final = 10.0
 
@@ -36,7 +38,8 @@ class _Folder(NamedTuple):
     name: str
     #: Where it really is. Links and the options of volumes give one folder several names.
     location: str
-    has_only_settings: bool = False
+    has_settings: bool = False
+    has_data: bool = False
 
 
 async def require_only_server(
@@ -63,8 +66,12 @@ async def _data_folder(engine: Engine, server: InspectedTask) -> _Folder | None:
     if not posixpath.isabs(named):
         return None
     folder = await _locate(engine, _mounted_name(server, named))
-    if folder and not folder.has_only_settings:
-        return folder
+    if folder:
+        # A config or a mounted file is there only in the container.
+        settings = posixpath.normpath(f"{named}/{_SETTINGS}")
+        has_settings = folder.has_settings or settings in server.container.mount_paths
+        if folder.has_data or not has_settings:
+            return folder
     # -D may name the folder of the settings, as in Supabase's image. They then lead to PGDATA.
     return await _locate(engine, _mounted_name(server, server.container.pgdata))
 
@@ -120,9 +127,9 @@ async def _locate(engine: Engine, name: str) -> _Folder | None:
 
 
 def _look_at(name: str, path: str) -> _Folder:
-    has_settings = os.access(f"{path}/postgresql.conf", os.F_OK)
-    has_data = os.access(f"{path}/PG_VERSION", os.F_OK)
-    return _Folder(name, os.path.realpath(path), has_only_settings=has_settings and not has_data)
+    has_settings = os.path.lexists(f"{path}/{_SETTINGS}")  # a link may work only in the container
+    has_data = os.path.lexists(f"{path}/PG_VERSION")
+    return _Folder(name, os.path.realpath(path), has_settings=has_settings, has_data=has_data)
 
 
 async def _volume_location(engine: Engine, name: str) -> str:

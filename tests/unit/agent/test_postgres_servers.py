@@ -213,3 +213,14 @@ def test_a_data_folder_is_told_by_its_files_and_not_by_its_name(tmp_path, files)
     data = Mount(type="bind", source=str(tmp_path), target="/config")
     server = postgres("postgres -D /config", mount=data)
     assert f"on {tmp_path};" in reason_to_wait(server, server)
+
+
+@pytest.mark.parametrize("way", ["link", "mount"])
+def test_a_second_server_waits_if_only_its_container_can_read_its_settings(tmp_path, way):
+    settings = Mount(type="bind", source=str(tmp_path), target="/settings")
+    own, container = postgres("postgres -D /settings/", mounts=(settings, VOLUME))
+    if way == "link":
+        (tmp_path / "postgresql.conf").symlink_to(tmp_path / "missing")
+    else:
+        container = replace(container, mount_paths=frozenset({"/settings/postgresql.conf"}))
+    assert reason_to_wait(InspectedTask(own, container))
