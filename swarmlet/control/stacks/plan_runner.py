@@ -15,6 +15,7 @@ from swarmlet.control.stacks import cleanup, conditions, pulls, turns
 from swarmlet.control.stacks.files import unused_files
 from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
 from swarmlet.control.stacks.plan_verdict import PlanJudge
+from swarmlet.control.stacks.repetition import unproven_recovery
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import SwarmletError
 from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in, reachable
@@ -297,13 +298,16 @@ class PlanRunner:
             return self._fail(
                 Verdict(Readiness.FAILED, reason).of(endless[0]), FailureCause.ENDLESS
             )
+        version = judge.version
+        if version is not None and not awaited:
+            if unproven := unproven_recovery(self._view, self._stack, version, self._now):
+                awaited = {unproven.service: unproven}
         # A task that crashes soon after its start also counts as running for a moment.
         running_for = self._timers.lasted("all run", self._now, holds=not awaited)
         if awaited or running_for < judge.monitor_period():
             return self._wait(list(awaited.values()))
         if not is_released:
             return self._succeed(None)
-        version = judge.version
         if version is not None and version.obsolete and version.state.is_open:
             return None  # its obsolete services are about to be removed
         return self._succeed(DeploymentState.SUCCEEDED)

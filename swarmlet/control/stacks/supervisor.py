@@ -12,6 +12,7 @@ from swarmlet.control.access.denials import describe
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.sidecars.versions import is_broken
 from swarmlet.control.stacks import rollback, verdict
+from swarmlet.control.stacks.repetition import unproven_recovery
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_order import RollbackOrder
 from swarmlet.control.stacks.rollback_target import history_as_reported
@@ -225,6 +226,8 @@ class _OpenDeployment:
             return self._remove(blocking)
 
         worst = verdict.judge(self._view, self._stack, self._deployment)
+        if worst.progress is Readiness.RUNNING:
+            worst = unproven_recovery(self._view, self._stack, self._deployment, now) or worst
         progress = worst.progress
         if progress is Readiness.FAILED:
             return self._fail(worst)
