@@ -298,19 +298,24 @@ class PlanRunner:
             return self._fail(
                 Verdict(Readiness.FAILED, reason).of(endless[0]), FailureCause.ENDLESS
             )
-        version = judge.version
-        if version is not None and not awaited:
-            if unproven := unproven_recovery(self._view, self._stack, version, self._now):
-                awaited = {unproven.service: unproven}
+        if not awaited and (unproven := self._unproven_recovery()):
+            awaited = {unproven.service: unproven}
         # A task that crashes soon after its start also counts as running for a moment.
         running_for = self._timers.lasted("all run", self._now, holds=not awaited)
         if awaited or running_for < judge.monitor_period():
             return self._wait(list(awaited.values()))
         if not is_released:
             return self._succeed(None)
+        version = judge.version
         if version is not None and version.obsolete and version.state.is_open:
             return None  # its obsolete services are about to be removed
         return self._succeed(DeploymentState.SUCCEEDED)
+
+    def _unproven_recovery(self) -> Verdict | None:
+        if self._plan.kind is not PlanKind.DEPLOYMENT:
+            return None
+        services = self._judge.services()
+        return unproven_recovery(self._view, self._stack, services, self._timers.began, self._now)
 
     def _await_start(self, awaited: dict[str, Verdict], *, is_released: bool) -> EndPlan | None:
         judge = self._judge

@@ -4,24 +4,26 @@ A repetition starts no new version, so a crash after its end would not fail it. 
 pass, and a rollback would take the crashing version for one that has worked.
 """
 
+from collections.abc import Iterable, Sequence
+
 from swarmlet.control import trial
 from swarmlet.control.health import SlotProblem
 from swarmlet.control.stacks.verdict import Readiness, Verdict, is_new_version
 from swarmlet.model.defaults import MONITOR
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import CRASH_LOOP, SlotProblemCause
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 
 
 def unproven_recovery(
-    view: StoreView, stack: str, deployment: Deployment, now: Instant
+    view: StoreView, stack: str, services: Iterable[Service], began_at: Instant, now: Instant
 ) -> Verdict | None:
     """The verdict on a service that runs, but has not yet outlasted its crashes; else None."""
-    if not _repeats_failure(view, stack, deployment):
+    if not _is_unchanged_since_failure(view, stack):
         return None
-    for service in filter(None, map(view.service_by_name, deployment.services)):
+    for service in services:
         if not trial.applies_to(service.spec):
             continue
         for task in view.steady_slots(service.id).values():
@@ -30,26 +32,27 @@ def unproven_recovery(
                 continue
             longest_run = max(crash.ended_at - crash.running_at for crash in crashes)
             if abs(now - task.running_at) < min(2 * longest_run, trial.FIRST_MINUTE):
-                last = max(crashes, key=lambda crash: crash.ended_at)
-                problem = SlotProblem(SlotProblemCause.FAILING, last)
-                verdict = Verdict(
-                    Readiness.HINDERED, problem.message, problem.plain_message, is_stuck=True
-                )
-                return verdict.of(service.spec.name)
+                return _verdict_on(crashes, began_at).of(service.spec.name)
     return None
 
 
-def _repeats_failure(view: StoreView, stack: str, deployment: Deployment) -> bool:
-    """Whether no service has got a new version between a failed deployment and this one's end.
+def _verdict_on(crashes: Sequence[Task], began_at: Instant) -> Verdict:
+    # Waiting for the timeout instead, an atomic repetition would hold up the corrected file.
+    has_failed_again = sum(crash.ended_at >= began_at for crash in crashes) >= CRASH_LOOP
+    progress = Readiness.FAILED if has_failed_again else Readiness.HINDERED
+    problem = SlotProblem(SlotProblemCause.FAILING, max(crashes, key=lambda crash: crash.ended_at))
+    return Verdict(progress, problem.message, problem.plain_message, is_stuck=True)
 
-    With a new version, a service that was crashing before would block the others' releases.
+
+def _is_unchanged_since_failure(view: StoreView, stack: str) -> bool:
+    """Whether a deployment of the stack has failed, and no service has got a new version since.
+
+    Without this limit, a service that was crashing before would block the others' releases.
     """
-    for version in reversed(view.deployments[stack]):
-        if version.number > deployment.number:
-            continue
+    for version in reversed(view.deployments.get(stack, ())):
         if version.state is DeploymentState.FAILED:
             return True
-        if version.is_rollback or any(map(is_new_version, version.changes.values())):
+        if any(map(is_new_version, version.changes.values())):
             return False
     return False
 

@@ -55,11 +55,11 @@ def default_target(view: StoreView, stack: str) -> int:
 
 def _candidates(view: StoreView, stack: str, earlier: Sequence[Deployment]) -> list[int]:
     """The versions to roll back to: successful ones, newest first, then those of unknown result."""
-    halfway = halfway_versions(view, stack)
+    unfit = halfway_versions(view, stack) | _failed_versions(earlier)
     worked = []
     unjudged = []
     for version in reversed(earlier):
-        if version.number in halfway:
+        if version.number in unfit:
             continue
         if version.state in _WORKED:
             worked.append(version.number)
@@ -71,6 +71,19 @@ def _candidates(view: StoreView, stack: str, earlier: Sequence[Deployment]) -> l
     return worked + unjudged
 
 
+def _failed_versions(history: Sequence[Deployment]) -> set[int]:
+    """The versions that have failed, and the cluster's rollbacks that only stayed on one of them.
+
+    Such a rollback follows a failed atomic repetition. It succeeds because it has nothing to do.
+    """
+    failed: set[int] = set()
+    for version in history:
+        is_idle = version.author == THE_CLUSTER and not _changed_programs(version)
+        if version.state is DeploymentState.FAILED or (is_idle and version.returns_to in failed):
+            failed.add(version.number)
+    return failed
+
+
 def _has_crossed(change: Deployment, rollback: Deployment) -> bool:
     """Whether a manual change was made during a rollback that has not succeeded."""
     if not change.inferred or rollback.state is DeploymentState.SUCCEEDED:
@@ -80,8 +93,9 @@ def _has_crossed(change: Deployment, rollback: Deployment) -> bool:
 
 def last_good_before(view: StoreView, stack: str, number: int) -> int | None:
     """The newest version before this one that has worked, if the history has any."""
-    worked = (d.number for d in history_as_reported(view, stack) if d.state in _WORKED)
-    whole = set(worked) - halfway_versions(view, stack)
+    history = history_as_reported(view, stack)
+    worked = {d.number for d in history if d.state in _WORKED}
+    whole = worked - halfway_versions(view, stack) - _failed_versions(history)
     return max((each for each in whole if each < number), default=None)
 
 

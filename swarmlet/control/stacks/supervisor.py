@@ -227,7 +227,7 @@ class _OpenDeployment:
 
         worst = verdict.judge(self._view, self._stack, self._deployment)
         if worst.progress is Readiness.RUNNING:
-            worst = unproven_recovery(self._view, self._stack, self._deployment, now) or worst
+            worst = self._unproven_recovery() or worst
         progress = worst.progress
         if progress is Readiness.FAILED:
             return self._fail(worst)
@@ -256,6 +256,11 @@ class _OpenDeployment:
         if progress is Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
             return self._fail(worst.with_ending("; its tasks keep ending"))
         return self._time_out(worst) or self._set_state(DeploymentState.CONVERGING)
+
+    def _unproven_recovery(self) -> Verdict | None:
+        deployment = self._deployment
+        services = filter(None, map(self._view.service_by_name, deployment.services))
+        return unproven_recovery(self._view, self._stack, services, deployment.began_at, self._now)
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""

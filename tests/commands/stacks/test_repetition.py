@@ -3,11 +3,15 @@
 import pytest
 import trio
 
-FILE = {"services": {"web": {"image": "app:1"}, "api": {"image": "app:2"}}}
+from tests.commands.stacks.shop import DEPLOY, error_of
+
+GOOD = {"services": {"api": {"image": "app:2"}}}
+FILE = {"services": GOOD["services"] | {"web": {"image": "app:1", "restart": "always"}}}
+UP = "compose -p shop up --wait"
 
 
 @pytest.fixture
-def crashes(shop):
+def crashes(shop, request):
     """Deploy a ``web`` that crashes 15 seconds after each start, until this scope is cancelled."""
     scope = trio.CancelScope()
 
@@ -19,7 +23,9 @@ def crashes(shop):
                 for container in running:
                     shop.engine.end(container["Id"], 3)
 
-    shop.deploy(FILE)
+    shop.deploy(GOOD)
+    shop.write(FILE)
+    shop.run(getattr(request, "param", " ".join((*DEPLOY, "shop"))))
     shop.cluster.world.nursery.start_soon(keep_crashing)
     shop.cluster.until(lambda: last_state(shop) == "failed", within=200)
     yield scope
@@ -33,7 +39,7 @@ def last_state(shop):
 def test_each_repetition_fails_while_the_service_keeps_crashing(shop, crashes):
     for _ in range(2):
         result = shop.deploy(FILE, "--timeout=90s", status=9)
-        assert "shop_web" in result.err.partition("error:")[2]
+        assert "shop_web" in error_of(result)
         assert last_state(shop) == "failed"
 
 
@@ -53,3 +59,19 @@ def test_a_repetition_succeeds_once_the_crashes_have_ended(shop, crashes):
 def test_the_crashes_do_not_fail_the_release_of_another_service(shop, crashes):
     shop.deploy({"services": FILE["services"] | {"api": {"image": "app:3"}}}, "--timeout=90s")
     assert shop.running_images("api") == ["app:3"]
+
+
+@pytest.mark.parametrize("crashes", [UP], indirect=True)
+def test_a_repeated_up_fails_although_it_records_no_version(shop, crashes):
+    versions = len(shop.history())
+    assert "shop_web" in error_of(shop.run(UP, 9))
+    assert len(shop.history()) == versions
+
+
+def test_an_atomic_repetition_does_not_make_the_crashing_version_a_good_one(shop, crashes):
+    for _ in range(2):
+        assert "after 10m" not in shop.deploy(FILE, "--atomic", status=9).err
+    crashes.cancel()
+    shop.deploy({"services": FILE["services"] | {"web": {"image": "app:3"}}})
+    shop.run("stack rollback shop")
+    assert shop.services() == ["api"]
