@@ -55,7 +55,10 @@ else:
 
 #: Timeout in seconds for systemctl. A busy machine that shuts down answers slowly, and without an
 #: answer its tasks would be stopped without warning to their clients.
-SYSTEMCTL_TIMEOUT: Final = 15.0
+SYSTEMCTL_TIMEOUT: Final = 120.0
+
+#: systemctl has a timeout of its own, after which it fails and lists no jobs.
+SYSTEMCTL_ATTEMPTS: Final = 5
 
 #: The systemd targets after which a machine comes back by itself.
 REBOOT_TARGETS: Final = frozenset({"reboot.target", "kexec.target", "soft-reboot.target"})
@@ -122,9 +125,17 @@ async def host_shutdown() -> HostShutdown | None:
     if not await trio.Path("/run/systemd/system").exists():
         return None
     command = ["/usr/bin/systemctl", "list-jobs", "--no-legend", "--full"]
+    # The unit's own timeout would kill the daemon while it waits for the answer.
+    notify(f"EXTEND_TIMEOUT_USEC={round((SYSTEMCTL_TIMEOUT + STOP_EXTENSION) * 1e6)}")
     with trio.move_on_after(SYSTEMCTL_TIMEOUT), suppress(OSError):
-        result = await trio.run_process(command, capture_stdout=True, check=False)
-        return shutdown_in_jobs(result.stdout.decode(errors="replace"))
+        for _ in range(SYSTEMCTL_ATTEMPTS):
+            result = await trio.run_process(command, capture_stdout=True, check=False)
+            if result.returncode == 0:
+                return shutdown_in_jobs(result.stdout.decode(errors="replace"))
+    log.warning(
+        "systemd-does-not-answer",
+        consequence="the tasks keep running; if the machine shuts down, they end without warning",
+    )
     return None
 
 

@@ -216,6 +216,7 @@ MEANINGS: Final = {
     "starting": "The daemon starts.",
     "still-a-member": "This demoted manager still waits to be removed from the voters.",
     "stopping": "The daemon stops. Containers continue, unless the `host` shuts down.",
+    "systemd-does-not-answer": "The daemon stops without knowing whether the host shuts down.",
     "table-not-read": "The DNS server or the IPv6 relay cannot read its table.",
     "task-ended-by-host": "A task's container ended because the host or the engine went down.",
     "task-not-persisted": "A task starts or stops although its state could not be written to disk.",

@@ -154,6 +154,7 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "split-cluster-detected": Fault.SPLIT_CLUSTER,
     "stalls-not-watched": Unlisted.UNWATCHED,
     "start-delayed": Kind.NODE_DOWN,
+    "systemd-does-not-answer": Unlisted.ONE_LOSS,
     "table-not-read": Unlisted.UNWATCHED,
     "task-ended-by-host": Unlisted.MENDED,
     "task-not-persisted": Fault.STATE_FILES,

@@ -45,6 +45,18 @@ async def test_the_jobs_of_systemd_tell_a_reboot_from_a_power_off_and_a_restart(
     assert await host_shutdown([answer]) is expected
 
 
+async def test_a_reboot_is_noticed_although_systemctl_is_slow_and_fails_once(autojump_clock):
+    answers = [(1, b""), (0, b"1 reboot.target start waiting")]
+
+    async def answer_slowly(command, **_):
+        await trio.sleep(25)
+        return subprocess.CompletedProcess(command, *answers.pop(0))
+
+    with mock.patch.object(daemon, "notify") as notify:
+        assert await host_shutdown(answer_slowly) is HostShutdown.REBOOT
+    notify.assert_called_once_with("EXTEND_TIMEOUT_USEC=180000000")
+
+
 async def test_a_missing_systemctl_does_not_count_as_a_host_shutdown():
     assert await host_shutdown(OSError(2, "none")) is None
 
