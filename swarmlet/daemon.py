@@ -57,7 +57,7 @@ else:
 #: answer its tasks would be stopped without warning to their clients.
 SYSTEMCTL_TIMEOUT: Final = 120.0
 
-#: systemctl has a timeout of its own, after which it fails and lists no jobs.
+#: How often to try systemctl. It has a timeout of its own, so it can fail on a busy machine.
 SYSTEMCTL_ATTEMPTS: Final = 5
 
 #: The systemd targets after which a machine comes back by itself.
@@ -96,6 +96,11 @@ def notify(message: str) -> None:
         out.sendto(message.encode(), address)
 
 
+def _extend_timeout(seconds: float) -> None:
+    """Ask systemd to wait this long, from now, for the daemon to start or stop."""
+    notify(f"EXTEND_TIMEOUT_USEC={round(seconds * 1e6)}")
+
+
 def watchdog_period() -> float | None:
     """Seconds between two watchdog messages to systemd; None if the watchdog is off."""
     micros = os.environ.get("WATCHDOG_USEC")
@@ -126,7 +131,7 @@ async def host_shutdown() -> HostShutdown | None:
         return None
     command = ["/usr/bin/systemctl", "list-jobs", "--no-legend", "--full"]
     # The unit's own timeout would kill the daemon while it waits for the answer.
-    notify(f"EXTEND_TIMEOUT_USEC={round((SYSTEMCTL_TIMEOUT + STOP_EXTENSION) * 1e6)}")
+    _extend_timeout(SYSTEMCTL_TIMEOUT + STOP_EXTENSION)
     with trio.move_on_after(SYSTEMCTL_TIMEOUT), suppress(OSError):
         for _ in range(SYSTEMCTL_ATTEMPTS):
             result = await trio.run_process(command, capture_stdout=True, check=False)
@@ -151,7 +156,7 @@ def shutdown_in_jobs(jobs: str) -> HostShutdown | None:
 async def _extend_stop_timeout() -> NoReturn:
     """Keep systemd from killing the daemon while tasks use their grace periods."""
     while True:
-        notify(f"EXTEND_TIMEOUT_USEC={round(STOP_EXTENSION * 1e6)}")
+        _extend_timeout(STOP_EXTENSION)
         await trio.sleep(STOP_EXTENSION / 6)
 
 
@@ -200,7 +205,7 @@ def delay_start(starts: StartCounter) -> None:
         advice="the log lines above say why swarmletd ended; systemctl restart swarmletd starts "
         "it now",
     )
-    notify(f"EXTEND_TIMEOUT_USEC={round((seconds + START_TIMEOUT) * 1e6)}")
+    _extend_timeout(seconds + START_TIMEOUT)
     notify(f"STATUS=swarmletd ended soon after each start; it starts again in {seconds:g} s")
 
     def stop(*_: object) -> NoReturn:
