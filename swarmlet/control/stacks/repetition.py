@@ -20,7 +20,7 @@ from swarmlet.state.store import StoreView
 def unproven_recovery(
     view: StoreView, stack: str, services: Iterable[Service], began_at: Instant, now: Instant
 ) -> Verdict | None:
-    """The verdict on a service that runs, but has not yet outlasted its crashes; else None."""
+    """Find a service that kept crashing, and has not run long enough since to count as stable."""
     if not _is_unchanged_since_failure(view, stack):
         return None
     for service in services:
@@ -37,7 +37,7 @@ def unproven_recovery(
 
 
 def _verdict_on(crashes: Sequence[Task], began_at: Instant) -> Verdict:
-    # Waiting for the timeout instead, an atomic repetition would hold up the corrected file.
+    # Fail before the timeout: an atomic deployment blocks the next one, which may bring the fix.
     has_failed_again = sum(crash.ended_at >= began_at for crash in crashes) >= CRASH_LOOP
     progress = Readiness.FAILED if has_failed_again else Readiness.HINDERED
     problem = SlotProblem(SlotProblemCause.FAILING, max(crashes, key=lambda crash: crash.ended_at))

@@ -72,9 +72,10 @@ def _candidates(view: StoreView, stack: str, earlier: Sequence[Deployment]) -> l
 
 
 def _failed_versions(history: Sequence[Deployment]) -> set[int]:
-    """The versions that have failed, and the cluster's rollbacks that only stayed on one of them.
+    """The failed versions, and the automatic rollbacks that left a failed version in place.
 
-    Such a rollback follows a failed atomic repetition. It succeeds because it has nothing to do.
+    If a failed deployment is repeated with ``--atomic`` and fails again, its rollback has nothing
+    to undo. The history then records a success, although the failed version still runs.
     """
     failed: set[int] = set()
     for version in history:

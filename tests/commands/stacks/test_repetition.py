@@ -12,7 +12,7 @@ UP = "compose -p shop up --wait"
 
 @pytest.fixture
 def crashes(shop, request):
-    """Deploy a ``web`` that crashes 15 seconds after each start, until this scope is cancelled."""
+    """Deploy a service that crashes 15 seconds after each start. ``cancel()`` ends the crashes."""
     scope = trio.CancelScope()
 
     async def keep_crashing():
@@ -36,27 +36,27 @@ def last_state(shop):
     return shop.cluster.world.view.deployments["shop"][-1].state.value
 
 
-def test_each_repetition_fails_while_the_service_keeps_crashing(shop, crashes):
+def test_a_repeated_deployment_fails_while_the_service_keeps_crashing(shop, crashes):
     for _ in range(2):
         result = shop.deploy(FILE, "--timeout=90s", status=9)
         assert "shop_web" in error_of(result)
         assert last_state(shop) == "failed"
 
 
-def test_a_detached_repetition_is_not_recorded_as_a_success(shop, crashes):
+def test_redeploying_a_crashing_service_with_detach_is_not_recorded_as_a_success(shop, crashes):
     for _ in range(2):
         shop.deploy(FILE, "--detach")
         shop.cluster.sleep(90)
         assert last_state(shop) != "succeeded"
 
 
-def test_a_repetition_succeeds_once_the_crashes_have_ended(shop, crashes):
+def test_a_repeated_deployment_succeeds_once_the_crashes_have_ended(shop, crashes):
     crashes.cancel()
     shop.deploy(FILE, "--timeout=90s")
     assert last_state(shop) == "succeeded"
 
 
-def test_the_crashes_do_not_fail_the_release_of_another_service(shop, crashes):
+def test_a_crashing_service_does_not_fail_the_release_of_another_service(shop, crashes):
     shop.deploy({"services": FILE["services"] | {"api": {"image": "app:3"}}}, "--timeout=90s")
     assert shop.running_images("api") == ["app:3"]
 
@@ -68,7 +68,7 @@ def test_a_repeated_up_fails_although_it_records_no_version(shop, crashes):
     assert len(shop.history()) == versions
 
 
-def test_an_atomic_repetition_does_not_make_the_crashing_version_a_good_one(shop, crashes):
+def test_a_rollback_skips_a_crashing_version_that_was_redeployed_with_atomic(shop, crashes):
     for _ in range(2):
         assert "after 10m" not in shop.deploy(FILE, "--atomic", status=9).err
     crashes.cancel()
