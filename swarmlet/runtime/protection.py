@@ -5,6 +5,7 @@ right for the proxy, the DNS server and the like, and wrong for programs that wo
 Each step is left out where the machine does not permit it, as in a container.
 """
 
+import ctypes
 import os
 import re
 import subprocess
@@ -34,6 +35,12 @@ _ENGINE_RESERVE: Final = 100 << 20
 #: A reserve may be filled with old cache, so a small machine must not give it more than this share.
 _LARGEST_SHARE: Final = 1 / 3
 
+#: A line of /proc/self/maps for a private mapping of a file: the interpreter, or a library.
+_MAPPED_CODE: Final = re.compile(rb"^(\w+)-(\w+) r..p \S+ \S+ \d+ +/", re.MULTILINE)
+
+#: The flag of mlock2(2) that locks a page once it is used, so that unused code takes no memory.
+_MLOCK_ONFAULT: Final = 1
+
 #: Timeout in seconds for systemctl.
 _SYSTEMCTL_TIMEOUT: Final = 15.0
 
@@ -55,7 +62,7 @@ def unprotected(*command: str | Path) -> list[str | Path]:
 
 
 def complete() -> None:
-    """Reserve memory for the system's slice and the engine, which our unit file cannot do.
+    """Do what our unit file cannot: reserve memory for the slice and the engine, and lock our code.
 
     Processes left by an earlier daemon are protected too. A daemon outside the unit does nothing.
     """
@@ -64,6 +71,23 @@ def complete() -> None:
         _reserve("system.slice", min(_SLICE_RESERVE, int(memory * _LARGEST_SHARE)))
         _reserve("system.slice/docker.service", _ENGINE_RESERVE)
         _protect_survivors()
+        _lock_code()
+
+
+def _lock_code() -> None:
+    """Keep the interpreter and the libraries that are loaded so far in memory.
+
+    The reserve is not enough: a library's pages count for the cgroup that read them first, and
+    Linux 6.12 also takes pages from within a reserve. While memory is full, reading one page back
+    can stop the event loop for a second, and a few of them make the node count as down.
+    mlockall(2) would lock the heap too, whose free pages could then not be returned.
+    """
+    if (lock := getattr(ctypes.CDLL(None), "mlock2", None)) is None:
+        return
+    with suppress(OSError):
+        for addresses in _MAPPED_CODE.findall((PROC / "self/maps").read_bytes()):
+            start, end = (int(address, 16) for address in addresses)
+            lock(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MLOCK_ONFAULT)
 
 
 def _reserve(cgroup: str, size: int) -> None:

@@ -1,6 +1,8 @@
 """Which processes are protected from busy tasks. Folders stand in for cgroups."""
 
+import mmap
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -124,3 +126,33 @@ def test_a_reserve_that_the_administrator_has_chosen_stays(root, systemctl_calls
     write(root / "cgroup/system.slice/memory.min", "4096\n")
     protection.complete()
     assert not systemctl_calls.read_text()
+
+
+@pytest.mark.skipif(not Path("/proc/self/smaps").exists(), reason="needs Linux")
+@pytest.mark.parametrize(
+    ("cgroups", "access", "is_locked"),
+    [
+        (IN_THE_UNIT, mmap.ACCESS_COPY, True),
+        (IN_THE_UNIT, mmap.ACCESS_WRITE, False),
+        (IN_A_PLAYGROUND, mmap.ACCESS_COPY, False),
+    ],
+    ids=["library", "shared data", "library in a playground"],
+)
+def test_the_daemon_locks_its_libraries_in_memory_but_not_its_data(
+    root, cgroups, access, is_locked
+):
+    """The kernel is real. The daemon is shown only the heap and one file, to spare this process."""
+    write(root / "proc/self/cgroup", cgroups)
+    path = write(root / "a file", "code")
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0, access=access):
+        lines = Path("/proc/self/maps").read_text().splitlines()
+        shown = [line for line in lines if line.endswith((str(path), "[heap]"))]
+        write(root / "proc/self/maps", "\n".join(shown))
+        protection.complete()
+        assert ("lo" in mapping_flags(str(path))) is is_locked
+        assert "lo" not in mapping_flags("[heap]")
+
+
+def mapping_flags(name: str) -> list[str]:
+    details = Path("/proc/self/smaps").read_text().partition(name)[2]
+    return re.findall(r"VmFlags:(.*)", details)[0].split()
