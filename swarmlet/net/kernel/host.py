@@ -52,6 +52,10 @@ from swarmlet.runtime.checkpoints import checkpoint, paced
 from swarmlet.runtime.pacing import compute
 
 _SYSCTLS: Final = Path("/proc/sys")
+
+#: Enough for a number. The kernel allocates as much as a read asks for, and while memory is full,
+#: a few pages can stop the event loop for seconds.
+_SYSCTL_BYTES: Final = 64
 _BRIDGE_NF: Final = "net/bridge/bridge-nf-call-iptables"
 _FORWARD: Final = "net/ipv4/ip_forward"
 
@@ -494,7 +498,7 @@ def _settings(keys: Iterable[str]) -> dict[str, str]:
     for key in keys:
         # An idle node reads them again and again. A Path and a buffer cost more than the read.
         with contextlib.suppress(OSError), io.FileIO(f"{_SYSCTLS}/{key}") as file:
-            values[key] = file.readall().decode().strip()
+            values[key] = file.read(_SYSCTL_BYTES).decode().strip()
     return values
 
 
