@@ -41,6 +41,12 @@ _FILL_MEMORY: Final = (
 _FILL_PROCESSOR: Final = "for n in $(seq 50); do while :; do :; done & done; wait"
 _OVERLOAD_SECONDS: Final = 180
 
+#: A kernel can reclaim its last caches for minutes before it kills a process. This waits for the
+#: first kill since the boot, for five minutes at most.
+_AWAIT_OOM_KILL: Final = (
+    "for n in $(seq 30); do grep -qx 'oom_kill 0' /proc/vmstat || break; sleep 10; done"
+)
+
 #: The command lines of the processes that must outlive any task, as patterns for pgrep.
 _PROTECTED: Final = {
     "the daemon": "bin/swarmle[t] daemon",
@@ -149,7 +155,7 @@ def memory(cluster: Cluster) -> Iterator[Verdict]:
     """On each machine, a task without a limit keeps the memory full."""
     cluster.deploy()
     before = {machine: _count_oom_kills(machine) for machine in cluster.machines}
-    yield from _overload(cluster, "memory", _FILL_MEMORY)
+    yield from _overload(cluster, "memory", _FILL_MEMORY, then=_AWAIT_OOM_KILL)
     for machine in cluster.machines:
         kills = _count_oom_kills(machine) - before[machine]
         yield Verdict(kills > 0, f"the memory of {machine.name} was full", f"{kills} OOM kills")
@@ -189,12 +195,15 @@ def _application_returns(cluster: Cluster) -> Verdict:
     return Verdict(is_right=True, claim=claim)
 
 
-def _overload(cluster: Cluster, name: str, script: str) -> Iterator[Verdict]:
-    """Run a script as a task on each machine for some minutes, and judge what it did to them."""
+def _overload(cluster: Cluster, name: str, script: str, then: str = "") -> Iterator[Verdict]:
+    """Run a script as a task on each machine for some minutes, and judge what it did to them.
+
+    The script goes on after those minutes until the command ``then`` has ended.
+    """
     pids = {machine: _protected_pids(machine) for machine in cluster.machines}
     downs = _count_downs(cluster)
     # The task ends by itself, since a machine that is overwhelmed could not be told to end it.
-    command = ["sh", "-c", f"({script}) & sleep {_OVERLOAD_SECONDS}"]
+    command = ["sh", "-c", f"({script}) & sleep {_OVERLOAD_SECONDS}; {then}"]
     port, route = clients.web_entrances(cluster.manager)
     steps.say(f"filling the {name} …")
     with clients.steady_client(port.get) as by_port, clients.steady_client(route.get) as by_route:
