@@ -90,6 +90,10 @@ DIAL_MAX: Final = 5.0
 #: Timeout in seconds for the reply to Hello, which may need a commit.
 ANSWER_TIMEOUT: Final = 5.0
 
+#: Seconds that Hello waits for a new description. No heartbeat is sent meanwhile, so a longer wait
+#: for a slow engine would make the node count as down.
+DESCRIBE_TIMEOUT: Final = 0.25
+
 #: Seconds between two refreshes of the node's description, as in Docker.
 DESCRIBE_AGAIN: Final = 20.0
 
@@ -173,8 +177,11 @@ class SessionHandler(Protocol):
     async def probe_readiness(self, node_id: str, addr: str) -> bool:
         """Whether another node's daemon answers at an address, and could run tasks."""
 
-    async def describe(self) -> NodeDescription:
-        """This node's current description. Raises EngineUnavailable or EngineError."""
+    async def describe(self, *, within: float) -> NodeDescription:
+        """This node's description. Raises EngineUnavailable or EngineError.
+
+        The engine's previous answer is used, if there is one, unless it answers ``within`` seconds.
+        """
 
     async def wait_engine_lost(self) -> None:
         """Wait until the engine has been unavailable for longer than a restart takes."""
@@ -415,9 +422,8 @@ class AgentSession:
     async def _connect_and_run(self, addr: str) -> None:
         """Run one session. Raises NodeRemoved, or a SwarmletError that ends only the session."""
         # Query the engine before dialling, so that the manager does not wait for Hello.
-        self._description_changed.clear()
         self._address_changed.clear()
-        description = await self._node.describe()
+        description = await self._node.describe(within=DESCRIBE_TIMEOUT)
         running = await self._node.running()
         stream = await self._dial(addr)
         channel: Channel[ManagerMessage] = Channel(stream, ManagerMessage, peer=addr)
@@ -629,7 +635,7 @@ class AgentSession:
             with trio.move_on_at(coarse_deadline(DESCRIBE_AGAIN)):
                 await self._description_changed.wait()
             self._description_changed.clear()
-            description = await self._node.describe()
+            description = await self._node.describe(within=math.inf)
             if description != last_sent:
                 await channel.send(DescriptionUpdate(description=description))
                 last_sent = description

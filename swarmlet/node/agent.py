@@ -332,12 +332,15 @@ class Agent:
         conflict = worst_conflict(subnets, self.networking.tables)
         return conflict.message if conflict and conflict.is_harmful else ""
 
-    async def describe(self) -> NodeDescription:
-        """Describe this node, from a cache in an outage. Raises EngineUnavailable, EngineError."""
+    async def describe(self, *, within: float) -> NodeDescription:
+        """Describe this node, from a cache if the engine is down or too slow.
+
+        Raises EngineUnavailable or EngineError.
+        """
         if self._description is None:
             self._description = await describe_node(self._engine)
         elif not self._worker.engine_downtime():  # a hung engine would block the session
-            with suppress(EngineUnavailable, EngineError):
+            with trio.move_on_after(within), suppress(EngineUnavailable, EngineError):
                 self._description = await describe_node(self._engine)
         if self._worker.engine_downtime() >= ENGINE_GRACE:
             raise EngineUnavailable("the Docker Engine does not answer")

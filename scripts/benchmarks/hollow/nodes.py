@@ -232,7 +232,7 @@ class HollowNode:
         self._counters["probes"] += 1
         return bool(await self._transport.probe_readiness(node_id, addr))
 
-    async def describe(self) -> NodeDescription:
+    async def describe(self, *, within: float) -> NodeDescription:
         return self._description
 
     async def wait_engine_lost(self) -> None:

@@ -70,7 +70,7 @@ class FakeNode:
     async def probe_readiness(self, node_id: str, addr: str) -> bool:
         return bool(node_id and addr)
 
-    async def describe(self) -> NodeDescription:
+    async def describe(self, *, within: float) -> NodeDescription:
         if not self.engine_answers:
             raise EngineUnavailable("no engine")
         return NodeDescription(
