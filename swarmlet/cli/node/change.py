@@ -151,6 +151,8 @@ def lead(app: App, node: str) -> None:
 def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
     """Move all tasks to other nodes, and run no new tasks on these nodes."""
     limit = parse_timeout(timeout) if wait else None
+    if timeout and not wait:
+        app.warn("--timeout has no effect without --wait")
 
     def drain_node(name: str) -> None:
         _warn_of_drain(app, name, waits=wait)

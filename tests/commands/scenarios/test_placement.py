@@ -106,6 +106,14 @@ def test_a_task_of_a_higher_priority_preempts_another_and_an_event_says_so(clust
     assert message in cluster.run("service", "why", "batch").out
 
 
+def test_a_drain_warns_that_a_timeout_needs_wait(make_cluster):
+    cluster = make_cluster(workers=1)
+    result = cluster.ok("node", "drain", "--timeout=1m", "n2")
+    assert "--timeout has no effect without --wait" in result.err
+    assert "Node n2 is draining." in result.out
+    assert "no effect" not in cluster.ok("node", "drain", "--wait", "--timeout=1m", "n2").err
+
+
 def test_a_drain_and_an_update_wait_for_a_budget_until_it_is_overridden(make_cluster):
     cluster = make_cluster(workers=1)
     create(cluster, "db", "--replicas=2", "--label=swarmlet.min-available=2")
