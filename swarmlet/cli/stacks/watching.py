@@ -252,3 +252,5 @@ def _waits_of(progress: PlanProgress) -> Iterator[str]:
         yield f"waiting for the end of a one-off of {job}, which somebody runs"
     if progress.awaited_pulls:
         yield f"pulling for {', '.join(progress.awaited_pulls)}, before anything stops"
+    if progress.awaited_recovery:
+        yield f"{progress.awaited_recovery} kept crashing; waiting to see whether it now stays up"

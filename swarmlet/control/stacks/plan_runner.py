@@ -15,7 +15,6 @@ from swarmlet.control.stacks import cleanup, conditions, pulls, turns
 from swarmlet.control.stacks.files import unused_files
 from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
 from swarmlet.control.stacks.plan_verdict import PlanJudge
-from swarmlet.control.stacks.repetition import unproven_recovery
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import SwarmletError
 from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in, reachable
@@ -298,7 +297,7 @@ class PlanRunner:
             return self._fail(
                 Verdict(Readiness.FAILED, reason).of(endless[0]), FailureCause.ENDLESS
             )
-        if not awaited and (unproven := self._unproven_recovery()):
+        if not awaited and (unproven := judge.unproven_recovery(self._timers.began)):
             awaited = {unproven.service: unproven}
         # A task that crashes soon after its start also counts as running for a moment.
         running_for = self._timers.lasted("all run", self._now, holds=not awaited)
@@ -310,12 +309,6 @@ class PlanRunner:
         if version is not None and version.obsolete and version.state.is_open:
             return None  # its obsolete services are about to be removed
         return self._succeed(DeploymentState.SUCCEEDED)
-
-    def _unproven_recovery(self) -> Verdict | None:
-        if self._plan.kind is not PlanKind.DEPLOYMENT:
-            return None
-        services = self._judge.services()
-        return unproven_recovery(self._view, self._stack, services, self._timers.began, self._now)
 
     def _await_start(self, awaited: dict[str, Verdict], *, is_released: bool) -> EndPlan | None:
         judge = self._judge

@@ -4,7 +4,7 @@ from typing import Final
 
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.health import ServiceHealth, SlotProblem
-from swarmlet.control.stacks import conditions, verdict
+from swarmlet.control.stacks import conditions, repetition, verdict
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.dependencies import Dependency
@@ -29,6 +29,7 @@ class PlanJudge:
 
     def __init__(self, view: StoreView, stack: str, plan: Plan, now: Instant) -> None:
         self._view = view
+        self._stack = stack
         self._plan = plan
         self._now = now
         self._health: dict[str, ServiceHealth] = {}
@@ -177,6 +178,13 @@ class PlanJudge:
             if has_tasks and (is_written or not self.has_run_for(service, period)):
                 return period
         return 0
+
+    def unproven_recovery(self, began_at: Instant) -> Verdict | None:
+        """The crashing service that a repeated deployment must wait for, although it runs now."""
+        if self._plan.kind is not PlanKind.DEPLOYMENT:
+            return None
+        services = self.services()
+        return repetition.unproven_recovery(self._view, self._stack, services, began_at, self._now)
 
     def is_endless(self, service: Service) -> bool:
         """Whether a service without a restart policy keeps exiting and being started again."""

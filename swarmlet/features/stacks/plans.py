@@ -240,8 +240,8 @@ async def _progress(call: ApiCall, *, known: int) -> PlanProgress:
             awaited_jobs=tuple(turns.awaited_jobs(unfiltered, stack, whole)),
             awaited_pulls=tuple(pull.service.spec.name for pull in pulls_of(unfiltered, whole)),
             awaited_one_offs=tuple(turns.awaited_one_offs(unfiltered, plan)),
-            monitor=_monitor_period(call, plan),
         )
+        progress = _with_last_wait(progress, call, plan)
     progress = replace(
         progress,
         taken=tuple(_step_report(view, plan, taken) for taken in plan.taken[known:]),
@@ -276,12 +276,16 @@ def _jobs_run_since(view: StoreView, stack: str, waiting: Plan) -> Iterator[str]
                     yield service.spec.name
 
 
-def _monitor_period(call: ApiCall, plan: Plan) -> int:
+def _with_last_wait(progress: PlanProgress, call: ApiCall, plan: Plan) -> PlanProgress:
+    """Add what a plan still waits for once all its services run."""
     judge = PlanJudge(call.backend.view(), call.params["name"], plan, call.backend.now())
     if plan.goal is not Goal.SERVING or judge.pending:
-        return 0
-    all_run = all(judge.of_step(name).progress is Readiness.RUNNING for name in judge.steps)
-    return judge.monitor_period() if all_run else 0
+        return progress
+    if any(judge.of_step(name).progress is not Readiness.RUNNING for name in judge.steps):
+        return progress
+    if unproven := judge.unproven_recovery(plan.began_at):
+        return replace(progress, awaited_recovery=unproven.service)
+    return replace(progress, monitor=judge.monitor_period())
 
 
 def _step_report(view: StoreView, plan: Plan, taken: TakenStep) -> StepReport:

@@ -56,6 +56,12 @@ def test_a_repeated_deployment_succeeds_once_the_crashes_have_ended(shop, crashe
     assert last_state(shop) == "succeeded"
 
 
+def test_a_repeated_deployment_says_why_it_waits_and_promises_no_shorter_wait(shop, crashes):
+    result = shop.deploy(FILE, "--timeout=90s", status=9)
+    assert "shop_web kept crashing; waiting to see whether it now stays up" in result.err
+    assert "checking for" not in result.err + result.out
+
+
 def test_a_crashing_service_does_not_fail_the_release_of_another_service(shop, crashes):
     shop.deploy({"services": FILE["services"] | {"api": {"image": "app:3"}}}, "--timeout=90s")
     assert shop.running_images("api") == ["app:3"]
