@@ -1,6 +1,6 @@
 """Chooses the version to which a stack returns if its user names none."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -33,7 +33,8 @@ def default_target(view: StoreView, stack: str) -> int:
     *earlier, last = history
     if last.returns_to and (last.state.is_open or last.author == THE_CLUSTER):
         # Who repeats the command, or comes after the cluster, means the same deployment.
-        return last.returns_to
+        if not _keeps_failed_version(last, _failed_versions(earlier)):
+            return last.returns_to
     rollback = last_announced(history)
     if rollback and rollback.returns_to and _has_crossed(last, rollback):
         return rollback.returns_to  # the newest version that has succeeded may be the undone one
@@ -72,17 +73,22 @@ def _candidates(view: StoreView, stack: str, earlier: Sequence[Deployment]) -> l
 
 
 def _failed_versions(history: Sequence[Deployment]) -> set[int]:
-    """The failed versions, and the automatic rollbacks that left a failed version in place.
+    """The failed versions, and the automatic rollbacks that left a failed version in place."""
+    failed: set[int] = set()
+    for version in history:
+        if version.state is DeploymentState.FAILED or _keeps_failed_version(version, failed):
+            failed.add(version.number)
+    return failed
+
+
+def _keeps_failed_version(version: Deployment, failed: Container[int]) -> bool:
+    """Whether a version is an automatic rollback that changed nothing, after a failed version.
 
     If a failed deployment is repeated with ``--atomic`` and fails again, its rollback has nothing
     to undo. The history then records a success, although the failed version still runs.
     """
-    failed: set[int] = set()
-    for version in history:
-        is_idle = version.author == THE_CLUSTER and not _changed_programs(version)
-        if version.state is DeploymentState.FAILED or (is_idle and version.returns_to in failed):
-            failed.add(version.number)
-    return failed
+    is_idle = version.author == THE_CLUSTER and not _changed_programs(version)
+    return is_idle and version.returns_to in failed
 
 
 def _has_crossed(change: Deployment, rollback: Deployment) -> bool:

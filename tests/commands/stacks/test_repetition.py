@@ -81,3 +81,9 @@ def test_a_rollback_skips_a_crashing_version_that_was_redeployed_with_atomic(sho
     shop.deploy({"services": FILE["services"] | {"web": {"image": "app:3"}}})
     shop.run("stack rollback shop")
     assert shop.services() == ["api"]
+
+
+def test_a_rollback_right_after_a_failed_atomic_repetition_restores_the_good_version(shop, crashes):
+    shop.deploy(FILE, "--atomic", status=9)
+    shop.run("stack rollback shop")
+    assert shop.services() == ["api"]
