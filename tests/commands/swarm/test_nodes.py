@@ -1,7 +1,9 @@
 """``node update``, ``promote``, ``demote``, ``drain``, ``rm``, ``ps`` and ``inspect``."""
 
 import pytest
+import trio
 from swarmlet.cli.common import polling
+from swarmlet.manager.role_changes import RoleChanger
 from swarmlet.model.specs import Role
 
 from tests.commands.outages import silence, take_down
@@ -68,9 +70,16 @@ def test_draining_a_drained_node_sends_no_update(cluster, update_route):
     assert len(cluster.sent(update_route)) == 1
 
 
-def test_a_repeated_demotion_fails_until_the_first_is_complete(make_cluster):
+def test_a_repeated_demotion_fails_until_the_first_is_complete(make_cluster, monkeypatch):
     cluster = make_cluster(managers=3)
     node_id = cluster.machines["n2"].node_id
+    complete_demotion = RoleChanger.complete_demotion
+
+    async def complete_late(self, node_id):
+        await trio.sleep(0.1)  # an answer that n3 sent just before would still count for the quorum
+        await complete_demotion(self, node_id)
+
+    monkeypatch.setattr(RoleChanger, "complete_demotion", complete_late)
     first = cluster.start("node", "demote", "n2")
     while cluster.world.view.node(node_id).spec.role is Role.MANAGER:
         assert not first.has_ended, first.err
