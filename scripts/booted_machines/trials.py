@@ -18,6 +18,13 @@ class Verdict(NamedTuple):
     evidence: object = ""
 
 
+class MemoryShortage(NamedTuple):
+    """How short of memory a machine has been since its boot."""
+
+    oom_kills: int
+    stalled_seconds: float
+
+
 _VOLUMES: Final = "/var/lib/docker/volumes"
 
 #: systemd gives the engine 90 s to stop, and then stray processes as much again.
@@ -41,11 +48,9 @@ _FILL_MEMORY: Final = (
 _FILL_PROCESSOR: Final = "for n in $(seq 50); do while :; do :; done & done; wait"
 _OVERLOAD_SECONDS: Final = 180
 
-#: A kernel can reclaim its last caches for minutes before it kills a process. This waits for the
-#: first kill since the boot, for five minutes at most.
-_AWAIT_OOM_KILL: Final = (
-    "for n in $(seq 30); do grep -qx 'oom_kill 0' /proc/vmstat || break; sleep 10; done"
-)
+#: A kernel can reclaim its last caches for minutes before it kills a process. So the memory also
+#: counts as full if processes have waited for it this long.
+_MEMORY_STALL_SECONDS: Final = 30
 
 #: The command lines of the processes that must outlive any task, as patterns for pgrep.
 _PROTECTED: Final = {
@@ -154,11 +159,15 @@ def postgres_copy(cluster: Cluster) -> Iterator[Verdict]:
 def memory(cluster: Cluster) -> Iterator[Verdict]:
     """On each machine, a task without a limit keeps the memory full."""
     cluster.deploy()
-    before = {machine: _count_oom_kills(machine) for machine in cluster.machines}
-    yield from _overload(cluster, "memory", _FILL_MEMORY, then=_AWAIT_OOM_KILL)
+    before = {machine: _memory_shortage(machine) for machine in cluster.machines}
+    yield from _overload(cluster, "memory", _FILL_MEMORY)
     for machine in cluster.machines:
-        kills = _count_oom_kills(machine) - before[machine]
-        yield Verdict(kills > 0, f"the memory of {machine.name} was full", f"{kills} OOM kills")
+        after = _memory_shortage(machine)
+        kills = after.oom_kills - before[machine].oom_kills
+        stalled = after.stalled_seconds - before[machine].stalled_seconds
+        was_full = kills > 0 or stalled >= _MEMORY_STALL_SECONDS
+        evidence = f"{kills} OOM kills; processes waited for memory for {stalled:.0f} s"
+        yield Verdict(was_full, f"the memory of {machine.name} was full", evidence)
 
 
 def processor(cluster: Cluster) -> Iterator[Verdict]:
@@ -195,15 +204,13 @@ def _application_returns(cluster: Cluster) -> Verdict:
     return Verdict(is_right=True, claim=claim)
 
 
-def _overload(cluster: Cluster, name: str, script: str, then: str = "") -> Iterator[Verdict]:
-    """Run a script as a task on each machine for some minutes, and judge what it did to them.
-
-    The script goes on after those minutes until the command ``then`` has ended.
-    """
+def _overload(cluster: Cluster, name: str, script: str) -> Iterator[Verdict]:
+    """Run a script as a task on each machine for some minutes, and judge what it did to them."""
     pids = {machine: _protected_pids(machine) for machine in cluster.machines}
     downs = _count_downs(cluster)
     # The task ends by itself, since a machine that is overwhelmed could not be told to end it.
-    command = ["sh", "-c", f"({script}) & sleep {_OVERLOAD_SECONDS}; {then}"]
+    # Its shell starts no program after the sleep: with the memory full, that can take minutes.
+    command = ["sh", "-c", f"({script}) & sleep {_OVERLOAD_SECONDS}"]
     port, route = clients.web_entrances(cluster.manager)
     steps.say(f"filling the {name} …")
     with clients.steady_client(port.get) as by_port, clients.steady_client(route.get) as by_route:
@@ -241,8 +248,10 @@ def _processes_stay(machine: Machine, before: dict[str, str]) -> Verdict:
     return Verdict(not changes, claim, ", ".join(changes))
 
 
-def _count_oom_kills(machine: Machine) -> int:
-    return int(machine.run("grep '^oom_kill ' /proc/vmstat").split()[1])
+def _memory_shortage(machine: Machine) -> MemoryShortage:
+    kills = machine.run("grep '^oom_kill ' /proc/vmstat").split()[1]
+    microseconds = machine.run("grep '^some ' /proc/pressure/memory").partition("total=")[2]
+    return MemoryShortage(int(kills), int(microseconds) / 1e6)
 
 
 def _count_downs(cluster: Cluster) -> int:
