@@ -31,9 +31,18 @@ def unproven_recovery(
             if len(crashes) < CRASH_LOOP:
                 continue
             longest_run = max(crash.ended_at - crash.running_at for crash in crashes)
-            if abs(now - task.running_at) < min(2 * longest_run, trial.FIRST_MINUTE):
+            if _undisturbed_for(task, now) < min(2 * longest_run, trial.FIRST_MINUTE):
                 return _verdict_on(crashes, began_at).of(service.spec.name)
     return None
+
+
+def _undisturbed_for(task: Task, now: Instant) -> int:
+    """The time since a task has started, or since its status has last changed.
+
+    After a reboot, a task starts again in its old container and keeps ``running_at``. By that time
+    alone, the minutes without power would count as a run without a crash.
+    """
+    return min(abs(now - task.running_at), abs(now - task.status.at))
 
 
 def _verdict_on(crashes: Sequence[Task], began_at: Instant) -> Verdict:

@@ -87,3 +87,18 @@ def test_a_rollback_right_after_a_failed_atomic_repetition_restores_the_good_ver
     shop.deploy(FILE, "--atomic", status=9)
     shop.run("stack rollback shop")
     assert shop.services() == ["api"]
+
+
+def test_the_time_without_power_does_not_count_as_running_without_a_crash(shop, crashes):
+    crashes.cancel()
+    for container in shop.containers("web"):
+        shop.engine.end(container["Id"], 3)
+    shop.cluster.until(lambda: shop.containers("web"))
+    shop.cluster.sleep(5)
+    machine = shop.cluster.machines["n1"]
+    machine.power_off()
+    shop.cluster.sleep(60)
+    machine.power_on()
+    shop.cluster.until(lambda: shop.containers("web"), within=60)
+    shop.cluster.sleep(2)
+    assert "shop_web kept crashing" in shop.deploy(FILE, "--timeout=90s").err
