@@ -253,4 +253,4 @@ def _waits_of(progress: PlanProgress) -> Iterator[str]:
     if progress.awaited_pulls:
         yield f"pulling for {', '.join(progress.awaited_pulls)}, before anything stops"
     if progress.awaited_recovery:
-        yield f"{progress.awaited_recovery} kept crashing; waiting to see whether it now stays up"
+        yield f"{progress.awaited_recovery} has crashed; waiting to see whether it now stays up"

@@ -20,17 +20,20 @@ from swarmlet.state.store import StoreView
 def unproven_recovery(
     view: StoreView, stack: str, services: Iterable[Service], began_at: Instant, now: Instant
 ) -> Verdict | None:
-    """Find a service that kept crashing, and has not run long enough since to count as stable."""
-    if not _is_unchanged_since_failure(view, stack):
+    """Find a service that has crashed, and has not run long enough since to count as stable."""
+    failing_since = _failing_since(view, stack)
+    if failing_since is None:
         return None
     for service in services:
         if not trial.applies_to(service.spec):
             continue
-        for task in view.steady_slots(service.id).values():
-            crashes = [t for t in view.tasks_in_slot(task.slot_key) if _is_slow_crash(service, t)]
-            if len(crashes) < CRASH_LOOP:
-                continue
-            longest_run = max(crash.ended_at - crash.running_at for crash in crashes)
+        # Not only steady slots: a task's successor shares its slot for minutes after a node's loss.
+        for task in (task for task in view.active_tasks(service.id) if task.serves):
+            # One crash is enough: the tasks that an outage leaves behind push the others out of
+            # the slot's short history.
+            recent = (t for t in view.tasks_in_slot(task.slot_key) if t.ended_at >= failing_since)
+            crashes = [t for t in recent if _is_slow_crash(service, t)]
+            longest_run = max((crash.ended_at - crash.running_at for crash in crashes), default=0)
             if _undisturbed_for(task, now) < min(2 * longest_run, trial.FIRST_MINUTE):
                 return _verdict_on(crashes, began_at).of(service.spec.name)
     return None
@@ -53,21 +56,25 @@ def _verdict_on(crashes: Sequence[Task], began_at: Instant) -> Verdict:
     return Verdict(progress, problem.message, problem.plain_message, is_stuck=True)
 
 
-def _is_unchanged_since_failure(view: StoreView, stack: str) -> bool:
-    """Whether a deployment of the stack has failed, and no service has got a new version since.
+def _failing_since(view: StoreView, stack: str) -> Instant | None:
+    """When the first failed deployment of the stack's present versions began; None if none failed.
 
     Without this limit, a service that was crashing before would block the others' releases.
     """
+    since = None
     for version in reversed(view.deployments.get(stack, ())):
         if version.state is DeploymentState.FAILED:
-            return True
+            since = version.began_at
         if any(map(is_new_version, version.changes.values())):
-            return False
-    return False
+            break
+    return since
 
 
 def _is_slow_crash(service: Service, task: Task) -> bool:
-    """Whether a task of the present version has crashed in its first minute, but not at once."""
-    is_slow = MONITOR <= task.ended_at - task.running_at <= trial.FIRST_MINUTE
+    """Whether a task of the present version has crashed, but not at once.
+
+    A long run counts too, because a node reports a crash during its outage only when it is back.
+    """
+    is_slow = task.ended_at - task.running_at >= MONITOR
     is_present = task.spec.container == service.spec.template.container
     return is_slow and is_present and trial.has_crashed(service.spec, task)

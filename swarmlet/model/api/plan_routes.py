@@ -132,7 +132,7 @@ class PlanProgress(PlanSummary, frozen=True, kw_only=True):
     awaited_one_offs: tuple[str, ...] = ()
     #: The services whose images the nodes pull before its first step.
     awaited_pulls: tuple[str, ...] = ()
-    #: A service that kept crashing before this deployment, and has not yet run for long enough.
+    #: A service that has crashed, and has not yet run for long enough since.
     awaited_recovery: str = ""
     #: Nanoseconds for which all services must keep running, once they run; else 0.
     monitor: int = 0

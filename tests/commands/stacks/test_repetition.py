@@ -1,9 +1,11 @@
 """Repeating a failed deployment does not turn it into a success."""
 
+from contextlib import contextmanager
+
 import pytest
 import trio
 
-from tests.commands.stacks.shop import DEPLOY, error_of
+from tests.commands.stacks.shop import DEPLOY, Shop, error_of
 
 GOOD = {"services": {"api": {"image": "app:2"}}}
 FILE = {"services": GOOD["services"] | {"web": {"image": "app:1", "restart": "always"}}}
@@ -13,6 +15,16 @@ UP = "compose -p shop up --wait"
 @pytest.fixture
 def crashes(shop, request):
     """Deploy a service that crashes 15 seconds after each start. ``cancel()`` ends the crashes."""
+    shop.deploy(GOOD)
+    shop.write(FILE)
+    shop.run(getattr(request, "param", " ".join((*DEPLOY, "shop"))))
+    with crashing(shop) as scope:
+        yield scope
+
+
+@contextmanager
+def crashing(shop):
+    """Let each container of ``web`` crash after 15 seconds, and wait for the failed deployment."""
     scope = trio.CancelScope()
 
     async def keep_crashing():
@@ -20,12 +32,11 @@ def crashes(shop, request):
             while True:
                 running = shop.containers("web")
                 await trio.sleep(15 if running else 0.5)
-                for container in running:
-                    shop.engine.end(container["Id"], 3)
+                for machine in shop.cluster.machines.values():
+                    for container in machine.engine.running():
+                        if container in running:
+                            machine.engine.end(container["Id"], 3)
 
-    shop.deploy(GOOD)
-    shop.write(FILE)
-    shop.run(getattr(request, "param", " ".join((*DEPLOY, "shop"))))
     shop.cluster.world.nursery.start_soon(keep_crashing)
     shop.cluster.until(lambda: last_state(shop) == "failed", within=200)
     yield scope
@@ -58,13 +69,25 @@ def test_a_repeated_deployment_succeeds_once_the_crashes_have_ended(shop, crashe
 
 def test_a_repeated_deployment_says_why_it_waits_and_promises_no_shorter_wait(shop, crashes):
     result = shop.deploy(FILE, "--timeout=90s", status=9)
-    assert "shop_web kept crashing; waiting to see whether it now stays up" in result.err
+    assert "shop_web has crashed; waiting to see whether it now stays up" in result.err
     assert "checking for" not in result.err + result.out
 
 
 def test_a_crashing_service_does_not_fail_the_release_of_another_service(shop, crashes):
     shop.deploy({"services": FILE["services"] | {"api": {"image": "app:3"}}}, "--timeout=90s")
     assert shop.running_images("api") == ["app:3"]
+
+
+def test_a_crash_from_before_the_failed_deployment_does_not_delay_its_repetition(shop):
+    shop.deploy(FILE)
+    shop.cluster.sleep(300)
+    [container] = shop.containers("web")
+    shop.engine.end(container["Id"], 3)
+    shop.cluster.until(lambda: shop.containers("web"))
+    file = {"services": FILE["services"] | {"worker": {"image": "late:1"}}}
+    shop.deploy(file, "--timeout=10s", status=9)
+    shop.cluster.add_images("late:1")
+    assert "has crashed" not in shop.deploy(file).err
 
 
 @pytest.mark.parametrize("crashes", [UP], indirect=True)
@@ -101,4 +124,32 @@ def test_the_time_without_power_does_not_count_as_running_without_a_crash(shop, 
     machine.power_on()
     shop.cluster.until(lambda: shop.containers("web"), within=60)
     shop.cluster.sleep(2)
-    assert "shop_web kept crashing" in shop.deploy(FILE, "--timeout=90s").err
+    assert "shop_web has crashed" in shop.deploy(FILE, "--timeout=90s").err
+
+
+@pytest.mark.parametrize("repeats_at", [0, 72])
+@pytest.mark.parametrize("fault", ["power_off", "kill"])
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_repeated_deployment_fails_across_an_outage_of_the_worker(
+    make_cluster, workers, fault, repeats_at
+):
+    """The task's worker, or only its daemon, is away for 70 seconds. A second one takes over."""
+    shop = Shop(make_cluster(workers=workers))
+    on_worker = {"deploy": {"placement": {"constraints": ["node.role == worker"]}}}
+    file = {"services": {"web": FILE["services"]["web"] | on_worker}}
+    shop.deploy(file)
+
+    async def be_away(worker):
+        worker.is_enabled = False
+        getattr(worker, fault)()
+        await trio.sleep(70)
+        worker.power_on()
+
+    with crashing(shop):
+        shop.cluster.until(lambda: shop.containers("web"))
+        shop.cluster.sleep(5)
+        [worker] = [each for each in shop.cluster.machines.values() if each.engine.running()]
+        shop.cluster.world.nursery.start_soon(be_away, worker)
+        shop.cluster.sleep(repeats_at)
+        assert "non-zero exit (3)" in error_of(shop.deploy(file, status=9))
+        assert last_state(shop) == "failed"
