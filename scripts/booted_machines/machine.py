@@ -14,9 +14,12 @@ from scripts.booted_machines.folder import Folder
 from scripts.booted_machines.network import MACHINES, NETWORKS, PUBLIC
 
 #: The second line spares an emulated processor work, and keeps the kernel trusting its clock.
+#: The third keeps the kernel from using cmpxchg16b: under QEMU 7.2 it has panicked right after one,
+#: with a pointer in its flags register. The processor must keep the instruction, for HAProxy.
 _KERNEL_OPTIONS: Final = (
     "root=/dev/vda rw console=ttyS0 loglevel=4 net.ifnames=0 "
-    "mitigations=off cryptomgr.notests no_timer_check tsc=reliable"
+    "mitigations=off cryptomgr.notests no_timer_check tsc=reliable "
+    "clearcpuid=cx16"
 )
 
 _SSH_CONFIG: Final = """\
