@@ -57,9 +57,10 @@ def _verdict_on(crashes: Sequence[Task], began_at: Instant) -> Verdict:
 
 
 def _failing_since(view: StoreView, stack: str) -> Instant | None:
-    """When the first failed deployment of the stack's present versions began; None if none failed.
+    """The start of the first failed deployment since the stack last changed; None if none failed.
 
-    Without this limit, a service that was crashing before would block the others' releases.
+    Failures from before the change do not count, or one crashing service would block the releases
+    of all others.
     """
     since = None
     for version in reversed(view.deployments.get(stack, ())):
@@ -71,9 +72,10 @@ def _failing_since(view: StoreView, stack: str) -> Instant | None:
 
 
 def _is_slow_crash(service: Service, task: Task) -> bool:
-    """Whether a task of the present version has crashed, but not at once.
+    """Whether a task of the service's current version crashed after running for a few seconds.
 
-    A long run counts too, because a node reports a crash during its outage only when it is back.
+    There is no upper limit: a crash during a node's outage is reported late, so the task seems to
+    have run for long.
     """
     is_slow = task.ended_at - task.running_at >= MONITOR
     is_present = task.spec.container == service.spec.template.container

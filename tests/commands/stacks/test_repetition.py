@@ -133,7 +133,7 @@ def test_the_time_without_power_does_not_count_as_running_without_a_crash(shop, 
 def test_a_repeated_deployment_fails_across_an_outage_of_the_worker(
     make_cluster, workers, fault, repeats_at
 ):
-    """The task's worker, or only its daemon, is away for 70 seconds. A second one takes over."""
+    """The task's worker, or only its daemon, is down for 70 s. With two workers, the task moves."""
     shop = Shop(make_cluster(workers=workers))
     on_worker = {"deploy": {"placement": {"constraints": ["node.role == worker"]}}}
     file = {"services": {"web": FILE["services"]["web"] | on_worker}}
