@@ -143,7 +143,7 @@ def _keeps_failing(view: StoreView, tasks: Collection[Task], now: Instant) -> bo
 def _is_steady(view: StoreView, task: Task, now: Instant) -> bool:
     if not task.is_active or task.status.state is not TaskState.RUNNING:
         return False
-    return now - task.running_at >= STEADY_AFTER or not _has_failed_twice(view, task)
+    return now - task.up_since >= STEADY_AFTER or not _has_failed_twice(view, task)
 
 
 def _has_failed_twice(view: StoreView, task: Task) -> bool:

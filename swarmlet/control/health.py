@@ -282,13 +282,13 @@ def _survey_serving_tasks(
     warnings = list[Task]()
     for batch in task_batches(steady):
         updated += template.count(batch)
-        since = max(since, *map(attrgetter("running_at"), batch))
+        since = max(since, *map(attrgetter("up_since"), batch))
         warnings += [task for task in batch if task.status.findings]
         yield None
     for tasks in slots:
         if running := [task for task in tasks if task.serves]:
             updated += any(map(template.is_up_to_date, running))
-            since = max(since, *map(attrgetter("running_at"), running))
+            since = max(since, *map(attrgetter("up_since"), running))
             warnings += [task for task in running if task.status.err or task.status.findings]
         yield None
     return updated, since, warnings

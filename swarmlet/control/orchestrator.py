@@ -110,7 +110,9 @@ class Orchestrator:
                 room -= 1 + len(view.active_tasks(service_id))
                 continue
             is_bound = is_sidecar(service.spec)
-            decide_sidecar = partial(sidecar_reconciler.decide, gate=gate)
+            decide_sidecar = partial(
+                sidecar_reconciler.decide, gate=gate, steady_since=steady_since
+            )
             decide_tasks = decide_sidecar if is_bound else schedules.decide
             runs = decide_tasks(view, service, now, self._new_id, self._limit)
             commands += runs.commands

@@ -9,7 +9,7 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Final
 
-from swarmlet.control import replacement, trial, updater
+from swarmlet.control import proof, replacement, trial, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.budgets import Gate
@@ -168,15 +168,34 @@ class ServiceReconciler(BaseReconciler):
             self._update_command = step.check_failures(last_failed)
             return
         self._advance()
+        self._update_command = self._next_status(step)
+
+    def _next_status(self, step: updater.UpdateStep) -> AnyCommand | None:
+        """The command that completes the update, or records its progress or what it waits for."""
         if self._is_complete():
+            # Without ``monitor``, it is the trial that waits for the proof.
+            if not trial.applies_to(self.service.spec) and self._awaits_proof():
+                return step.report_reason(WaitCause.TASK, proof.awaited_run(self.service))
             skipped = map(_task_of, self.index.slots(SlotCondition.SKIPPED))
-            self._update_command = step.check_completion(
-                skipped, self._count_slots(SlotCondition.SKIPPED)
-            )
-        elif self._waits_for:
-            self._update_command = step.report_reason(WaitCause.BUDGET, self._waits_for)
-        else:
-            self._update_command = step.report_waiting(self._awaited_task())
+            return step.check_completion(skipped, self._count_slots(SlotCondition.SKIPPED))
+        if self._proof.is_given:
+            return proof.record(self.service)
+        if self._waits_for:
+            return step.report_reason(WaitCause.BUDGET, self._waits_for)
+        return step.report_waiting(self._awaited_task())
+
+    @cached_property
+    def _proof(self) -> proof.Proof:
+        found = proof.find(self.view, self.service, self.now, self.index.steady_since)
+        if found.due_at is not None:
+            self.requeue_at(found.due_at)
+        return found
+
+    def _awaits_proof(self) -> bool:
+        """Whether a task may yet prove the version, perhaps one that this decision creates."""
+        if self._proof.is_given or not proof.is_needed(self.service):
+            return False
+        return self._proof.due_at is not None or self.size > 0
 
     def _judge_trial(self) -> AnyCommand | None:
         """The command that fails or confirms a completed update that is still being watched."""
@@ -190,13 +209,15 @@ class ServiceReconciler(BaseReconciler):
         news = [task for task in failed if trial.is_news(self.service, task)]
         if news and step.is_failed(len(failed), total):
             return step.check_failures(news[-1])
+        if self._proof.is_given:
+            return proof.record(self.service)
         ends_at = trial.ends_at(self.service, self.now)
         if ends_at > self.now:
             self.requeue_at(ends_at)
             return None
         # A task that has stopped serving gets its time to serve again, as during the update.
         has_lapsed = any(s.runs_on for s in self.index.slots(SlotCondition.WAITING))
-        return None if has_lapsed else trial.end(self.service)
+        return None if has_lapsed or self._awaits_proof() else trial.end(self.service)
 
     def _awaited_task(self) -> Task | None:
         """The first new task that holds up the update, if one does."""

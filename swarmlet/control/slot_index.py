@@ -12,7 +12,7 @@ from itertools import islice, takewhile
 from operator import itemgetter
 from typing import Any, Final
 
-from swarmlet.control import trial, updater
+from swarmlet.control import proof, trial, updater
 from swarmlet.control.decision import ALWAYS_STEADY
 from swarmlet.control.slot_status import SlotCondition, SlotEvaluator, SlotRank, SlotStatus
 from swarmlet.model.objects import Service
@@ -184,7 +184,7 @@ def _status_inputs(service: Service) -> object:
     """The fields of a service that a :class:`SlotEvaluator` reads, except the replicas."""
     spec = service.spec
     template = (service.spec_version, spec.template, service.ports, service.attachments)
-    watched = (service.is_on_trial, trial.is_watched(service))
+    watched = (service.is_on_trial, trial.is_watched(service), proof.is_needed(service))
     update = (updater.active_policy(service), service.is_updating, not service.release, watched)
     fallback = service.update_status.fallback if service.update_status else None
     return template, update, fallback and fallback.spec_version, spec.is_global, spec.is_job

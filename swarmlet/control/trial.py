@@ -100,7 +100,8 @@ def begin(view: StoreView, service: Service, completed: UpdateStatus) -> UpdateS
         subject="the end of the version's first minute",
         earlier_message=completed.message,
     )
-    return replace(completed, wait=wait, fallback=service.update_status.fallback)
+    running = service.update_status
+    return replace(completed, wait=wait, fallback=running.fallback, is_unproven=running.is_unproven)
 
 
 def ends_at(service: Service, now: Instant) -> Instant:
@@ -113,7 +114,7 @@ def ends_at(service: Service, now: Instant) -> Instant:
 def end(service: Service) -> SetUpdateStatus:
     """The command that makes the success of an update final."""
     assert service.update_status is not None
-    status = replace(service.update_status, wait=None, fallback=None)
+    status = replace(service.update_status, wait=None, fallback=None, is_unproven=False)
     return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
 
 

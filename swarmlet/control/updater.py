@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import fallback, restart, trial
+from swarmlet.control import fallback, proof, restart, trial
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling.edits import keep_replicas
 from swarmlet.control.autoscaling.sleepers import may_sleep
@@ -250,6 +250,8 @@ def final_status(status: UpdateStatus, now: Instant) -> UpdateStatus:
         message = _without_waiting(status)  # it ends too soon for clients to see the reason
     if warning := release.evidence_warning(status):
         message += f"; {warning}"
+    if state is UpdateState.COMPLETED:
+        status = replace(status, is_unproven=False)
     return replace(status, state=state, completed_at=now, message=message, fallback=None, wait=None)
 
 
@@ -375,13 +377,14 @@ def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> 
     first = deciding_attempt(attempts, now)
     if first is None or has_failed(service, first, now):
         return first
-    if not trial.is_watched(service):
-        return None
     # Later attempts count too, or a drain in the first minute would hide a version that dies.
-    began = min((task.running_at for task in attempts if task.running_at), default=0)
     crashed = (task for task in attempts if trial.has_crashed(service.spec, task))
-    in_time = (task for task in crashed if task.ended_at - began <= trial.FIRST_MINUTE)
-    return min(in_time, key=lambda task: (task.ended_at, task.id), default=None)
+    crash = min(crashed, key=lambda task: (task.ended_at, task.id), default=None)
+    if crash is None or proof.is_needed(service):
+        return crash
+    began = min(task.running_at for task in attempts if task.running_at)
+    is_early = crash.ended_at - began <= trial.FIRST_MINUTE
+    return crash if is_early and trial.is_watched(service) else None
 
 
 class UpdateStep:
@@ -557,6 +560,7 @@ def _rollback_command(view: StoreView, service: Service, failure: UpdateFailure)
         failure = failure.with_note(name_some(loosened))
     assert previous.update_status is not None
     status = failure.recorded_in(previous.update_status, _ROLLED_BACK)
+    status = replace(status, is_unproven=service.update_status.is_unproven)
     restored = replace(previous, spec=spec, update_status=status)
     restored = fallback.with_fallback(view, service, restored, began, has_failed=True)
     after = replace(restored, previous_spec=None, previous_registry_auth="")

@@ -257,6 +257,7 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     measured or expected usage, if its service is placed by usage. A sidecar's task has the ID of
     its ``main_task``, and that task has a ``group``. ``unready_since`` is when a task was found
     not to serve, until it does. Since ``overridden_at``, its budget does not hold it.
+    ``resumed_at`` is when it last got a new process in its old container, as after a boot.
     """
 
     service_id: str
@@ -282,6 +283,12 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     group: TaskGroup | None = None
     unready_since: Instant = Instant(0)
     overridden_at: Instant = Instant(0)
+    resumed_at: Instant = Instant(0)
+
+    @property
+    def up_since(self) -> Instant:
+        """When the task's latest process was reported running; 0 if it has never run."""
+        return self.resumed_at or self.running_at
 
     @property
     def reservations(self) -> Resources:
@@ -489,6 +496,9 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     #: canary, its ID stands in the place of that name.
     reason: str = ""
     wait: UpdateWait | None = None
+    #: No task of the new version has lasted for the time that it is watched
+    #: (:mod:`swarmlet.control.proof`). An automatic rollback keeps this of the update it undoes.
+    is_unproven: bool = False
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -567,6 +577,11 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
         """Whether an update has completed so recently that a crash would still fail it."""
         wait = self.update_status.wait if self.update_status else None
         return wait is not None and wait.cause is WaitCause.FIRST_MINUTE
+
+    @property
+    def is_unproven(self) -> bool:
+        """Whether no task has proven the version of its latest update, which may have failed."""
+        return self.update_status is not None and self.update_status.is_unproven
 
     @property
     def has_open_update(self) -> bool:

@@ -100,6 +100,7 @@ V0_5: Final = FORMATS["0.5"]
 #: A node says whether it runs the hooks of containers.
 #: A volume that a recovery has left out names the node whose data its advice offers.
 #: A new node gets no address that a host relies on.
+#: A task knows when it was resumed, and an update whether a task has proven its version.
 V0_6: Final = FORMATS["0.6"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -136,6 +137,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "failed_task": V0_5,
         "reason": V0_5,
         "wait": V0_5,
+        "is_unproven": V0_6,
     },
     Release: {"wait_cause": V0_5},
     ScalingStatus: {"busy": V0_3, "data_nodes": V0_3},
@@ -158,6 +160,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "group": V0_3,
         "unready_since": V0_4,
         "overridden_at": V0_4,
+        "resumed_at": V0_6,
     },
     TaskStatus: {
         "failed_check": V0_3,

@@ -837,6 +837,8 @@ def _update_task(store: Store, task: Task, now: Instant, **fields: Any) -> None:
         new = sidecars.with_group(store, new)
         if new == task:
             return
+    if _has_resumed(task, new) and store.effective_format >= formats.V0_6:
+        new = replace(new, resumed_at=now)
     new = _write_task(store, new, now)
     volume_uses.record(store, task, new)
     if new.desired > max(task.desired, TaskState.RUNNING):
@@ -844,6 +846,13 @@ def _update_task(store: Store, task: Task, now: Instant, **fields: Any) -> None:
             _update_task(store, sidecar, now, desired=max(sidecar.desired, new.desired))
     if task.main_task:
         _refresh_group_of(store, task, now)
+
+
+def _has_resumed(old: Task, new: Task) -> bool:
+    """Whether a task that has run has a new process. The report of its halt may have been lost."""
+    if not (old.running_at and new.is_up):
+        return False
+    return old.status.halted or old.status.container != new.status.container
 
 
 def _write_task(store: Store, task: Task, now: Instant) -> Task:

@@ -39,7 +39,11 @@ IN_PROGRESS: Final = "update in progress"
 def started_status(now: Instant) -> UpdateStatus:
     """The status with which an update begins."""
     return UpdateStatus(
-        state=UpdateState.UPDATING, started_at=now, cause=UpdateCause.REQUESTED, message=IN_PROGRESS
+        state=UpdateState.UPDATING,
+        started_at=now,
+        cause=UpdateCause.REQUESTED,
+        message=IN_PROGRESS,
+        is_unproven=True,
     )
 
 

@@ -10,7 +10,7 @@ would need the same ports, and an image that cannot be pulled must cost no repli
 from collections import defaultdict
 from collections.abc import Callable
 
-from swarmlet.control import fallback, restart, trial, updater
+from swarmlet.control import fallback, proof, restart, trial, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import Decision, change_commands, earlier, is_far_ahead, shut_down
@@ -29,7 +29,7 @@ from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
 
 
-def decide(
+def decide(  # noqa: PLR0913 - the inputs of one decision
     view: StoreView,
     sidecar: Service,
     now: Instant,
@@ -37,9 +37,10 @@ def decide(
     limit: int,
     *,
     gate: Gate,
+    steady_since: Instant,
 ) -> Decision:
     """The next changes of a sidecar's tasks and of its update; about ``limit`` at most."""
-    return _SidecarReconciler(view, sidecar, now, new_id, gate).decide(limit)
+    return _SidecarReconciler(view, sidecar, now, new_id, gate, steady_since).decide(limit)
 
 
 class _Pair:
@@ -67,9 +68,16 @@ class _Pair:
 
 class _SidecarReconciler:
     def __init__(
-        self, view: StoreView, service: Service, now: Instant, new_id: Callable[[], str], gate: Gate
+        self,
+        view: StoreView,
+        service: Service,
+        now: Instant,
+        new_id: Callable[[], str],
+        gate: Gate,
+        steady_since: Instant,
     ) -> None:
         self._gate = gate
+        self._steady_since = steady_since
         self._view = view
         self._service = service
         self._now = now
@@ -397,9 +405,13 @@ class _SidecarReconciler:
 
     def _next_status(self, pairs: list[_Pair], update_ahead: Service | None) -> AnyCommand | None:
         """The command that completes the update, or names what it waits for."""
+        found = proof.find(self._view, self._service, self._now, self._steady_since)
+        if found.is_given:
+            return proof.record(self._service)
+        awaits_proof = found.due_at is not None and not self._is_due(found.due_at)
         if self._service.is_on_trial:
             is_over = self._is_due(trial.ends_at(self._service, self._now))
-            return trial.end(self._service) if is_over else None
+            return trial.end(self._service) if is_over and not awaits_proof else None
         if not self._service.is_updating:
             return None
         step = updater.UpdateStep(self._service, self._now, view=self._view)
@@ -417,6 +429,8 @@ class _SidecarReconciler:
         last_result_at = max((pair.decided_at or 0 for pair in pairs), default=0)
         if not self._is_over(last_result_at, self._policy.monitor):
             return step.report_waiting(None)
+        if awaits_proof and not trial.applies_to(self._service.spec):
+            return step.report_reason(WaitCause.TASK, proof.awaited_run(self._service))
         return step.check_completion((), 0)
 
     def _awaits_result(self, pair: _Pair) -> bool:

@@ -34,18 +34,9 @@ def unproven_recovery(
             recent = (t for t in view.tasks_in_slot(task.slot_key) if t.ended_at >= failing_since)
             crashes = [t for t in recent if _is_slow_crash(service, t)]
             longest_run = max((crash.ended_at - crash.running_at for crash in crashes), default=0)
-            if _undisturbed_for(task, now) < min(2 * longest_run, trial.FIRST_MINUTE):
+            if abs(now - task.up_since) < min(2 * longest_run, trial.FIRST_MINUTE):
                 return _verdict_on(crashes, began_at).of(service.spec.name)
     return None
-
-
-def _undisturbed_for(task: Task, now: Instant) -> int:
-    """The time since a task has started, or since its status has last changed.
-
-    After a reboot, a task starts again in its old container and keeps ``running_at``. By that time
-    alone, the minutes without power would count as a run without a crash.
-    """
-    return min(abs(now - task.running_at), abs(now - task.status.at))
 
 
 def _verdict_on(crashes: Sequence[Task], began_at: Instant) -> Verdict:

@@ -424,11 +424,18 @@ def _late_failures(
     view: StoreView, stack: str, history: Sequence[Deployment], now: Instant
 ) -> Iterator[AnyCommand]:
     """Mark recent successful deployments as failed if their new tasks have failed since."""
+    written = {name for deployment in history for name in deployment.changes}
+    unproven = {s.spec.name for s in map(view.service_by_name, written) if s and s.is_unproven}
     changed_later: set[str] = set()
     for deployment in reversed(history):
-        if not deployment.state.is_open and abs(now - deployment.ended_at) >= FINAL_AFTER:
+        is_old = not deployment.state.is_open and abs(now - deployment.ended_at) >= FINAL_AFTER
+        # After an outage, a version may have its first minute much later.
+        untested = unproven - changed_later
+        if is_old and not untested:
             return
-        if deployment.state is DeploymentState.SUCCEEDED and not deployment.is_rollback:
+        is_final = is_old and untested.isdisjoint(deployment.changes)
+        has_succeeded = deployment.state is DeploymentState.SUCCEEDED and not deployment.is_rollback
+        if has_succeeded and not is_final:
             if failure := verdict.late_failure(view, deployment, changed_later):
                 yield _fail_command(stack, deployment, failure)
         if not view.supports(capabilities.LATE_FAILURES):

@@ -319,7 +319,11 @@ def test_a_failure_after_the_monitor_period_does_not_pause_the_update(world):
     config = UpdateConfig(parallelism=1, delay=60 * SECOND, monitor=10 * SECOND)
     world.update(a_service(image=NEW, update=config))
     world.run()
-    world.pass_time(11)
+    monitored_until = world.now + 10 * SECOND
+    world.wait()
+    assert world.now == monitored_until
+    world.settle()
+    world.pass_time(1)
     world.report(world.wanted()[0].id, TaskState.FAILED)
     assert world.finish().state is UpdateState.COMPLETED
     assert images(world) == [NEW] * 3

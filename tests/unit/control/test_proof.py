@@ -1,0 +1,197 @@
+"""An outage does not use up the time for which a new version is watched."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import lost_nodes
+from swarmlet.model.objects import ContainerStatus, NodeState, TaskState, UpdateState
+from swarmlet.model.specs import Placement
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state import formats
+from swarmlet.state.commands import ChangeTasks, ReportTasks, TaskReport
+
+from tests.fakes.deployers import current_node
+from tests.fakes.stacks import StackWorld
+from tests.fakes.world import a_network
+from tests.unit.control.test_trial import LOG, NEW, OLD, ROLLS_BACK, WEB, end_task, log, state, web
+
+MONITORED = replace(ROLLS_BACK, monitor=40 * SECOND)
+HOUR = 3600
+with_and_without_monitor = pytest.mark.parametrize("update", [ROLLS_BACK, MONITORED])
+
+
+@pytest.fixture
+def world():
+    world = StackWorld()
+    world.nodes(current_node("n1"))
+    world.networks(a_network("ingress"))
+    return world
+
+
+def start_update(world, **how):
+    """Deploy the old version, and let the new one run for a few seconds."""
+    world.deploy(web(**how))
+    world.send(web(NEW, **how), timeout=0)
+    world.tick(15)
+    assert NEW in world.running_images(WEB)
+
+
+def lose(world, node_id="n1", seconds=HOUR):
+    world.node_state(node_id, NodeState.DOWN)
+    world.tick(3)
+    world.pass_time(seconds)
+    world.tick(3)
+
+
+def reconnect(world, node_id="n1", running=()):
+    changes = lost_nodes.stop_ended(world.store, node_id, running)
+    world.ok(ChangeTasks(changes=tuple(changes)))
+    world.node_state(node_id, NodeState.READY)
+
+
+def start_containers_again(world, node_id="n1"):
+    for task in list(world.store.tasks_on_node(node_id)):
+        if task.is_active and task.running_at:
+            world.report(task.id, TaskState.RUNNING, container=ContainerStatus("c", pid=77))
+
+
+def boot(world, node_id="n1"):
+    reconnect(world, node_id)
+    world.tick(20)
+    start_containers_again(world, node_id)
+
+
+@with_and_without_monitor
+@pytest.mark.parametrize("history_limit", [0, 5])
+def test_a_crash_soon_after_a_power_cut_rolls_the_update_back(world, update, history_limit):
+    world.history_limit(history_limit)
+    start_update(world, update=update)
+    lose(world)
+    boot(world)
+    world.tick(35)
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
+    assert world.states()[1] == "failed"
+
+
+def test_an_atomic_deployment_is_rolled_back_by_a_crash_after_a_power_cut(world):
+    world.deploy(web())
+    world.deploy(web(NEW), atomic=True)
+    lose(world)
+    boot(world)
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
+
+
+@with_and_without_monitor
+def test_a_power_cut_of_all_machines_does_not_count_as_a_run(world, update):
+    start_update(world, update=update)
+    world.jump(HOUR)
+    world.elect()
+    world.tick(5)
+    start_containers_again(world)
+    world.tick(35)
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
+
+
+@with_and_without_monitor
+def test_a_crash_that_a_partition_has_hidden_rolls_the_update_back(world, update):
+    start_update(world, update=update)
+    lose(world)
+    reconnect(world)
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
+
+
+@with_and_without_monitor
+@pytest.mark.parametrize("history_limit", [0, 5])
+def test_the_successor_on_another_node_is_watched_for_the_whole_time(world, update, history_limit):
+    world.history_limit(history_limit)
+    start_update(world, update=update)
+    world.nodes(current_node("n2"))
+    lose(world, seconds=30)
+    (successor,) = (t for t in world.running(WEB) if t.node_id == "n2")
+    world.report(successor.id, TaskState.FAILED)
+    world.tick(25)
+    assert world.images() == {WEB: OLD}
+
+
+@with_and_without_monitor
+def test_a_version_that_lasts_after_the_outage_is_final(world, update):
+    start_update(world, update=update)
+    lose(world)
+    boot(world)
+    world.tick(65)
+    service = world.named(WEB)
+    assert (state(world), service.is_on_trial) == (UpdateState.COMPLETED, False)
+    world.conclude()
+    end_task(world)
+    assert (world.states(), world.running_images(WEB)) == (["succeeded"] * 2, [NEW])
+
+
+def test_an_update_with_a_monitor_period_says_that_it_waits_for_an_unbroken_run(world):
+    start_update(world, update=MONITORED)
+    lose(world)
+    boot(world)
+    world.tick(5)
+    status = world.named(WEB).update_status
+    assert status.state is UpdateState.UPDATING
+    assert status.message.endswith("waiting for a new task to run for 40s without a break")
+
+
+@with_and_without_monitor
+def test_a_lost_node_holds_nothing_up_if_another_replica_proves_the_version(world, update):
+    world.nodes(current_node("n2"))
+    how = {"replicas": 2, "placement": Placement(max_replicas=1)}
+    start_update(world, update=update, **how)
+    world.node_state("n2", NodeState.DOWN)
+    world.tick(70)
+    assert (state(world), world.named(WEB).is_on_trial) == (UpdateState.COMPLETED, False)
+
+
+def test_a_crash_after_a_reboot_does_not_undo_a_slow_update_whose_version_is_proven(world):
+    start_update(world, replicas=2, update=replace(ROLLS_BACK, delay=2 * HOUR * SECOND))
+    world.tick(60)
+    lose(world)
+    boot(world)
+    (new,) = (t for t in world.running(WEB) if t.spec.container.image == NEW)
+    world.report(new.id, TaskState.FAILED)
+    world.tick(20)
+    assert (state(world), world.images()) == (UpdateState.UPDATING, {WEB: NEW})
+
+
+@pytest.mark.parametrize("ending", [TaskState.FAILED, TaskState.COMPLETE])
+def test_tasks_that_end_early_and_are_tolerated_do_not_hold_the_update_for_ever(world, ending):
+    start_update(world, update=replace(MONITORED, failure_action="continue"))
+    for _ in range(3):
+        end_task(world, how=ending)
+    assert state(world) is UpdateState.COMPLETED
+
+
+def test_scaling_to_zero_ends_the_wait_for_a_lost_node(world):
+    start_update(world, update=MONITORED)
+    lose(world)
+    world.write(web(NEW, replicas=0, update=MONITORED))
+    world.tick(3)
+    assert state(world) is UpdateState.COMPLETED
+
+
+@with_and_without_monitor
+def test_a_sidecar_is_watched_again_after_a_power_cut(world, update):
+    world.deploy(web(), log(update=update))
+    world.send(web(), log("log:2", update=update), timeout=0)
+    world.tick(15)
+    lose(world)
+    boot(world)
+    world.tick(35)
+    end_task(world, LOG)
+    assert world.images() == {WEB: OLD, LOG: "log:1"}
+
+
+@pytest.mark.parametrize(("level", "is_stored"), [(formats.V0_5, False), (formats.V0_6, True)])
+def test_the_time_of_a_new_process_is_stored_only_if_all_managers_know_it(world, level, is_stored):
+    world.deploy(web())
+    (task,) = world.running(WEB)
+    status = replace(task.status, container=ContainerStatus("c", pid=77))
+    world.ok_in_format(level, ReportTasks(node_id="n1", reports=(TaskReport(task.id, status),)))
+    assert world.task(task.id).up_since == (world.now if is_stored else task.running_at)
