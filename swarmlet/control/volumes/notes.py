@@ -137,7 +137,7 @@ def second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
             # Different programs share a volume as they do under Compose.
             users = {name for name in users if _is_rival(view, spec, name)}
         if others := users - members:
-            yield f"service {min(others)} also has volume {source} open; a database allows only one"
+            yield f"service {min(others)} also uses volume {source}; a database allows only one"
 
 
 def _is_rival(view: StoreView, spec: ServiceSpec, name: str) -> bool:

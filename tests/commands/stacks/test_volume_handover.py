@@ -307,7 +307,7 @@ def test_a_deployment_warns_if_it_starts_a_stopped_database_beside_another(shop,
     shop.deploy(file(db=database()))
     shop.run("service stop shop_db")
     shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
-    assert "service pg also has volume shop_data open" in shop.deploy(file(db=database())).err
+    assert "service pg also uses volume shop_data" in shop.deploy(file(db=database())).err
     one_writer.clear()
 
 
@@ -401,7 +401,7 @@ def test_a_database_that_is_scaled_to_0_causes_no_warning_of_a_shared_volume(sho
     shop.deploy(file(db=database()))
     shop.deploy(file(db=database(replicas=0), old=database()))
     changed = database(replicas=0, environment={"V": "2"})
-    assert "also has volume" not in shop.deploy(file(db=changed, old=database())).err
+    assert "also uses volume" not in shop.deploy(file(db=changed, old=database())).err
 
 
 def test_an_application_wakes_while_its_worker_is_slow_to_leave_their_volume(shop, one_writer):

@@ -404,7 +404,7 @@ def test_a_second_instance_of_a_program_on_its_volume_is_warned_of(args, is_warn
     template = second.spec.task_template
     template = replace(template, container_spec=replace(template.container, args=args))
     deploy(world, replace(second, spec=replace(second.spec, task_template=template)))
-    assert ("name-db also has volume data open" in warnings(world, "pg")) is is_warned
+    assert ("name-db also uses volume data" in warnings(world, "pg")) is is_warned
 
 
 def test_a_volume_moves_to_the_node_that_a_second_service_needs():

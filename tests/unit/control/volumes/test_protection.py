@@ -98,7 +98,7 @@ def test_a_start_first_update_becomes_stop_first_for_a_single_writer_volume(
 def test_a_second_service_on_the_volume_of_a_database_is_warned():
     world = deployed(volumes_policy="stay")
     warnings = texts_of(volume_notes.volume_warnings(world.store, with_volumes("new", "data").spec))
-    assert "service name-web also has volume data open" in "".join(warnings)
+    assert "service name-web also uses volume data" in "".join(warnings)
 
 
 def test_different_programs_of_a_compose_file_share_a_volume_without_a_warning():
