@@ -546,7 +546,18 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
     if schedule is None or not group.scheduled_at or view.is_rehearsal:
         return
     if missed := missed_backup(schedule, group.scheduled_at, now):
-        yield Problem(missed)
+        yield _with_unfinished_work(missed, group)
+
+
+def _with_unfinished_work(missed: str, group: VolumeGroup) -> Problem:
+    """The problem of a missed backup, with the work in the repository that has not ended."""
+    unfinished = next((op for op in group.operations if op.repository), None)
+    if unfinished is None:
+        return Problem(missed)
+    return Problem(
+        f"{missed}; a {unfinished.kind.noun} is still under way",
+        "swarmlet work ls shows how far it is",
+    )
 
 
 def missed_backup(schedule: CronSchedule, scheduled_at: Instant, now: Instant) -> str:

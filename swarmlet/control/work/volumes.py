@@ -52,7 +52,7 @@ def _is_listed(record: VolumeOperation | OperationResult) -> bool:
 def _outline(group: VolumeGroup, record: VolumeOperation | OperationResult) -> Work:
     return Work(
         id=work_id(WorkSubject.VOLUME, record.request_id or f"{group.id} {record.kind}"),
-        kind="verification" if record.kind is OperationKind.VERIFY else record.kind,
+        kind=record.kind.noun,
         subject=WorkSubject.VOLUME,
         name=group.id,
         other_names=group.names[1:],

@@ -31,6 +31,10 @@ class OperationKind(enum.StrEnum):
     #: Removes or sets aside the data that a node no longer needs.
     CLEANUP = "cleanup"
 
+    @property
+    def noun(self) -> str:
+        return "verification" if self is OperationKind.VERIFY else self.value
+
 
 class OperationPhase(enum.StrEnum):
     #: The bulk of the work, while tasks keep running.

@@ -403,14 +403,17 @@ def test_data_of_running_tasks_is_replaced_only_by_force_and_is_set_aside():
 # --- backups --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", [Kind.BACKUP, Kind.RESTORE, Kind.VERIFY])
-def test_copies_continue_while_a_backup_repository_hangs(kind):
+@pytest.mark.parametrize(
+    ("kind", "work"),
+    [(Kind.BACKUP, "backup"), (Kind.RESTORE, "restore"), (Kind.VERIFY, "verification")],
+)
+def test_copies_continue_while_a_backup_repository_hangs_and_the_warning_names_the_work(kind, work):
     world = backed_up(**COPIES, backup_verify="true")
     world.hanging = {kind}
     ask_restore(world) if kind is Kind.RESTORE else wait(world, 3600)
     wait(world, 7300)
     assert (world.group().background.kind, world.group().copies[0].data_at) == (kind, world.now)
-    assert "is not done" in problems(world)
+    assert f"is not done; a {work} is still under way; swarmlet work ls" in problems(world)
 
 
 def test_a_task_that_never_starts_delays_copies_for_one_interval_only():
