@@ -428,15 +428,14 @@ def _late_failures(
     unproven = {s.spec.name for s in map(view.service_by_name, written) if s and s.is_unproven}
     changed_later: set[str] = set()
     for deployment in reversed(history):
-        is_old = not deployment.state.is_open and abs(now - deployment.ended_at) >= FINAL_AFTER
-        # After an outage, a version may have its first minute much later.
-        untested = unproven - changed_later
-        if is_old and not untested:
-            return
-        is_final = is_old and untested.isdisjoint(deployment.changes)
-        has_succeeded = deployment.state is DeploymentState.SUCCEEDED and not deployment.is_rollback
-        if has_succeeded and not is_final:
-            if failure := verdict.late_failure(view, deployment, changed_later):
+        skipped = changed_later
+        if not deployment.state.is_open and abs(now - deployment.ended_at) >= FINAL_AFTER:
+            # After an outage, an unproven version may have its first minute much later.
+            if unproven <= changed_later:
+                return
+            skipped = changed_later | (written - unproven)
+        if deployment.state is DeploymentState.SUCCEEDED and not deployment.is_rollback:
+            if failure := verdict.late_failure(view, deployment, skipped):
                 yield _fail_command(stack, deployment, failure)
         if not view.supports(capabilities.LATE_FAILURES):
             return

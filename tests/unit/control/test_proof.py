@@ -10,7 +10,7 @@ from swarmlet.state import formats
 from swarmlet.state.commands import ChangeTasks, ReportTasks, TaskReport
 
 from tests.fakes.deployers import current_node
-from tests.fakes.stacks import StackWorld
+from tests.fakes.stacks import StackWorld, member
 from tests.fakes.world import a_network
 from tests.unit.control.test_trial import LOG, NEW, OLD, ROLLS_BACK, WEB, end_task, log, state, web
 
@@ -80,6 +80,20 @@ def test_an_atomic_deployment_is_rolled_back_by_a_crash_after_a_power_cut(world)
     boot(world)
     end_task(world)
     assert world.running_images(WEB) == [OLD]
+
+
+def test_an_unproven_service_does_not_reopen_the_first_minute_of_another_one(world):
+    world.history_limit(20)
+    world.deploy(web())
+    world.deploy(web(NEW), member("api", replicas=1), atomic=True)
+    end_task(world, "api")
+    lose(world)
+    boot(world)
+    for _ in range(3):
+        world.report(world.running("api")[0].id, TaskState.FAILED)
+        world.tick(12)
+    assert world.named(WEB).is_unproven
+    assert world.states() == ["succeeded"] * 2
 
 
 @with_and_without_monitor
