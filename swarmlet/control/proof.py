@@ -3,25 +3,31 @@
 That time is the service's ``monitor``, or else its first minute (:mod:`.trial`). By the clock
 alone, it would also pass while the new tasks have no power, or while nobody hears of their crashes.
 So a version is *unproven* until one of its tasks has run for the whole time without a break. Until
-then, every crash fails its update, and neither the monitor period nor the trial ends.
+then, repeated crashes fail its update, and neither the monitor period nor the trial ends.
 """
 
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmlet.control import restart, trial
 from swarmlet.control.decision import is_far_ahead
-from swarmlet.model.defaults import update_policy
+from swarmlet.control.enforcer import keeps_tasks
+from swarmlet.model.defaults import restart_policy, update_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState, UpdateState
 from swarmlet.model.quantities import format_duration
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.state.commands import SetUpdateStatus
-from swarmlet.state.store import StoreView
+from swarmlet.state.sidecars import main_of
+from swarmlet.state.store import SlotKey, StoreView
 
 #: The time in which a node that was out of reach reports its tasks, or is found to be silent. After
 #: a power cut of all machines, the state still says that everything runs.
 REPORT_TIME: Final = 30 * SECOND
+#: The crashes in a slot that fail an unproven version. One is not enough: if it is reported after
+#: an outage, the task may have run for hours.
+CRASHES: Final = 2
 
 
 class Proof(NamedTuple):
@@ -45,8 +51,28 @@ def watched_time(service: Service) -> Nanos:
     return update_policy(service.spec.update_config).monitor
 
 
-def find(view: StoreView, service: Service, now: Instant, steady_since: Instant) -> Proof:
-    """Look for a task that proves a service's new version."""
+def counted_crashes(service: Service, attempts: Iterable[Task]) -> list[Task]:
+    """The first crashes in a slot that speak against an unproven version; CRASHES at most.
+
+    Quick ones do not: after a boot, a good version also ends at once until its database is up.
+    """
+    if not is_needed(service):
+        return []
+    crashes = (task for task in attempts if trial.has_crashed_slowly(service.spec, task))
+    return sorted(crashes, key=lambda task: (task.ended_at, task.id))[:CRASHES]
+
+
+def find(
+    view: StoreView,
+    service: Service,
+    failed_slots: Collection[SlotKey],
+    now: Instant,
+    steady_since: Instant,
+) -> Proof:
+    """Look for a task that proves a service's new version.
+
+    ``failed_slots`` are not waited for, or an update that tolerates failures would never end.
+    """
     if not is_needed(service):
         return Proof()
     assert service.update_status is not None
@@ -55,7 +81,8 @@ def find(view: StoreView, service: Service, now: Instant, steady_since: Instant)
     if not _has_come(earliest, period, now):
         return Proof(due_at=earliest)  # spares most decisions a look at every task
 
-    due_times: list[Instant] = []
+    next_look = Instant(now + REPORT_TIME)
+    due_times = [next_look] if not failed_slots and _awaits_main_task(view, service) else []
     for task in view.tasks_of_service(service.id):
         if not _is_own_run(service, task):
             continue
@@ -64,8 +91,8 @@ def find(view: StoreView, service: Service, now: Instant, steady_since: Instant)
         end = _end_of_run(view, task, period, steady_since)
         if end is not None and _has_come(end, period, now):
             return Proof(is_given=True)
-        if _is_worth_waiting_for(view, service, task):
-            due_times.append(end or Instant(now + REPORT_TIME))
+        if task.slot_key not in failed_slots and _runs_again(view, service, task, now):
+            due_times.append(end or next_look)
     return Proof(due_at=min(due_times, default=None))
 
 
@@ -95,13 +122,28 @@ def _end_of_run(view: StoreView, task: Task, period: int, steady_since: Instant)
     return Instant(max(task.up_since + period, heard_since + min(period, REPORT_TIME)))
 
 
-def _is_worth_waiting_for(view: StoreView, service: Service, task: Task) -> bool:
-    """Whether a task's slot is still filled, and has not crashed.
+def _runs_again(view: StoreView, service: Service, task: Task, now: Instant) -> bool:
+    """Whether a task's slot is filled, or will be after a drain or a sidecar's restart delay."""
+    node = view.node(task.node_id)
+    if service.spec.is_global and node is not None and not keeps_tasks(node):
+        return True
+    tasks = view.tasks_in_slot(task.slot_key)
+    if any(other.is_active for other in tasks):
+        return True
+    policy = restart_policy(task.spec)
+    start = restart.next_start(policy, tasks, spec_version=task.spec_version, now=now)
+    return bool(task.main_task) and start is not None
 
-    A crash has been judged already. If the update tolerates it, waiting would never end.
+
+def _awaits_main_task(view: StoreView, service: Service) -> bool:
+    """Whether a sidecar runs nowhere while its main service wants to, as after a drain.
+
+    The sidecar's earlier tasks were removed with their main tasks, so none shows the break.
     """
-    own = [t for t in view.tasks_in_slot(task.slot_key) if t.spec_version == task.spec_version]
-    return any(t.is_active for t in own) and not any(map(restart.ended_by_itself, own))
+    main = main_of(view, service)
+    if main is None or any(task.is_up for task in view.active_tasks(service.id)):
+        return False
+    return any(not task.running_at for task in view.active_tasks(main.id))
 
 
 def _has_come(end: Instant, period: int, now: Instant) -> bool:

@@ -186,7 +186,8 @@ class ServiceReconciler(BaseReconciler):
 
     @cached_property
     def _proof(self) -> proof.Proof:
-        found = proof.find(self.view, self.service, self.now, self.index.steady_since)
+        failed = {slot.key for slot in self.index.slots(SlotCondition.FAILED)}
+        found = proof.find(self.view, self.service, failed, self.now, self.index.steady_since)
         if found.due_at is not None:
             self.requeue_at(found.due_at)
         return found

@@ -377,14 +377,18 @@ def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> 
     first = deciding_attempt(attempts, now)
     if first is None or has_failed(service, first, now):
         return first
-    # Later attempts count too, or a drain in the first minute would hide a version that dies.
-    crashed = (task for task in attempts if trial.has_crashed(service.spec, task))
-    crash = min(crashed, key=lambda task: (task.ended_at, task.id), default=None)
-    if crash is None or proof.is_needed(service):
+    if trial.is_watched(service) and (crash := _crash_in_first_minute(service, attempts)):
         return crash
-    began = min(task.running_at for task in attempts if task.running_at)
-    is_early = crash.ended_at - began <= trial.FIRST_MINUTE
-    return crash if is_early and trial.is_watched(service) else None
+    crashes = proof.counted_crashes(service, attempts)
+    return crashes[-1] if len(crashes) == proof.CRASHES else None
+
+
+def _crash_in_first_minute(service: Service, attempts: Sequence[Task]) -> Task | None:
+    # Later attempts count too, or a drain in the first minute would hide a version that dies.
+    began = min((task.running_at for task in attempts if task.running_at), default=0)
+    crashed = (task for task in attempts if trial.has_crashed(service.spec, task))
+    in_time = (task for task in crashed if task.ended_at - began <= trial.FIRST_MINUTE)
+    return min(in_time, key=lambda task: (task.ended_at, task.id), default=None)
 
 
 class UpdateStep:
@@ -602,6 +606,7 @@ def tasks_to_retain(
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
         needed_tasks.append(deciding_attempt(current_tasks, now))
         needed_tasks.append(failed_attempt(service, current_tasks, now))
+        needed_tasks += proof.counted_crashes(service, current_tasks)
     if old_version := service.fallback:
         # They show whether the update has taken the slot. If it has not, a restart must get the
         # version that worked.

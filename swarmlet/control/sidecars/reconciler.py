@@ -405,15 +405,16 @@ class _SidecarReconciler:
 
     def _next_status(self, pairs: list[_Pair], update_ahead: Service | None) -> AnyCommand | None:
         """The command that completes the update, or names what it waits for."""
-        found = proof.find(self._view, self._service, self._now, self._steady_since)
+        if not (self._service.is_updating or self._service.is_on_trial):
+            return None
+        failed = {task.slot_key for task in map(self._failed_attempt, pairs) if task}
+        found = proof.find(self._view, self._service, failed, self._now, self._steady_since)
         if found.is_given:
             return proof.record(self._service)
         awaits_proof = found.due_at is not None and not self._is_due(found.due_at)
         if self._service.is_on_trial:
             is_over = self._is_due(trial.ends_at(self._service, self._now))
             return trial.end(self._service) if is_over and not awaits_proof else None
-        if not self._service.is_updating:
-            return None
         step = updater.UpdateStep(self._service, self._now, view=self._view)
         if update_ahead is not None:
             return step.report_reason(WaitCause.GROUP, f"the update of {update_ahead.spec.name}")

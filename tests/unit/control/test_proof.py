@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control import lost_nodes
 from swarmlet.model.objects import ContainerStatus, NodeState, TaskState, UpdateState
-from swarmlet.model.specs import Placement
+from swarmlet.model.specs import Availability, Placement
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.commands import ChangeTasks, ReportTasks, TaskReport
@@ -35,10 +35,10 @@ def start_update(world, **how):
     assert NEW in world.running_images(WEB)
 
 
-def lose(world, node_id="n1", seconds=HOUR):
+def lose(world, node_id="n1"):
     world.node_state(node_id, NodeState.DOWN)
     world.tick(3)
-    world.pass_time(seconds)
+    world.pass_time(HOUR)
     world.tick(3)
 
 
@@ -60,25 +60,34 @@ def boot(world, node_id="n1"):
     start_containers_again(world, node_id)
 
 
+def crash_twice(world, name=WEB):
+    """Let a task and its successor crash, each after some seconds."""
+    for _ in range(2):
+        world.tick(8)
+        (task,) = (t for t in world.running(name) if t.node_id not in world.store.down_nodes())
+        world.report(task.id, TaskState.FAILED, err="exit 3")
+        world.tick(25)
+
+
 @with_and_without_monitor
 @pytest.mark.parametrize("history_limit", [0, 5])
-def test_a_crash_soon_after_a_power_cut_rolls_the_update_back(world, update, history_limit):
+def test_crashes_after_a_power_cut_roll_the_update_back(world, update, history_limit):
     world.history_limit(history_limit)
     start_update(world, update=update)
     lose(world)
     boot(world)
-    world.tick(35)
-    end_task(world)
+    world.tick(25)
+    crash_twice(world)
     assert world.running_images(WEB) == [OLD]
     assert world.states()[1] == "failed"
 
 
-def test_an_atomic_deployment_is_rolled_back_by_a_crash_after_a_power_cut(world):
+def test_an_atomic_deployment_is_rolled_back_by_crashes_after_a_power_cut(world):
     world.deploy(web())
     world.deploy(web(NEW), atomic=True)
     lose(world)
     boot(world)
-    end_task(world)
+    crash_twice(world)
     assert world.running_images(WEB) == [OLD]
 
 
@@ -103,16 +112,18 @@ def test_a_power_cut_of_all_machines_does_not_count_as_a_run(world, update):
     world.elect()
     world.tick(5)
     start_containers_again(world)
-    world.tick(35)
-    end_task(world)
+    world.tick(25)
+    crash_twice(world)
     assert world.running_images(WEB) == [OLD]
 
 
 @with_and_without_monitor
-def test_a_crash_that_a_partition_has_hidden_rolls_the_update_back(world, update):
+def test_a_crash_that_a_partition_has_hidden_counts_as_the_first_of_two(world, update):
     start_update(world, update=update)
     lose(world)
     reconnect(world)
+    end_task(world)
+    assert world.running_images(WEB) == [NEW]
     end_task(world)
     assert world.running_images(WEB) == [OLD]
 
@@ -122,11 +133,9 @@ def test_a_crash_that_a_partition_has_hidden_rolls_the_update_back(world, update
 def test_the_successor_on_another_node_is_watched_for_the_whole_time(world, update, history_limit):
     world.history_limit(history_limit)
     start_update(world, update=update)
+    lose(world)
     world.nodes(current_node("n2"))
-    lose(world, seconds=30)
-    (successor,) = (t for t in world.running(WEB) if t.node_id == "n2")
-    world.report(successor.id, TaskState.FAILED)
-    world.tick(25)
+    crash_twice(world)
     assert world.images() == {WEB: OLD}
 
 
@@ -139,8 +148,43 @@ def test_a_version_that_lasts_after_the_outage_is_final(world, update):
     service = world.named(WEB)
     assert (state(world), service.is_on_trial) == (UpdateState.COMPLETED, False)
     world.conclude()
-    end_task(world)
+    crash_twice(world)
     assert (world.states(), world.running_images(WEB)) == (["succeeded"] * 2, [NEW])
+
+
+@with_and_without_monitor
+def test_a_version_that_only_starts_before_its_database_stays(world, update):
+    start_update(world, update=update)
+    lose(world)
+    boot(world)
+    for _ in range(6):
+        world.report(world.running(WEB)[0].id, TaskState.FAILED)
+        while not world.running(WEB):
+            world.tick()
+    world.tick(65)
+    assert (state(world), world.running_images(WEB)) == (UpdateState.COMPLETED, [NEW])
+    assert not world.named(WEB).is_unproven
+
+
+@with_and_without_monitor
+@pytest.mark.parametrize("history_limit", [0, 5])
+@pytest.mark.parametrize("name", [WEB, LOG])
+def test_a_drain_does_not_use_up_the_time_of_a_global_service_or_a_sidecar(
+    world, update, history_limit, name
+):
+    world.history_limit(history_limit)
+    if name == WEB:
+        start_update(world, replicas=None, update=update)
+    else:
+        world.deploy(web(), log(update=update))
+        world.send(web(), log("log:2", update=update), timeout=0)
+        world.tick(15)
+    for availability in (Availability.DRAIN, Availability.ACTIVE):
+        node = world.store.node("n1")
+        world.nodes(replace(node, spec=replace(node.spec, availability=availability)))
+        world.tick(90 if availability is Availability.DRAIN else 5)
+    crash_twice(world, name)
+    assert world.images()[name] == (OLD if name == WEB else "log:1")
 
 
 def test_an_update_with_a_monitor_period_says_that_it_waits_for_an_unbroken_run(world):
@@ -163,14 +207,15 @@ def test_a_lost_node_holds_nothing_up_if_another_replica_proves_the_version(worl
     assert (state(world), world.named(WEB).is_on_trial) == (UpdateState.COMPLETED, False)
 
 
-def test_a_crash_after_a_reboot_does_not_undo_a_slow_update_whose_version_is_proven(world):
+def test_crashes_after_a_reboot_do_not_undo_a_slow_update_whose_version_is_proven(world):
     start_update(world, replicas=2, update=replace(ROLLS_BACK, delay=2 * HOUR * SECOND))
     world.tick(60)
     lose(world)
     boot(world)
-    (new,) = (t for t in world.running(WEB) if t.spec.container.image == NEW)
-    world.report(new.id, TaskState.FAILED)
-    world.tick(20)
+    for _ in range(3):
+        world.tick(20)
+        (new,) = (t for t in world.running(WEB) if t.spec.container.image == NEW)
+        world.report(new.id, TaskState.FAILED)
     assert (state(world), world.images()) == (UpdateState.UPDATING, {WEB: NEW})
 
 
@@ -197,8 +242,8 @@ def test_a_sidecar_is_watched_again_after_a_power_cut(world, update):
     world.tick(15)
     lose(world)
     boot(world)
-    world.tick(35)
-    end_task(world, LOG)
+    world.tick(25)
+    crash_twice(world, LOG)
     assert world.images() == {WEB: OLD, LOG: "log:1"}
 
 
