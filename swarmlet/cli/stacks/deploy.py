@@ -287,6 +287,8 @@ def _warn_of_unsettled(app: App, statuses: Sequence[ServiceProgress]) -> None:
         state = "has not completed yet" if status.job else "does not serve yet"
         if status.failed:
             state = "has failed"
+        elif status.updating and status.running >= status.desired:
+            state = "its update has not ended yet"
         reason = f" ({status.troubles[0]})" if status.troubles else ""
         advice = f"swarmlet service why {status.name}"
         app.warn(f"{status.name} was started, but {state}{reason}; see {advice}")

@@ -132,6 +132,14 @@ def test_without_wait_a_service_need_not_become_healthy(compose, shop):
     compose("up --wait --wait-timeout 25", 9)
 
 
+def test_a_service_in_its_monitor_period_is_not_said_to_be_out_of_service(compose, shop):
+    for image in ("app:1", "app:2"):
+        watched = "deploy: {update_config: {monitor: 2m}}"
+        shop.write(f"services: {{web: {{image: '{image}', restart: always, {watched}}}}}")
+        result = compose("up -d")
+    assert "shop_web was started, but its update has not ended yet" in result.err
+
+
 def test_up_fails_if_a_service_cannot_start_even_without_the_wait_option(compose, shop):
     shop.write(
         "services: {web: {image: 'app:1', deploy: {placement: {constraints: [node.role==worker]}}}}"
