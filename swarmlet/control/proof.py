@@ -6,7 +6,7 @@ So a version is *unproven* until one of its tasks has run for the whole time wit
 then, repeated crashes fail its update, and neither the monitor period nor the trial ends.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from swarmlet.control import restart, trial
 from swarmlet.control.decision import is_far_ahead
 from swarmlet.control.enforcer import keeps_tasks
-from swarmlet.model.defaults import restart_policy, update_policy
+from swarmlet.model.defaults import progress_timeout, restart_policy, update_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState, UpdateState
 from swarmlet.model.quantities import format_duration
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
@@ -25,8 +25,8 @@ from swarmlet.state.store import SlotKey, StoreView
 #: The time in which a node that was out of reach reports its tasks, or is found to be silent. After
 #: a power cut of all machines, the state still says that everything runs.
 REPORT_TIME: Final = 30 * SECOND
-#: The crashes in a slot that fail an unproven version. One is not enough: if it is reported after
-#: an outage, the task may have run for hours.
+#: The slow crashes in a slot that fail an unproven version. One is not enough: if it is reported
+#: after an outage, the task may have run for hours.
 CRASHES: Final = 2
 
 
@@ -51,15 +51,26 @@ def watched_time(service: Service) -> Nanos:
     return update_policy(service.spec.update_config).monitor
 
 
-def counted_crashes(service: Service, attempts: Iterable[Task]) -> list[Task]:
-    """The first crashes in a slot that speak against an unproven version; CRASHES at most.
+def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> Task | None:
+    """The task by which an unproven version has failed in a slot, however late that was."""
+    failures = _failures(service, attempts)
+    slow = _slow_crashes(service, failures)
+    if len(slow) == CRASHES:
+        return slow[-1]
+    if not failures:
+        return None
+    # Quick crashes get time: after a boot, a good version also ends at once until its database is
+    # up. Without a limit, a version that never starts again would hold its update for ever.
+    last = failures[-1]
+    has_had_time = last.ended_at - failures[0].ended_at >= progress_timeout(last.spec)
+    is_final = not any(task.is_active for task in attempts) and not _restarts(last, attempts, now)
+    return last if has_had_time or is_final else None
 
-    Quick ones do not: after a boot, a good version also ends at once until its database is up.
-    """
-    if not is_needed(service):
-        return []
-    crashes = (task for task in attempts if trial.has_crashed_slowly(service.spec, task))
-    return sorted(crashes, key=lambda task: (task.ended_at, task.id))[:CRASHES]
+
+def tasks_to_retain(service: Service, attempts: Sequence[Task]) -> list[Task]:
+    """The ended tasks of a slot by which a later failure is judged."""
+    failures = _failures(service, attempts)
+    return [*failures[:1], *_slow_crashes(service, failures)]
 
 
 def find(
@@ -108,6 +119,30 @@ def awaited_run(service: Service) -> str:
     return f"a new task to run for {format_duration(watched_time(service))} without a break"
 
 
+def _failures(service: Service, attempts: Sequence[Task]) -> list[Task]:
+    """The attempts of an unproven version that crashed or could not start, the oldest first."""
+    if not is_needed(service):
+        return []
+    failed = (
+        task for task in attempts if trial.has_crashed(service.spec, task) or _never_ran(task)
+    )
+    return sorted(failed, key=lambda task: (task.ended_at, task.id))
+
+
+def _never_ran(task: Task) -> bool:
+    has_failed = task.status.state in {TaskState.FAILED, TaskState.REJECTED}
+    return has_failed and not task.running_at and not task.status.stopped_by_hand
+
+
+def _slow_crashes(service: Service, failures: Sequence[Task]) -> list[Task]:
+    return [task for task in failures if trial.has_crashed_slowly(service.spec, task)][:CRASHES]
+
+
+def _restarts(task: Task, slot: Collection[Task], now: Instant) -> bool:
+    policy = restart_policy(task.spec)
+    return restart.next_start(policy, slot, spec_version=task.spec_version, now=now) is not None
+
+
 def _is_own_run(service: Service, task: Task) -> bool:
     is_own = task.spec_version == service.spec_version and task.desired < TaskState.REMOVE
     return is_own and bool(task.running_at)
@@ -128,11 +163,8 @@ def _runs_again(view: StoreView, service: Service, task: Task, now: Instant) -> 
     if service.spec.is_global and node is not None and not keeps_tasks(node):
         return True
     tasks = view.tasks_in_slot(task.slot_key)
-    if any(other.is_active for other in tasks):
-        return True
-    policy = restart_policy(task.spec)
-    start = restart.next_start(policy, tasks, spec_version=task.spec_version, now=now)
-    return bool(task.main_task) and start is not None
+    is_filled = any(other.is_active for other in tasks)
+    return is_filled or (bool(task.main_task) and _restarts(task, tasks, now))
 
 
 def _awaits_main_task(view: StoreView, service: Service) -> bool:

@@ -379,8 +379,7 @@ def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> 
         return first
     if trial.is_watched(service) and (crash := _crash_in_first_minute(service, attempts)):
         return crash
-    crashes = proof.counted_crashes(service, attempts)
-    return crashes[-1] if len(crashes) == proof.CRASHES else None
+    return proof.failed_attempt(service, attempts, now)
 
 
 def _crash_in_first_minute(service: Service, attempts: Sequence[Task]) -> Task | None:
@@ -606,7 +605,7 @@ def tasks_to_retain(
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
         needed_tasks.append(deciding_attempt(current_tasks, now))
         needed_tasks.append(failed_attempt(service, current_tasks, now))
-        needed_tasks += proof.counted_crashes(service, current_tasks)
+        needed_tasks += proof.tasks_to_retain(service, current_tasks)
     if old_version := service.fallback:
         # They show whether the update has taken the slot. If it has not, a restart must get the
         # version that worked.

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control import lost_nodes
 from swarmlet.model.objects import ContainerStatus, NodeState, TaskState, UpdateState
-from swarmlet.model.specs import Availability, Placement
+from swarmlet.model.specs import Availability, Placement, RestartPolicy
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.commands import ChangeTasks, ReportTasks, TaskReport
@@ -185,6 +185,34 @@ def test_a_drain_does_not_use_up_the_time_of_a_global_service_or_a_sidecar(
         world.tick(90 if availability is Availability.DRAIN else 5)
     crash_twice(world, name)
     assert world.images()[name] == (OLD if name == WEB else "log:1")
+
+
+@with_and_without_monitor
+def test_one_crash_after_an_outage_fails_a_version_that_is_not_restarted(world, update):
+    start_update(world, update=update, restart=RestartPolicy(condition="none"))
+    lose(world)
+    boot(world)
+    world.tick(25)
+    end_task(world)
+    assert world.images() == {WEB: OLD}
+
+
+@pytest.mark.parametrize("history_limit", [0, 5])
+@pytest.mark.parametrize(("action", "image"), [("rollback", OLD), ("continue", NEW)])
+def test_a_version_that_never_starts_again_does_not_hold_its_update_for_ever(
+    world, history_limit, action, image
+):
+    world.history_limit(history_limit)
+    start_update(world, update=replace(MONITORED, failure_action=action))
+    lose(world)
+    boot(world)
+    world.fates[NEW] = TaskState.FAILED
+    end_task(world)
+    world.tick(500)
+    assert state(world) is UpdateState.UPDATING
+    world.tick(200)
+    assert not world.named(WEB).is_updating
+    assert world.images() == {WEB: image}
 
 
 def test_an_update_with_a_monitor_period_says_that_it_waits_for_an_unbroken_run(world):
