@@ -64,13 +64,16 @@ def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> 
     last = failures[-1]
     has_had_time = last.ended_at - failures[0].ended_at >= progress_timeout(last.spec)
     is_final = not any(task.is_active for task in attempts) and not _restarts(last, attempts, now)
-    return last if has_had_time or is_final else None
+    if not (has_had_time or is_final):
+        return None
+    # Only a task that has run can fail a completed update (:func:`.trial.is_news`).
+    return next((task for task in reversed(failures) if task.running_at), last)
 
 
 def tasks_to_retain(service: Service, attempts: Sequence[Task]) -> list[Task]:
     """The ended tasks of a slot by which a later failure is judged."""
     failures = _failures(service, attempts)
-    return [*failures[:1], *_slow_crashes(service, failures)]
+    return [*failures[:1], *failures[-1:], *_slow_crashes(service, failures)]
 
 
 def find(

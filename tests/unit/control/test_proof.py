@@ -215,6 +215,18 @@ def test_a_version_that_never_starts_again_does_not_hold_its_update_for_ever(
     assert world.images() == {WEB: image}
 
 
+@pytest.mark.parametrize("history_limit", [0, 5])
+def test_a_completed_update_is_rolled_back_if_its_version_never_starts_again(world, history_limit):
+    world.history_limit(history_limit)
+    start_update(world, update=ROLLS_BACK)
+    lose(world)
+    boot(world)
+    world.fates[NEW] = TaskState.FAILED
+    end_task(world)
+    world.tick(700)
+    assert world.images() == {WEB: OLD}
+
+
 def test_an_update_with_a_monitor_period_says_that_it_waits_for_an_unbroken_run(world):
     start_update(world, update=MONITORED)
     lose(world)
