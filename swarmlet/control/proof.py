@@ -31,7 +31,7 @@ CRASHES: Final = 2
 
 
 class Proof(NamedTuple):
-    """Whether a task has proven its service's new version, or one may still do so."""
+    """Whether a new task has run for its whole monitor period or first minute, or still may."""
 
     is_given: bool = False
     #: When to look again. None if no task is waited for.
@@ -52,7 +52,7 @@ def watched_time(service: Service) -> Nanos:
 
 
 def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> Task | None:
-    """The task by which an unproven version has failed in a slot, however late that was."""
+    """The task whose crash fails an update in this slot, after an outage has extended the watch."""
     failures = _failures(service, attempts)
     slow = _slow_crashes(service, failures)
     if len(slow) == CRASHES:
@@ -71,7 +71,7 @@ def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> 
 
 
 def tasks_to_retain(service: Service, attempts: Sequence[Task]) -> list[Task]:
-    """The ended tasks of a slot by which a later failure is judged."""
+    """The failed tasks that the reaper must keep, or the update would lose count of crashes."""
     failures = _failures(service, attempts)
     return [*failures[:1], *failures[-1:], *_slow_crashes(service, failures)]
 
@@ -111,7 +111,7 @@ def find(
 
 
 def record(service: Service) -> SetUpdateStatus:
-    """The command after which a late crash is left to the restart policy again."""
+    """The command that marks a version as proven, so that late crashes no longer fail it."""
     assert service.update_status is not None
     status = replace(service.update_status, is_unproven=False)
     return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)

@@ -496,8 +496,8 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     #: canary, its ID stands in the place of that name.
     reason: str = ""
     wait: UpdateWait | None = None
-    #: No task of the new version has lasted for the time that it is watched
-    #: (:mod:`swarmlet.control.proof`). An automatic rollback keeps this of the update it undoes.
+    #: No new task has yet run for its whole monitor period or first minute
+    #: (:mod:`swarmlet.control.proof`). An automatic rollback copies this from the failed update.
     is_unproven: bool = False
 
 
@@ -580,7 +580,7 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
 
     @property
     def is_unproven(self) -> bool:
-        """Whether no task has proven the version of its latest update, which may have failed."""
+        """Whether no task of the latest update has yet run for its monitor period or minute."""
         return self.update_status is not None and self.update_status.is_unproven
 
     @property

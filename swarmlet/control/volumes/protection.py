@@ -550,7 +550,7 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
 
 
 def _with_unfinished_work(missed: str, group: VolumeGroup) -> Problem:
-    """The problem of a missed backup, with the work in the repository that has not ended."""
+    """Report an overdue backup, and name any backup, restore or check that still runs."""
     unfinished = next((op for op in group.operations if op.repository), None)
     if unfinished is None:
         return Problem(missed)

@@ -42,8 +42,8 @@ def lose(world, node_id="n1"):
     world.tick(3)
 
 
-def reconnect(world, node_id="n1", running=()):
-    changes = lost_nodes.stop_ended(world.store, node_id, running)
+def reconnect(world, node_id="n1"):
+    changes = lost_nodes.stop_ended(world.store, node_id, running=())
     world.ok(ChangeTasks(changes=tuple(changes)))
     world.node_state(node_id, NodeState.READY)
 
@@ -91,7 +91,7 @@ def test_an_atomic_deployment_is_rolled_back_by_crashes_after_a_power_cut(world)
     assert world.running_images(WEB) == [OLD]
 
 
-def test_an_unproven_service_does_not_reopen_the_first_minute_of_another_one(world):
+def test_late_crashes_of_a_new_service_do_not_fail_a_deployment_that_is_still_watched(world):
     world.history_limit(20)
     world.deploy(web())
     world.deploy(web(NEW), member("api", replicas=1), atomic=True)
@@ -106,7 +106,7 @@ def test_an_unproven_service_does_not_reopen_the_first_minute_of_another_one(wor
 
 
 @with_and_without_monitor
-def test_a_power_cut_of_all_machines_does_not_count_as_a_run(world, update):
+def test_crashes_still_roll_an_update_back_after_a_power_cut_of_all_machines(world, update):
     start_update(world, update=update)
     world.jump(HOUR)
     world.elect()
@@ -238,7 +238,7 @@ def test_an_update_with_a_monitor_period_says_that_it_waits_for_an_unbroken_run(
 
 
 @with_and_without_monitor
-def test_a_lost_node_holds_nothing_up_if_another_replica_proves_the_version(world, update):
+def test_an_update_does_not_wait_for_a_lost_node_if_another_replica_keeps_running(world, update):
     world.nodes(current_node("n2"))
     how = {"replicas": 2, "placement": Placement(max_replicas=1)}
     start_update(world, update=update, **how)
@@ -247,7 +247,7 @@ def test_a_lost_node_holds_nothing_up_if_another_replica_proves_the_version(worl
     assert (state(world), world.named(WEB).is_on_trial) == (UpdateState.COMPLETED, False)
 
 
-def test_crashes_after_a_reboot_do_not_undo_a_slow_update_whose_version_is_proven(world):
+def test_crashes_after_a_reboot_do_not_undo_a_slow_update_that_has_run_for_a_minute(world):
     start_update(world, replicas=2, update=replace(ROLLS_BACK, delay=2 * HOUR * SECOND))
     world.tick(60)
     lose(world)
