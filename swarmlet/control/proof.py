@@ -3,10 +3,15 @@
 That time is the service's ``monitor``, or else its first minute (:mod:`.trial`). By the clock
 alone, it would also pass while the new tasks have no power, or while nobody hears of their crashes.
 So a version is *unproven* until one of its tasks has run for the whole time without a break. Until
-then, repeated crashes fail its update, and neither the monitor period nor the trial ends.
+then, neither the monitor period nor the trial ends.
+
+One crash says little in that extra time. After a boot, a good version also crashes until its
+database is up, and a task whose crash is reported after an outage may have run for hours. So only a
+crash loop that lasts fails the update then.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -25,9 +30,6 @@ from swarmlet.state.store import SlotKey, StoreView
 #: The time in which a node that was out of reach reports its tasks, or is found to be silent. After
 #: a power cut of all machines, the state still says that everything runs.
 REPORT_TIME: Final = 30 * SECOND
-#: The slow crashes in a slot that fail an unproven version. One is not enough: if it is reported
-#: after an outage, the task may have run for hours.
-CRASHES: Final = 2
 
 
 class Proof(NamedTuple):
@@ -51,18 +53,19 @@ def watched_time(service: Service) -> Nanos:
     return update_policy(service.spec.update_config).monitor
 
 
+def follows_boot(crashed: Task, attempts: Iterable[Task]) -> bool:
+    """Whether a task has ended after its slot had come back from a restart of host or engine."""
+    return any(0 < task.resumed_at <= crashed.ended_at for task in attempts)
+
+
 def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> Task | None:
     """The task whose crash fails an update in this slot, after an outage has extended the watch."""
     failures = _failures(service, attempts)
-    slow = _slow_crashes(service, failures)
-    if len(slow) == CRASHES:
-        return slow[-1]
     if not failures:
         return None
-    # Quick crashes get time: after a boot, a good version also ends at once until its database is
-    # up. Without a limit, a version that never starts again would hold its update for ever.
     last = failures[-1]
-    has_had_time = last.ended_at - failures[0].ended_at >= progress_timeout(last.spec)
+    began = _start_of_crash_loop(service, failures).ended_at
+    has_had_time = last.ended_at - began >= progress_timeout(last.spec)
     is_final = not any(task.is_active for task in attempts) and not _restarts(last, attempts, now)
     if not (has_had_time or is_final):
         return None
@@ -71,9 +74,11 @@ def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> 
 
 
 def tasks_to_retain(service: Service, attempts: Sequence[Task]) -> list[Task]:
-    """The failed tasks that the reaper must keep, or the update would lose count of crashes."""
-    failures = _failures(service, attempts)
-    return [*failures[:1], *failures[-1:], *_slow_crashes(service, failures)]
+    """The tasks that the reaper must keep, or the update would forget a boot or a crash loop."""
+    resumed = sorted((task for task in attempts if task.resumed_at), key=attrgetter("resumed_at"))
+    if failures := _failures(service, attempts):
+        return [*resumed[:1], failures[0], _start_of_crash_loop(service, failures), failures[-1]]
+    return resumed[:1]
 
 
 def find(
@@ -137,8 +142,19 @@ def _never_ran(task: Task) -> bool:
     return has_failed and not task.running_at and not task.status.stopped_by_hand
 
 
-def _slow_crashes(service: Service, failures: Sequence[Task]) -> list[Task]:
-    return [task for task in failures if trial.has_crashed_slowly(service.spec, task)][:CRASHES]
+def _start_of_crash_loop(service: Service, failures: Sequence[Task]) -> Task:
+    """The first failure since the latest outage, so that no outage counts as time of crashes.
+
+    A task that has existed for longer than it could wait, start and run unproven has seen one.
+    """
+    template = service.spec.task_template
+    longest = restart_policy(template).delay + progress_timeout(template) + watched_time(service)
+    after_outage = (
+        task
+        for task in reversed(failures)
+        if task.resumed_at or task.ended_at - task.created_at > longest
+    )
+    return next(after_outage, failures[0])
 
 
 def _restarts(task: Task, slot: Collection[Task], now: Instant) -> bool:

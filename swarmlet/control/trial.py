@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmlet.control import restart
 from swarmlet.control.decision import is_far_ahead
 from swarmlet.model import capabilities
-from swarmlet.model.defaults import MONITOR, restart_policy, update_policy
+from swarmlet.model.defaults import restart_policy, update_policy
 from swarmlet.model.objects import (
     Service,
     Task,
@@ -62,15 +62,6 @@ def has_crashed(spec: ServiceSpec, task: Task) -> bool:
         is_server = bool(spec.ports or rule_of(spec).declared)
         return is_server and restart.should_restart(restart_policy(task.spec), task)
     return task.status.state is TaskState.FAILED
-
-
-def has_crashed_slowly(spec: ServiceSpec, task: Task) -> bool:
-    """Whether a task has crashed after its process had run for a few seconds.
-
-    There is no upper limit: a crash during a node's outage is reported late, so the task seems to
-    have run for long.
-    """
-    return task.ended_at - task.up_since >= MONITOR and has_crashed(spec, task)
 
 
 def has_lapsed_early(view: StoreView, task: Task) -> bool:

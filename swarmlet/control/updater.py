@@ -375,14 +375,17 @@ def has_failed(service: Service, task: Task, now: Instant) -> bool:
 def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> Task | None:
     """The task by which the update has failed in a slot, if it has."""
     first = deciding_attempt(attempts, now)
-    if first is None or has_failed(service, first, now):
+    if first is None or missed_deadline(first, now):
         return first
-    if trial.is_watched(service) and (crash := _crash_in_first_minute(service, attempts)):
-        return crash
+    early = first if has_failed(service, first, now) else _crash_in_first_minute(service, attempts)
+    if early and not proof.follows_boot(early, attempts):
+        return early
     return proof.failed_attempt(service, attempts, now)
 
 
 def _crash_in_first_minute(service: Service, attempts: Sequence[Task]) -> Task | None:
+    if not trial.is_watched(service):
+        return None
     # Later attempts count too, or a drain in the first minute would hide a version that dies.
     began = min((task.running_at for task in attempts if task.running_at), default=0)
     crashed = (task for task in attempts if trial.has_crashed(service.spec, task))

@@ -162,6 +162,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     stands_by: bool = False
     #: Its node has inspected its container, and found no anonymous volume. False if not known.
     no_anonymous_volumes: bool = False
+    #: For an ended task: its last process was started after a restart of its host or engine.
+    was_resumed: bool = False
 
     @property
     def other_writer(self) -> str:

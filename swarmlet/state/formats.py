@@ -173,6 +173,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "stopped_by_hand": V0_5,
         "stands_by": V0_5,
         "no_anonymous_volumes": V0_6,
+        "was_resumed": V0_6,
     },
     VolumeGap: {"offered_node": V0_6},
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5}

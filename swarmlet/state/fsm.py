@@ -850,8 +850,11 @@ def _update_task(store: Store, task: Task, now: Instant, **fields: Any) -> None:
 
 def _has_resumed(old: Task, new: Task) -> bool:
     """Whether a task that has run has a new process. The report of its halt may have been lost."""
-    if not (old.running_at and new.is_up):
+    if not old.running_at:
         return False
+    if not new.is_up:
+        # After a boot, a process may start and end before a manager is there to hear of it.
+        return new.status.was_resumed and not old.resumed_at
     return old.status.halted or old.status.container != new.status.container
 
 

@@ -173,6 +173,7 @@ statuses = st.builds(
     err=st.just(""),
     cause=st.none() | st.sampled_from(TaskCause),
     no_anonymous_volumes=st.booleans(),
+    was_resumed=st.booleans(),
 )
 labels = st.dictionaries(st.sampled_from(["zone", "disk"]), st.sampled_from(["a", "b"]))
 

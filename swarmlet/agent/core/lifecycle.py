@@ -373,6 +373,7 @@ def _report(  # noqa: PLR0913 - the fields of a status
         findings=_findings(observed),
         failed_check="" if state is TaskState.SHUTDOWN else observed.failed_check,
         no_anonymous_volumes=container is not None and container.no_anonymous_volumes,
+        was_resumed=state.ended and observed.was_resumed,
     )
     return LifecycleStep(action, status)
 

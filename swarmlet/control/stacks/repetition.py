@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from swarmlet.control import trial
 from swarmlet.control.health import SlotProblem
 from swarmlet.control.stacks.verdict import Readiness, Verdict, is_new_version
+from swarmlet.model.defaults import MONITOR
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import CRASH_LOOP, SlotProblemCause
 from swarmlet.model.stacks import DeploymentState
@@ -62,6 +63,11 @@ def _failing_since(view: StoreView, stack: str) -> Instant | None:
 
 
 def _is_slow_crash(service: Service, task: Task) -> bool:
-    """Whether a task of the service's current version crashed after running for a few seconds."""
+    """Whether a task of the service's current version crashed after running for a few seconds.
+
+    There is no upper limit: a crash during a node's outage is reported late, so the task seems to
+    have run for long.
+    """
+    is_slow = task.ended_at - task.up_since >= MONITOR
     is_present = task.spec.container == service.spec.template.container
-    return is_present and trial.has_crashed_slowly(service.spec, task)
+    return is_slow and is_present and trial.has_crashed(service.spec, task)

@@ -60,13 +60,17 @@ def boot(world, node_id="n1"):
     start_containers_again(world, node_id)
 
 
-def crash_twice(world, name=WEB):
-    """Let a task and its successor crash, each after some seconds."""
-    for _ in range(2):
-        world.tick(8)
-        (task,) = (t for t in world.running(name) if t.node_id not in world.store.down_nodes())
-        world.report(task.id, TaskState.FAILED, err="exit 3")
-        world.tick(25)
+def keep_crashing(world, name=WEB, *, seconds=720, after=8):
+    """Let each task of the present version crash ``after`` some seconds of running."""
+    version = world.named(name).spec_version
+    until = world.now + seconds * SECOND
+    while world.now < until and world.named(name).spec_version == version:
+        for task in world.running(name):
+            is_due = world.now - task.up_since >= after * SECOND
+            if is_due and task.node_id not in world.store.down_nodes():
+                world.report(task.id, TaskState.FAILED, err="exit 3")
+        world.tick()
+    world.tick(15)
 
 
 @with_and_without_monitor
@@ -77,7 +81,7 @@ def test_crashes_after_a_power_cut_roll_the_update_back(world, update, history_l
     lose(world)
     boot(world)
     world.tick(25)
-    crash_twice(world)
+    keep_crashing(world)
     assert world.running_images(WEB) == [OLD]
     assert world.states()[1] == "failed"
 
@@ -87,7 +91,7 @@ def test_an_atomic_deployment_is_rolled_back_by_crashes_after_a_power_cut(world)
     world.deploy(web(NEW), atomic=True)
     lose(world)
     boot(world)
-    crash_twice(world)
+    keep_crashing(world)
     assert world.running_images(WEB) == [OLD]
 
 
@@ -113,18 +117,19 @@ def test_crashes_still_roll_an_update_back_after_a_power_cut_of_all_machines(wor
     world.tick(5)
     start_containers_again(world)
     world.tick(25)
-    crash_twice(world)
+    keep_crashing(world)
     assert world.running_images(WEB) == [OLD]
 
 
 @with_and_without_monitor
-def test_a_crash_that_a_partition_has_hidden_counts_as_the_first_of_two(world, update):
+def test_crashes_that_partitions_have_hidden_are_no_crash_loop(world, update):
     start_update(world, update=update)
-    lose(world)
-    reconnect(world)
-    end_task(world)
+    for _ in range(3):
+        lose(world)
+        reconnect(world)
+        end_task(world)
     assert world.running_images(WEB) == [NEW]
-    end_task(world)
+    keep_crashing(world)
     assert world.running_images(WEB) == [OLD]
 
 
@@ -135,7 +140,7 @@ def test_the_successor_on_another_node_is_watched_for_the_whole_time(world, upda
     start_update(world, update=update)
     lose(world)
     world.nodes(current_node("n2"))
-    crash_twice(world)
+    keep_crashing(world)
     assert world.images() == {WEB: OLD}
 
 
@@ -148,22 +153,70 @@ def test_a_version_that_lasts_after_the_outage_is_final(world, update):
     service = world.named(WEB)
     assert (state(world), service.is_on_trial) == (UpdateState.COMPLETED, False)
     world.conclude()
-    crash_twice(world)
+    keep_crashing(world)
     assert (world.states(), world.running_images(WEB)) == (["succeeded"] * 2, [NEW])
 
 
 @with_and_without_monitor
-def test_a_version_that_only_starts_before_its_database_stays(world, update):
+@pytest.mark.parametrize("history_limit", [0, 5])
+@pytest.mark.parametrize("is_back_soon", [False, True])
+@pytest.mark.parametrize("gives_up_after", [0, 12])
+def test_a_version_that_only_starts_before_its_database_stays(
+    world, update, history_limit, is_back_soon, gives_up_after
+):
+    world.history_limit(history_limit)
     start_update(world, update=update)
-    lose(world)
-    boot(world)
-    for _ in range(6):
-        world.report(world.running(WEB)[0].id, TaskState.FAILED)
-        while not world.running(WEB):
-            world.tick()
-    world.tick(65)
+    if not is_back_soon:
+        lose(world)
+        reconnect(world)
+    start_containers_again(world)
+    keep_crashing(world, seconds=300, after=gives_up_after)
+    world.tick(90)
     assert (state(world), world.running_images(WEB)) == (UpdateState.COMPLETED, [NEW])
     assert not world.named(WEB).is_unproven
+
+
+@pytest.mark.parametrize(("seconds", "image"), [(120, NEW), (720, OLD)])
+def test_an_atomic_deployment_gives_its_database_time_after_a_quick_reboot(world, seconds, image):
+    world.history_limit(100)
+    world.deploy(web())
+    world.deploy(web(NEW), atomic=True)
+    start_containers_again(world)
+    keep_crashing(world, seconds=seconds, after=1)
+    world.tick(90)
+    assert world.running_images(WEB) == [image]
+
+
+@pytest.mark.parametrize(("was_resumed", "image"), [(True, NEW), (False, OLD)])
+def test_a_crash_is_excused_by_a_boot_that_only_the_node_has_seen(world, was_resumed, image):
+    start_update(world, update=ROLLS_BACK)
+    end_task(world, was_resumed=was_resumed)
+    assert world.running_images(WEB) == [image]
+
+
+@pytest.mark.parametrize("history_limit", [0, 5])
+def test_a_second_reboot_gives_the_database_its_whole_time_again(world, history_limit):
+    world.history_limit(history_limit)
+    start_update(world, update=ROLLS_BACK)
+    for _ in range(2):
+        start_containers_again(world)
+        keep_crashing(world, seconds=400)
+    assert world.images() == {WEB: NEW}
+    keep_crashing(world, seconds=300)
+    assert world.images() == {WEB: OLD}
+
+
+def test_crashes_after_a_boot_do_not_fail_a_slow_update_once_its_version_is_proven(world):
+    world.history_limit(0)
+    start_update(world, replicas=2, update=replace(ROLLS_BACK, delay=HOUR * SECOND))
+    start_containers_again(world)
+    for _ in range(2):
+        (new,) = (t for t in world.running(WEB) if t.spec.container.image == NEW)
+        world.report(new.id, TaskState.FAILED)
+        world.tick(12)
+    world.tick(90)
+    assert not world.named(WEB).is_unproven
+    assert (state(world), world.images()) == (UpdateState.UPDATING, {WEB: NEW})
 
 
 @with_and_without_monitor
@@ -183,7 +236,7 @@ def test_a_drain_does_not_use_up_the_time_of_a_global_service_or_a_sidecar(
         node = world.store.node("n1")
         world.nodes(replace(node, spec=replace(node.spec, availability=availability)))
         world.tick(90 if availability is Availability.DRAIN else 5)
-    crash_twice(world, name)
+    keep_crashing(world, name)
     assert world.images()[name] == (OLD if name == WEB else "log:1")
 
 
@@ -283,7 +336,7 @@ def test_a_sidecar_is_watched_again_after_a_power_cut(world, update):
     lose(world)
     boot(world)
     world.tick(25)
-    crash_twice(world, LOG)
+    keep_crashing(world, LOG)
     assert world.images() == {WEB: OLD, LOG: "log:1"}
 
 

@@ -183,6 +183,13 @@ def test_a_failure_is_classed_as_a_plain_exit_only_if_the_engine_reports_just_an
     assert next_step(task(), observed, 2).status.cause is cause
 
 
+@pytest.mark.parametrize("was_resumed", [True, False])
+def test_a_failure_says_whether_its_process_was_started_after_a_boot(was_resumed):
+    container = replace(CONTAINER, state="exited", exit_code=3)
+    observed = ObservedTask(container=container, status=RUNNING, was_resumed=was_resumed)
+    assert next_step(task(), observed, 2).status.was_resumed is was_resumed
+
+
 @pytest.mark.parametrize(
     ("host", "shows"),
     [
