@@ -207,14 +207,17 @@ def test_a_second_reboot_gives_the_database_its_whole_time_again(world, history_
 
 
 def test_crashes_after_a_boot_do_not_fail_a_slow_update_once_its_version_is_proven(world):
-    world.history_limit(0)
-    start_update(world, replicas=2, update=replace(ROLLS_BACK, delay=HOUR * SECOND))
-    start_containers_again(world)
-    for _ in range(2):
+    def end_new_task(**details):
         (new,) = (t for t in world.running(WEB) if t.spec.container.image == NEW)
-        world.report(new.id, TaskState.FAILED)
+        world.report(new.id, TaskState.FAILED, **details)
         world.tick(12)
-    world.tick(90)
+
+    world.history_limit(2)
+    start_update(world, replicas=2, update=replace(ROLLS_BACK, delay=HOUR * SECOND))
+    end_new_task(stopped_by_hand=True)  # the update retains the first task in any case
+    end_new_task(was_resumed=True)
+    end_new_task()
+    world.tick(200)
     assert not world.named(WEB).is_unproven
     assert (state(world), world.images()) == (UpdateState.UPDATING, {WEB: NEW})
 
