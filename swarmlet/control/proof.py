@@ -3,15 +3,10 @@
 That time is the service's ``monitor``, or else its first minute (:mod:`.trial`). By the clock
 alone, it would also pass while the new tasks have no power, or while nobody hears of their crashes.
 So a version is *unproven* until one of its tasks has run for the whole time without a break. Until
-then, neither the monitor period nor the trial ends.
-
-One crash says little in that extra time. After a boot, a good version also crashes until its
-database is up, and a task whose crash is reported after an outage may have run for hours. So only a
-crash loop that lasts fails the update then.
+then, an early crash still fails its update, and neither the monitor period nor the trial ends.
 """
 
-from collections.abc import Collection, Iterable, Sequence
-from operator import attrgetter
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -19,7 +14,7 @@ from msgspec.structs import replace
 from swarmlet.control import restart, trial
 from swarmlet.control.decision import is_far_ahead
 from swarmlet.control.enforcer import keeps_tasks
-from swarmlet.model.defaults import progress_timeout, restart_policy, update_policy
+from swarmlet.model.defaults import restart_policy, update_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState, UpdateState
 from swarmlet.model.quantities import format_duration
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
@@ -53,32 +48,20 @@ def watched_time(service: Service) -> Nanos:
     return update_policy(service.spec.update_config).monitor
 
 
-def follows_boot(crashed: Task, attempts: Iterable[Task]) -> bool:
-    """Whether a task has ended after its slot had come back from a restart of host or engine."""
-    return any(0 < task.resumed_at <= crashed.ended_at for task in attempts)
+def failed_attempt(service: Service, attempts: Sequence[Task]) -> Task | None:
+    """The task that fails an unproven version in a slot: it has crashed early, or could not start.
 
-
-def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> Task | None:
-    """The task whose crash fails an update in this slot, after an outage has extended the watch."""
-    failures = _failures(service, attempts)
-    if not failures:
+    A crash that an outage has hidden seems to be late, and does not count. The next one does.
+    """
+    is_watched = trial.is_watched(service) or not trial.applies_to(service.spec)
+    if not (is_watched and is_needed(service)):
         return None
-    last = failures[-1]
-    began = _start_of_crash_loop(service, failures).ended_at
-    has_had_time = last.ended_at - began >= progress_timeout(last.spec)
-    is_final = not any(task.is_active for task in attempts) and not _restarts(last, attempts, now)
-    if not (has_had_time or is_final):
-        return None
-    # Only a task that has run can fail a completed update (:func:`.trial.is_news`).
-    return next((task for task in reversed(failures) if task.running_at), last)
-
-
-def tasks_to_retain(service: Service, attempts: Sequence[Task]) -> list[Task]:
-    """The tasks that the reaper must keep, or the update would forget a boot or a crash loop."""
-    resumed = sorted((task for task in attempts if task.resumed_at), key=attrgetter("resumed_at"))
-    if failures := _failures(service, attempts):
-        return [*resumed[:1], failures[0], _start_of_crash_loop(service, failures), failures[-1]]
-    return resumed[:1]
+    period = watched_time(service)
+    crashed = (task for task in attempts if trial.has_crashed(service.spec, task))
+    early = [task for task in crashed if task.ended_at - task.up_since <= period]
+    # Crashes come first: only a task that ran fails a completed update (:func:`.trial.is_news`).
+    failures = early or filter(_never_ran, attempts)
+    return min(failures, key=lambda task: (task.ended_at, task.id), default=None)
 
 
 def find(
@@ -97,7 +80,7 @@ def find(
     assert service.update_status is not None
     period = watched_time(service)
     earliest = Instant(service.update_status.started_at + period)
-    if not _has_come(earliest, period, now):
+    if not has_come(earliest, period, now):
         return Proof(due_at=earliest)  # spares most decisions a look at every task
 
     next_look = Instant(now + REPORT_TIME)
@@ -108,7 +91,7 @@ def find(
         if restart.ended_by_itself(task) and not trial.has_crashed(service.spec, task):
             return Proof(is_given=True)  # a program that ends sooner would never be proven
         end = _end_of_run(view, task, period, steady_since)
-        if end is not None and _has_come(end, period, now):
+        if end is not None and has_come(end, period, now):
             return Proof(is_given=True)
         if task.slot_key not in failed_slots and _runs_again(view, service, task, now):
             due_times.append(end or next_look)
@@ -127,39 +110,20 @@ def awaited_run(service: Service) -> str:
     return f"a new task to run for {format_duration(watched_time(service))} without a break"
 
 
-def _failures(service: Service, attempts: Sequence[Task]) -> list[Task]:
-    """The attempts of an unproven version that crashed or could not start, the oldest first."""
-    if not is_needed(service):
-        return []
-    failed = (
-        task for task in attempts if trial.has_crashed(service.spec, task) or _never_ran(task)
-    )
-    return sorted(failed, key=lambda task: (task.ended_at, task.id))
+def restarts(task: Task, slot: Collection[Task], now: Instant) -> bool:
+    """Whether the restart policy gives a task's slot another attempt."""
+    policy = restart_policy(task.spec)
+    return restart.next_start(policy, slot, spec_version=task.spec_version, now=now) is not None
+
+
+def has_come(end: Instant, period: int, now: Instant) -> bool:
+    """Whether a period has ended, or the clock was set back to long before it."""
+    return end <= now or is_far_ahead(end, period, now)
 
 
 def _never_ran(task: Task) -> bool:
     has_failed = task.status.state in {TaskState.FAILED, TaskState.REJECTED}
     return has_failed and not task.running_at and not task.status.stopped_by_hand
-
-
-def _start_of_crash_loop(service: Service, failures: Sequence[Task]) -> Task:
-    """The first failure since the latest outage, so that no outage counts as time of crashes.
-
-    A task that has existed for longer than it could wait, start and run unproven has seen one.
-    """
-    template = service.spec.task_template
-    longest = restart_policy(template).delay + progress_timeout(template) + watched_time(service)
-    after_outage = (
-        task
-        for task in reversed(failures)
-        if task.resumed_at or task.ended_at - task.created_at > longest
-    )
-    return next(after_outage, failures[0])
-
-
-def _restarts(task: Task, slot: Collection[Task], now: Instant) -> bool:
-    policy = restart_policy(task.spec)
-    return restart.next_start(policy, slot, spec_version=task.spec_version, now=now) is not None
 
 
 def _is_own_run(service: Service, task: Task) -> bool:
@@ -183,7 +147,7 @@ def _runs_again(view: StoreView, service: Service, task: Task, now: Instant) -> 
         return True
     tasks = view.tasks_in_slot(task.slot_key)
     is_filled = any(other.is_active for other in tasks)
-    return is_filled or (bool(task.main_task) and _restarts(task, tasks, now))
+    return is_filled or (bool(task.main_task) and restarts(task, tasks, now))
 
 
 def _awaits_main_task(view: StoreView, service: Service) -> bool:
@@ -195,8 +159,3 @@ def _awaits_main_task(view: StoreView, service: Service) -> bool:
     if main is None or any(task.is_up for task in view.active_tasks(service.id)):
         return False
     return any(not task.running_at for task in view.active_tasks(main.id))
-
-
-def _has_come(end: Instant, period: int, now: Instant) -> bool:
-    """Whether a period has ended, or the clock was set back to long before it."""
-    return end <= now or is_far_ahead(end, period, now)

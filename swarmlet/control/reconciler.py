@@ -9,7 +9,7 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Final
 
-from swarmlet.control import proof, replacement, trial, updater
+from swarmlet.control import outage_grace, proof, replacement, trial, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.budgets import Gate
@@ -164,11 +164,21 @@ class ServiceReconciler(BaseReconciler):
         if step.is_failed(self._count_slots(SlotCondition.FAILED), total):
             failed = self.index.slots(SlotCondition.FAILED, self.cutoff)
             failures = ((s.decided_at or 0, s.attempt.id, s.attempt) for s in failed if s.attempt)
-            _, _, last_failed = max(failures)
-            self._update_command = step.check_failures(last_failed)
+            attempts = [attempt for _, _, attempt in sorted(failures)]
+            self._update_command = self._fail(step, attempts, attempts[-1])
             return
         self._advance()
         self._update_command = self._next_status(step)
+
+    def _fail(self, step: updater.UpdateStep, failed: list[Task], last: Task) -> AnyCommand | None:
+        """The command that pauses or rolls back the update, unless an outage may be the cause."""
+        grace = outage_grace.find(
+            self.view, self.service, failed, self.now, self.index.steady_since
+        )
+        if grace is None:
+            return step.check_failures(last)
+        self.requeue_at(grace.due_at)
+        return grace.command or step.report_grace()
 
     def _next_status(self, step: updater.UpdateStep) -> AnyCommand | None:
         """The command that completes the update, or records its progress or what it waits for."""
@@ -209,7 +219,7 @@ class ServiceReconciler(BaseReconciler):
         step = updater.UpdateStep(self.service, self.now, view=self.view)
         news = [task for task in failed if trial.is_news(self.service, task)]
         if news and step.is_failed(len(failed), total):
-            return step.check_failures(news[-1])
+            return self._fail(step, failed, news[-1])
         if self._proof.is_given:
             return proof.record(self.service)
         ends_at = trial.ends_at(self.service, self.now)

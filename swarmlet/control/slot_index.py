@@ -184,7 +184,13 @@ def _status_inputs(service: Service) -> object:
     """The fields of a service that a :class:`SlotEvaluator` reads, except the replicas."""
     spec = service.spec
     template = (service.spec_version, spec.template, service.ports, service.attachments)
-    watched = (service.is_on_trial, trial.is_watched(service), proof.is_needed(service))
+    grace_until = service.update_status and service.update_status.grace_until
+    watched = (
+        service.is_on_trial,
+        trial.is_watched(service),
+        proof.is_needed(service),
+        grace_until,
+    )
     update = (updater.active_policy(service), service.is_updating, not service.release, watched)
     fallback = service.update_status.fallback if service.update_status else None
     return template, update, fallback and fallback.spec_version, spec.is_global, spec.is_job

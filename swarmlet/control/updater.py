@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import fallback, proof, restart, trial
+from swarmlet.control import fallback, outage_grace, proof, restart, trial
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling.edits import keep_replicas
 from swarmlet.control.autoscaling.sleepers import may_sleep
@@ -377,15 +377,21 @@ def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> 
     first = deciding_attempt(attempts, now)
     if first is None or missed_deadline(first, now):
         return first
-    early = first if has_failed(service, first, now) else _crash_in_first_minute(service, attempts)
-    if early and not proof.follows_boot(early, attempts):
-        return early
-    return proof.failed_attempt(service, attempts, now)
+    failed = _first_failure(service, first, attempts, now)
+    return None if failed and outage_grace.excuses(service, failed, attempts) else failed
+
+
+def _first_failure(
+    service: Service, first: Task, attempts: Sequence[Task], now: Instant
+) -> Task | None:
+    if has_failed(service, first, now):
+        return first
+    if trial.is_watched(service) and (crash := _crash_in_first_minute(service, attempts)):
+        return crash
+    return proof.failed_attempt(service, attempts)
 
 
 def _crash_in_first_minute(service: Service, attempts: Sequence[Task]) -> Task | None:
-    if not trial.is_watched(service):
-        return None
     # Later attempts count too, or a drain in the first minute would hide a version that dies.
     began = min((task.running_at for task in attempts if task.running_at), default=0)
     crashed = (task for task in attempts if trial.has_crashed(service.spec, task))
@@ -487,6 +493,12 @@ class UpdateStep:
         else:
             message = causes.with_wait(earlier_message, subject)
         return self._wait_command(wait, message)
+
+    def report_grace(self) -> AnyCommand | None:
+        """The command that says why crashes do not fail a running update yet; None if unchanged."""
+        if self._has_completed:
+            return None
+        return self.report_reason(WaitCause.TASK, proof.awaited_run(self.service))
 
     def _wait_command(self, wait: UpdateWait | None, message: str) -> AnyCommand | None:
         # An older format drops ``wait``: compared by that, the write would repeat for ever.
@@ -606,9 +618,8 @@ def tasks_to_retain(
     if service.is_updating or service.is_on_trial:
         # Without them, the update would forget that the slot has failed.
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
-        needed_tasks.append(deciding_attempt(current_tasks, now))
-        needed_tasks.append(failed_attempt(service, current_tasks, now))
-        needed_tasks += proof.tasks_to_retain(service, current_tasks)
+        if first := deciding_attempt(current_tasks, now):
+            needed_tasks += [first, _first_failure(service, first, current_tasks, now)]
     if old_version := service.fallback:
         # They show whether the update has taken the slot. If it has not, a restart must get the
         # version that worked.

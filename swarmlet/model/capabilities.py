@@ -104,6 +104,7 @@ WILDCARD_COPIES: Final = Capability(
 BACKUP_CHECKS: Final = Capability("0.6", "cannot check backups")
 DATABASES: Final = Capability("0.6", "copies and restores a database without its log")
 FULL_BACKUPS: Final = Capability("0.6", "cannot back up everything at one request")
+GRACE_AFTER_OUTAGES: Final = Capability("0.6", "fails an update at the first crash after a boot")
 HOST_ADDRESSES: Final = Capability("0.6", "may give such an address to a node")
 LENT_PATHS: Final = Capability("0.6", "cannot lend a path to a one-off")
 PASSWORD_RECEIPTS: Final = Capability(

@@ -501,6 +501,8 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     #: No new task has yet run for its whole monitor period or first minute
     #: (:mod:`swarmlet.control.proof`). An automatic rollback copies this from the failed update.
     is_unproven: bool = False
+    #: Until then, an outage may be the cause of crashes (:mod:`swarmlet.control.outage_grace`).
+    grace_until: Instant = Instant(0)
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

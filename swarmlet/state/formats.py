@@ -138,6 +138,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "reason": V0_5,
         "wait": V0_5,
         "is_unproven": V0_6,
+        "grace_until": V0_6,
     },
     Release: {"wait_cause": V0_5},
     ScalingStatus: {"busy": V0_3, "data_nodes": V0_3},

@@ -855,7 +855,8 @@ def _has_resumed(old: Task, new: Task) -> bool:
     if not new.is_up:
         # After a boot, a process may start and end before a manager is there to hear of it.
         return new.status.was_resumed and not old.resumed_at
-    return old.status.halted or old.status.container != new.status.container
+    # The end of a halt is no sign of a new process: a node may also report it just before an exit.
+    return old.status.container != new.status.container
 
 
 def _write_task(store: Store, task: Task, now: Instant) -> Task:

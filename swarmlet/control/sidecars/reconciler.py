@@ -10,7 +10,7 @@ would need the same ports, and an image that cannot be pulled must cost no repli
 from collections import defaultdict
 from collections.abc import Callable
 
-from swarmlet.control import fallback, proof, restart, trial, updater
+from swarmlet.control import fallback, outage_grace, proof, restart, trial, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import Decision, change_commands, earlier, is_far_ahead, shut_down
@@ -86,6 +86,8 @@ class _SidecarReconciler:
         self._template = TaskTemplate(view, service)
         self._policy = updater.active_policy(service)
         self._is_paused = service.is_paused
+        #: Its update has failed tasks, and stands still because an outage may be their cause.
+        self._is_in_grace = False
         self._fallback = fallback.available(view, service)
         #: The IDs of the main tasks that keep the old version until they are replaced.
         self._old_groups = set[str]()
@@ -126,7 +128,7 @@ class _SidecarReconciler:
                 self._keep_group_whole(pair)
         # Replacing a sidecar takes its group out of service. Beside another update of the same
         # groups, more of them would be out than either parallelism allows.
-        if not self._is_paused and update_ahead is None:
+        if not (self._is_paused or self._is_in_grace) and update_ahead is None:
             self._advance_update([p for p in pairs if p.main.id not in self._old_groups], limit)
 
         commands = self._task_commands()
@@ -397,6 +399,13 @@ class _SidecarReconciler:
         total = sum(pair.attempt is not None or self._is_outdated(pair) for pair in pairs)
         if not step.is_failed(len(failed), total):
             return []
+        if grace := outage_grace.find(
+            self._view, self._service, failed, self._now, self._steady_since
+        ):
+            self._is_in_grace = True
+            self._wake_at = earlier(self._wake_at, grace.due_at)
+            command = grace.command or step.report_grace()
+            return [command] if command else []
         own = step.check_failures(failed[-1])
         is_joint = self._main and versions.is_tried_with(self._service, self._main)
         if self._main and is_joint and not isinstance(own, PutService):
@@ -405,7 +414,7 @@ class _SidecarReconciler:
 
     def _next_status(self, pairs: list[_Pair], update_ahead: Service | None) -> AnyCommand | None:
         """The command that completes the update, or names what it waits for."""
-        if not (self._service.is_updating or self._service.is_on_trial):
+        if self._is_in_grace or not (self._service.is_updating or self._service.is_on_trial):
             return None
         failed = {task.slot_key for task in map(self._failed_attempt, pairs) if task}
         found = proof.find(self._view, self._service, failed, self._now, self._steady_since)

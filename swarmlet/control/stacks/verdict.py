@@ -4,7 +4,7 @@ import enum
 from collections.abc import Container
 from typing import Final, NamedTuple
 
-from swarmlet.control import failure_texts, proof, restart, trial, updater
+from swarmlet.control import failure_texts, restart, trial, updater
 from swarmlet.control.health import ServiceHealth, SlotProblem, evaluate_health
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import older_texts
@@ -171,8 +171,8 @@ def _last_of_early_crashes(
         crashes.sort(key=lambda task: (task.ended_at, task.id))
         if not crashes or crashes[0].running_at > deployment.ended_at:
             continue
-        if service.update_status and proof.follows_boot(crashes[-1], tasks):
-            continue  # the update decides, which gives a database time to start
+        if service.update_status and crashes[0].ended_at <= service.update_status.grace_until:
+            continue  # the update decides, which gives a database time to start after an outage
         start = restart.next_start(policy, tasks, spec_version=service.spec_version, now=Instant(0))
         if len(crashes) >= CRASH_LOOP or start is None:
             return crashes[-1]

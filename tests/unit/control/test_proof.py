@@ -206,6 +206,96 @@ def test_a_second_reboot_gives_the_database_its_whole_time_again(world, history_
     assert world.images() == {WEB: OLD}
 
 
+def test_a_halt_that_ends_just_before_an_exit_is_no_boot(world):
+    start_update(world, update=ROLLS_BACK)
+    (task,) = world.running(WEB)
+    for halted in (True, False):
+        world.report(task.id, TaskState.RUNNING, halted=halted, container=task.status.container)
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
+
+
+@with_and_without_monitor
+def test_a_replica_that_moves_in_its_first_minute_gives_its_database_time(world, update):
+    start_update(world, update=update)
+    world.nodes(current_node("n2"))
+    world.node_state("n1", NodeState.DOWN)
+    keep_crashing(world, seconds=120, after=1)
+    world.tick(90)
+    assert (state(world), world.images()) == (UpdateState.COMPLETED, {WEB: NEW})
+    assert world.states()[1] != "failed"
+
+
+@pytest.mark.parametrize(("seconds", "image"), [(120, NEW), (720, OLD)])
+def test_an_update_takes_no_further_replica_while_an_outage_may_explain_crashes(
+    world, seconds, image
+):
+    def crash_new_tasks(seconds):
+        for _ in range(seconds):
+            for task in world.running(WEB):
+                if task.spec.container.image == NEW:
+                    world.report(task.id, TaskState.FAILED)
+            world.tick()
+            assert world.running_images(WEB).count(OLD) >= 2
+
+    start_update(world, replicas=3, update=replace(ROLLS_BACK, delay=20 * SECOND))
+    start_containers_again(world)
+    crash_new_tasks(min(seconds, 590))
+    if seconds > 590:
+        world.fates[NEW] = TaskState.FAILED
+        crash_new_tasks(15)
+    world.tick(200)
+    assert world.running_images(WEB) == [image] * 3
+
+
+def test_a_replica_that_is_updated_after_the_boot_gives_its_database_time(world):
+    start_update(world, replicas=2, update=replace(ROLLS_BACK, delay=20 * SECOND))
+    start_containers_again(world)
+    world.tick(15)
+    assert world.running_images(WEB) == [NEW, NEW]
+    keep_crashing(world, seconds=120, after=10)
+    world.tick(90)
+    assert (state(world), world.running_images(WEB)) == (UpdateState.COMPLETED, [NEW, NEW])
+
+
+@pytest.mark.parametrize("minutes_off", [6, 60])
+@pytest.mark.parametrize("history_limit", [0, 5])
+def test_a_power_cut_between_two_attempts_starts_the_grace_period_again(
+    world, minutes_off, history_limit
+):
+    world.history_limit(history_limit)
+    start_update(world, update=ROLLS_BACK)
+    start_containers_again(world)
+    keep_crashing(world, seconds=200, after=1)
+    world.report(world.running(WEB)[0].id, TaskState.FAILED)
+    world.node_state("n1", NodeState.DOWN)
+    world.tick(3)
+    world.pass_time(minutes_off * 60)
+    world.tick(3)
+    reconnect(world)
+    keep_crashing(world, seconds=400, after=1)
+    world.tick(90)
+    assert (state(world), world.running_images(WEB)) == (UpdateState.COMPLETED, [NEW])
+
+
+def test_an_outage_of_a_node_without_new_tasks_excuses_no_crash(world):
+    start_update(world, update=ROLLS_BACK)
+    world.nodes(current_node("n2"))
+    world.node_state("n2", NodeState.DOWN)
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
+
+
+def test_a_sidecar_gives_its_database_time_after_a_reboot(world):
+    world.deploy(web(), log(update=ROLLS_BACK))
+    world.send(web(), log("log:2", update=ROLLS_BACK), timeout=0)
+    world.tick(15)
+    start_containers_again(world)
+    keep_crashing(world, LOG, seconds=120, after=1)
+    world.tick(90)
+    assert (world.images()[LOG], world.named(LOG).is_on_trial) == ("log:2", False)
+
+
 def test_crashes_after_a_boot_do_not_fail_a_slow_update_once_its_version_is_proven(world):
     def end_new_task(**details):
         (new,) = (t for t in world.running(WEB) if t.spec.container.image == NEW)
@@ -265,7 +355,7 @@ def test_a_version_that_never_starts_again_does_not_hold_its_update_for_ever(
     world.fates[NEW] = TaskState.FAILED
     end_task(world)
     world.tick(500)
-    assert state(world) is UpdateState.UPDATING
+    assert world.images() == {WEB: NEW}
     world.tick(200)
     assert not world.named(WEB).is_updating
     assert world.images() == {WEB: image}
