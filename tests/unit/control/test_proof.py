@@ -48,6 +48,12 @@ def reconnect(world, node_id="n1"):
     world.node_state(node_id, NodeState.READY)
 
 
+def lose_briefly(world, node_id="n1"):
+    world.node_state(node_id, NodeState.DOWN)
+    world.pass_time(1)
+    world.node_state(node_id, NodeState.READY)
+
+
 def start_containers_again(world, node_id="n1"):
     for task in list(world.store.tasks_on_node(node_id)):
         if task.is_active and task.running_at:
@@ -284,6 +290,73 @@ def test_an_outage_of_a_node_without_new_tasks_excuses_no_crash(world):
     world.node_state("n2", NodeState.DOWN)
     end_task(world)
     assert world.running_images(WEB) == [OLD]
+
+
+def test_an_outage_before_the_update_excuses_no_crash(world):
+    world.deploy(web(update=ROLLS_BACK))
+    lose(world)
+    boot(world)
+    start_update(world, update=ROLLS_BACK)
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
+
+
+@pytest.mark.parametrize(("level", "image"), [(formats.V0_5, OLD), (formats.V0_6, NEW)])
+def test_a_grace_period_needs_managers_that_can_store_it(world, level, image):
+    start_update(world, update=ROLLS_BACK)
+    lose_briefly(world)
+    world.report(world.running(WEB)[0].id, TaskState.FAILED)
+    world.store.format = level
+    world.tick(25)
+    assert world.running_images(WEB) == [image]
+
+
+def test_an_outage_gives_no_more_time_to_a_task_that_hangs_at_its_start(world):
+    world.fates[NEW] = TaskState.STARTING
+    world.deploy(web(update=ROLLS_BACK))
+    world.send(web(NEW, update=ROLLS_BACK), timeout=0)
+    world.tick(300)
+    lose_briefly(world)
+    world.tick(400)
+    assert world.running_images(WEB) == [OLD]
+
+
+def test_a_task_that_starts_just_before_the_grace_period_ends_gets_its_whole_minute(world):
+    start_update(world, update=ROLLS_BACK)
+    start_containers_again(world)
+    keep_crashing(world, seconds=575, after=1)
+    world.tick(90)
+    assert (state(world), world.running_images(WEB)) == (UpdateState.COMPLETED, [NEW])
+
+
+@pytest.mark.parametrize(("order", "image"), [("stop-first", NEW), ("start-first", OLD)])
+def test_a_failed_start_after_an_outage_is_tried_again_only_if_no_old_task_serves(
+    world, order, image
+):
+    update = replace(ROLLS_BACK, order=order)
+    world.fates[NEW] = TaskState.STARTING
+    world.deploy(web(update=update))
+    world.send(web(NEW, update=update), timeout=0)
+    world.tick(15)
+    lose_briefly(world)
+    world.fates[NEW] = TaskState.FAILED
+    world.tick(120)
+    del world.fates[NEW]
+    world.tick(120)
+    assert (world.named(WEB).is_updating, world.running_images(WEB)) == (False, [image])
+
+
+def test_a_replica_that_never_starts_fails_the_update_even_if_another_proves_the_version(world):
+    def fate(task):
+        is_broken = task.spec.container.image == NEW and task.slot == 2
+        return TaskState.FAILED if is_broken else TaskState.RUNNING
+
+    slow = RestartPolicy(condition="any", delay=HOUR * SECOND)
+    world.fate = fate
+    start_update(world, replicas=2, update=replace(ROLLS_BACK, delay=20 * SECOND), restart=slow)
+    start_containers_again(world)
+    world.tick(120)
+    assert world.images() == {WEB: OLD}
 
 
 def test_a_sidecar_gives_its_database_time_after_a_reboot(world):

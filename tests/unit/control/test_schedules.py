@@ -12,9 +12,9 @@ from swarmlet.control.schedules.runs import has_only_exit_code
 from swarmlet.control.service_notes import service_notes
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.notices import texts_of
-from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState
+from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState, UpdateState
 from swarmlet.model.schedules.runs import RUNS_KEPT, RunState
-from swarmlet.model.specs import Placement, RestartPolicy
+from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.model.validate.specs import service_problems, service_warnings
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
@@ -451,6 +451,17 @@ def test_a_clock_that_is_set_back_does_not_lift_the_time_limit():
     for time in (HOUR, -2 * HOUR, 600):
         after(world, time)
     assert states(world) == "failed"
+
+
+def test_a_crash_in_the_first_minute_does_not_pause_a_slow_scheduled_restart():
+    slow = UpdateConfig(parallelism=1, delay=40 * SECOND)
+    world = world_with(a_service(replicas=2, labels=CRONJOB, update=slow))
+    before = {task.id for task in world.running()}
+    after(world, HOUR)
+    after(world, 20)
+    [new] = (task for task in world.running() if task.id not in before)
+    world.report(new.id, TaskState.FAILED)
+    assert world.finish().state is UpdateState.COMPLETED
 
 
 def test_a_scheduled_restart_does_not_continue_a_paused_update():
