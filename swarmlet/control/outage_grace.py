@@ -6,6 +6,7 @@ update stands still for a *grace period*. If a task proves the version meanwhile
 the crashes are excused. Otherwise the update fails when the period ends.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -15,7 +16,8 @@ from swarmlet.control import proof
 from swarmlet.model import capabilities
 from swarmlet.model.defaults import progress_timeout
 from swarmlet.model.objects import Service, Task, UpdateState
-from swarmlet.runtime.clock import Instant
+from swarmlet.model.quantities import format_duration
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.store import StoreView
 
@@ -62,6 +64,17 @@ def find(
     return Grace(min(next_look, found.due_at or next_look))
 
 
+def is_undecided(service: Service, now: Instant) -> bool:
+    """Whether an update is in a grace period, or a task that began in it is still watched."""
+    status = service.update_status
+    if status is None or not (status.grace_until and proof.is_needed(service)):
+        return False
+    # A sidecar's update may wait for its main service's. Without an end, both would wait for ever.
+    extra = proof.watched_time(service) + proof.REPORT_TIME
+    period = progress_timeout(service.spec.task_template) + extra
+    return not proof.has_come(Instant(status.grace_until + extra), period, now)
+
+
 def excuses(service: Service, failed: Task, attempts: Sequence[Task]) -> bool:
     """Whether a slot's failure fell into a grace period, and the version has proven to be good."""
     status = service.update_status
@@ -69,6 +82,19 @@ def excuses(service: Service, failed: Task, attempts: Sequence[Task]) -> bool:
         return False
     # A slot in which the version has never run would otherwise hold the update for ever.
     return 0 < failed.ended_at <= status.grace_until and any(task.running_at for task in attempts)
+
+
+def notes(_view: StoreView, service: Service, now: Instant) -> Iterator[str]:
+    """Say why crashes have not failed an update yet, and when they will."""
+    status = service.update_status
+    if status is None or not (status.grace_until and proof.is_needed(service)):
+        return
+    minutes = math.ceil((status.grace_until - now) / (60 * SECOND))
+    limit = f"up to {format_duration(minutes * 60 * SECOND)} more " if minutes > 0 else ""
+    yield (
+        "the new version may crash only because a node has had an outage, so the update has not "
+        f"failed yet: it waits {limit}for {proof.awaited_run(service)}"
+    )
 
 
 def _outages(view: StoreView, service: Service) -> Iterator[Instant]:

@@ -59,7 +59,7 @@ def failed_attempt(service: Service, attempts: Sequence[Task]) -> Task | None:
     period = watched_time(service)
     crashed = (task for task in attempts if trial.has_crashed(service.spec, task))
     early = [task for task in crashed if task.ended_at - task.up_since <= period]
-    # Crashes come first: only a task that ran fails a completed update (:func:`.trial.is_news`).
+    # Crashes come first: a failed start may not fail a completed update (:func:`.trial.is_news`).
     failures = early or filter(_never_ran, attempts)
     return min(failures, key=lambda task: (task.ended_at, task.id), default=None)
 
@@ -96,6 +96,11 @@ def find(
         if task.slot_key not in failed_slots and _runs_again(view, service, task, now):
             due_times.append(end or next_look)
     return Proof(due_at=min(due_times, default=None))
+
+
+def is_missed(service: Service, found: Proof) -> bool:
+    """Whether a version is unproven, and no task is waited for that could still prove it."""
+    return is_needed(service) and not found.is_given and found.due_at is None
 
 
 def record(service: Service) -> SetUpdateStatus:

@@ -14,6 +14,7 @@ from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.budgets import Gate
 from swarmlet.control.releases import canaries
+from swarmlet.control.sidecars import versions
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import (
     SlotCondition,
@@ -25,6 +26,7 @@ from swarmlet.control.updater import fits_instead
 from swarmlet.model.objects import Service, Task, TaskState, WaitCause
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, PutService, TaskChange
+from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import SlotKey, StoreView
 
 #: A wide update takes several tasks of a node together, because a message to a node costs the
@@ -184,8 +186,11 @@ class ServiceReconciler(BaseReconciler):
         """The command that completes the update, or records its progress or what it waits for."""
         if self._is_complete():
             # Without ``monitor``, it is the trial that waits for the proof.
-            if not trial.applies_to(self.service.spec) and self._awaits_proof():
+            has_monitor = not trial.applies_to(self.service.spec)
+            if has_monitor and self._awaits_proof():
                 return step.report_reason(WaitCause.TASK, proof.awaited_run(self.service))
+            if has_monitor and (sidecar := self._sidecar_in_grace()):
+                return step.report_reason(WaitCause.GROUP, f"the update of {sidecar.spec.name}")
             skipped = map(_task_of, self.index.slots(SlotCondition.SKIPPED))
             return step.check_completion(skipped, self._count_slots(SlotCondition.SKIPPED))
         if self._proof.is_given:
@@ -217,7 +222,8 @@ class ServiceReconciler(BaseReconciler):
         ]
         total = self._count_slots(SlotCondition.IN_SCOPE)
         step = updater.UpdateStep(self.service, self.now, view=self.view)
-        news = [task for task in failed if trial.is_news(self.service, task)]
+        is_missed = proof.is_missed(self.service, self._proof) and not self._awaits_proof()
+        news = [t for t in failed if trial.is_news(self.service, t, is_proof_missed=is_missed)]
         if news and step.is_failed(len(failed), total):
             return self._fail(step, failed, news[-1])
         if self._proof.is_given:
@@ -228,7 +234,17 @@ class ServiceReconciler(BaseReconciler):
             return None
         # A task that has stopped serving gets its time to serve again, as during the update.
         has_lapsed = any(s.runs_on for s in self.index.slots(SlotCondition.WAITING))
-        return None if has_lapsed or self._awaits_proof() else trial.end(self.service)
+        is_open = has_lapsed or self._awaits_proof() or self._sidecar_in_grace()
+        return None if is_open else trial.end(self.service)
+
+    def _sidecar_in_grace(self) -> Service | None:
+        """A sidecar whose update may yet fail, and must then take this one with it."""
+        for sidecar in sidecars_of(self.view, self.service):
+            is_joint = versions.is_tried_with(sidecar, self.service)
+            if is_joint and outage_grace.is_undecided(sidecar, self.now):
+                self.requeue_at(Instant(self.now + proof.REPORT_TIME))
+                return sidecar
+        return None
 
     def _awaited_task(self) -> Task | None:
         """The first new task that holds up the update, if one does."""

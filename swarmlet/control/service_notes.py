@@ -9,6 +9,7 @@ from swarmlet.control import (
     external_proxies,
     fallback,
     host_shutdown,
+    outage_grace,
     planned_work,
     rehearsal,
     runtimes,
@@ -85,6 +86,7 @@ def timed_notes(view: StoreView, service: Service, now: Instant) -> list[tuple[s
         "volume": volume_notes.service_risks,
         "budget": planned_work.notes,
         "drain": planned_work.job_notes,
+        "update": outage_grace.notes,
     }
     return [(topic, line) for topic in sources for line in sources[topic](view, service, now)]
 

@@ -118,15 +118,17 @@ def end(service: Service) -> SetUpdateStatus:
     return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
 
 
-def is_news(service: Service, failed: Task) -> bool:
+def is_news(service: Service, failed: Task, *, is_proof_missed: bool) -> bool:
     """Whether a task that had been running failed after its service's update had completed.
 
     Otherwise scaling could fail a version: by fewer slots beside the failures that were tolerated,
-    or by a new slot whose node cannot start the task.
+    or by a new slot whose node cannot start the task. But if no other task can prove the version
+    (``is_proof_missed``), a failed start counts too, or the trial would end while nothing runs.
     """
     assert service.update_status is not None
     failed_at = failed.ended_at or failed.late_at
-    return bool(failed.running_at) and failed_at >= service.update_status.completed_at
+    counts = bool(failed.running_at) or is_proof_missed
+    return counts and failed_at >= service.update_status.completed_at
 
 
 def reopened(service: Service) -> Service:

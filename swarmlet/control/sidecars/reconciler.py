@@ -8,7 +8,7 @@ would need the same ports, and an image that cannot be pulled must cost no repli
 """
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from swarmlet.control import fallback, outage_grace, proof, restart, trial, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
@@ -394,7 +394,7 @@ class _SidecarReconciler:
             return []
         step = updater.UpdateStep(self._service, self._now, view=self._view)
         failed = list(filter(None, map(self._failed_attempt, pairs)))
-        if is_on_trial and not any(trial.is_news(self._service, task) for task in failed):
+        if is_on_trial and not self._has_news(failed):
             return []
         total = sum(pair.attempt is not None or self._is_outdated(pair) for pair in pairs)
         if not step.is_failed(len(failed), total):
@@ -412,12 +412,20 @@ class _SidecarReconciler:
             return [own, *versions.fail_main(self._view, self._main, failed[-1], self._now)]
         return [own]
 
+    def _has_news(self, failed: list[Task]) -> bool:
+        """Whether one of the failed tasks can fail an update that has completed."""
+        is_missed = bool(failed) and proof.is_missed(self._service, self._find_proof(failed))
+        return any(trial.is_news(self._service, task, is_proof_missed=is_missed) for task in failed)
+
+    def _find_proof(self, failed: Iterable[Task]) -> proof.Proof:
+        slots = {task.slot_key for task in failed}
+        return proof.find(self._view, self._service, slots, self._now, self._steady_since)
+
     def _next_status(self, pairs: list[_Pair], update_ahead: Service | None) -> AnyCommand | None:
         """The command that completes the update, or names what it waits for."""
         if self._is_in_grace or not (self._service.is_updating or self._service.is_on_trial):
             return None
-        failed = {task.slot_key for task in map(self._failed_attempt, pairs) if task}
-        found = proof.find(self._view, self._service, failed, self._now, self._steady_since)
+        found = self._find_proof(filter(None, map(self._failed_attempt, pairs)))
         if found.is_given:
             return proof.record(self._service)
         awaits_proof = found.due_at is not None and not self._is_due(found.due_at)

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control import lost_nodes
+from swarmlet.control.service_notes import timed_notes
 from swarmlet.model.objects import ContainerStatus, NodeState, TaskState, UpdateState
 from swarmlet.model.specs import Availability, Placement, RestartPolicy
 from swarmlet.runtime.clock import SECOND
@@ -77,6 +78,22 @@ def keep_crashing(world, name=WEB, *, seconds=720, after=8):
                 world.report(task.id, TaskState.FAILED, err="exit 3")
         world.tick()
     world.tick(15)
+
+
+def move_and_fail_to_start(world, image, seconds):
+    """Lose n1, and let the tasks of an image die on n2 before they serve, for some seconds."""
+    world.nodes(current_node("n2"))
+    world.fates[image] = TaskState.FAILED
+    world.node_state("n1", NodeState.DOWN)
+    world.tick(seconds)
+    del world.fates[image]
+    world.tick(120)
+    reconnect(world)
+    world.tick(5)
+
+
+def is_any_update_open(world):
+    return any(service.is_on_trial or service.is_updating for service in world.store.services())
 
 
 @with_and_without_monitor
@@ -444,6 +461,77 @@ def test_a_completed_update_is_rolled_back_if_its_version_never_starts_again(wor
     end_task(world)
     world.tick(700)
     assert world.images() == {WEB: OLD}
+
+
+@with_and_without_monitor
+@pytest.mark.parametrize("history_limit", [0, 5])
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize(("seconds", "image"), [(120, NEW), (720, OLD)])
+def test_a_moved_replica_that_dies_before_it_serves_fails_only_after_the_grace_period(
+    world, update, history_limit, replicas, seconds, image
+):
+    world.history_limit(history_limit)
+    start_update(world, replicas=replicas, update=replace(update, parallelism=replicas))
+    move_and_fail_to_start(world, NEW, seconds)
+    assert world.running_images(WEB) == [image] * replicas
+    assert not is_any_update_open(world)
+
+
+@with_and_without_monitor
+@pytest.mark.parametrize(("seconds", "image"), [(120, "log:2"), (720, "log:1")])
+def test_a_moved_sidecar_that_dies_before_it_serves_fails_only_after_the_grace_period(
+    world, update, seconds, image
+):
+    world.deploy(web(), log(update=update))
+    world.send(web(), log("log:2", update=update), timeout=0)
+    world.tick(15)
+    move_and_fail_to_start(world, "log:2", seconds)
+    assert world.running_images(LOG) == [image]
+
+
+def test_a_drained_replica_that_cannot_start_does_not_fail_a_version_that_runs_elsewhere(world):
+    world.nodes(current_node("n2"))
+    start_update(world, replicas=2, update=ROLLS_BACK)
+    world.fates[NEW] = TaskState.REJECTED
+    node = world.store.node("n2")
+    world.nodes(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    world.tick(720)
+    assert (world.images(), world.named(WEB).is_on_trial) == ({WEB: NEW}, False)
+
+
+@pytest.mark.parametrize("main_update", [ROLLS_BACK, MONITORED])
+@pytest.mark.parametrize("sidecar_update", [ROLLS_BACK, MONITORED])
+@pytest.mark.parametrize("crashing", [WEB, LOG])
+@pytest.mark.parametrize("moves", [False, True])
+@pytest.mark.parametrize(("seconds", "images"), [(120, [NEW, "log:2"]), (720, [OLD, "log:1"])])
+def test_a_service_and_its_sidecar_stay_or_go_back_together_after_an_outage(
+    world, *, main_update, sidecar_update, crashing, moves, seconds, images
+):
+    world.deploy(web(update=main_update), log(update=sidecar_update))
+    world.send(log("log:2", update=sidecar_update), web(NEW, update=main_update), timeout=0)
+    world.tick(15)
+    if moves:
+        move_and_fail_to_start(world, world.images()[crashing], seconds)
+    else:
+        start_containers_again(world)
+        keep_crashing(world, crashing, seconds=seconds)
+        world.tick(200)
+    assert world.running_images(WEB) + world.running_images(LOG) == images
+    assert not is_any_update_open(world)
+
+
+@with_and_without_monitor
+def test_a_service_says_how_much_of_its_grace_period_is_left(world, update):
+    def notes():
+        return dict(timed_notes(world.store, world.named(WEB), world.now))
+
+    start_update(world, update=update)
+    start_containers_again(world)
+    assert "update" not in notes()
+    keep_crashing(world, seconds=130, after=1)
+    assert "it waits up to 8m more for a new task to run" in notes()["update"]
+    world.tick(90)
+    assert "update" not in notes()
 
 
 def test_an_update_with_a_monitor_period_says_that_it_waits_for_an_unbroken_run(world):
