@@ -189,7 +189,7 @@ class ServiceReconciler(BaseReconciler):
             has_monitor = not trial.applies_to(self.service.spec)
             if has_monitor and self._awaits_proof():
                 return step.report_reason(WaitCause.TASK, proof.awaited_run(self.service))
-            if has_monitor and (sidecar := self._sidecar_in_grace()):
+            if has_monitor and (sidecar := self._awaited_sidecar()):
                 return step.report_reason(WaitCause.GROUP, f"the update of {sidecar.spec.name}")
             skipped = map(_task_of, self.index.slots(SlotCondition.SKIPPED))
             return step.check_completion(skipped, self._count_slots(SlotCondition.SKIPPED))
@@ -234,14 +234,13 @@ class ServiceReconciler(BaseReconciler):
             return None
         # A task that has stopped serving gets its time to serve again, as during the update.
         has_lapsed = any(s.runs_on for s in self.index.slots(SlotCondition.WAITING))
-        is_open = has_lapsed or self._awaits_proof() or self._sidecar_in_grace()
+        is_open = has_lapsed or self._awaits_proof() or self._awaited_sidecar()
         return None if is_open else trial.end(self.service)
 
-    def _sidecar_in_grace(self) -> Service | None:
-        """A sidecar whose update may yet fail, and must then take this one with it."""
+    def _awaited_sidecar(self) -> Service | None:
+        """A sidecar for whose sake this update must not become final yet."""
         for sidecar in sidecars_of(self.view, self.service):
-            is_joint = versions.is_tried_with(sidecar, self.service)
-            if is_joint and outage_grace.is_undecided(sidecar, self.now):
+            if versions.may_take_main_back(self.view, sidecar, self.service, self.now):
                 self.requeue_at(Instant(self.now + proof.REPORT_TIME))
                 return sidecar
         return None

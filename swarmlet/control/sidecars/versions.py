@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import restart, updater
+from swarmlet.control import outage_grace, restart, updater
 from swarmlet.control.releases.status import steps_of
 from swarmlet.model import capabilities
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, UpdateState
@@ -99,6 +99,17 @@ def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> An
     is_left = (state in _FORWARD or main.is_on_trial) and main.spec_version < sidecar.spec_version
     follows = is_left and status.state in updater.ROLLBACK_STATES
     return updater.UpdateStep(main, now, view=view).roll_back_with(sidecar) if follows else None
+
+
+def may_take_main_back(view: StoreView, sidecar: Service, main: Service, now: Instant) -> bool:
+    """Whether a sidecar's update may yet fail after an outage, or has just been rolled back.
+
+    The main service follows one decision later, which it cannot do once its own update is final.
+    """
+    if is_tried_with(sidecar, main) and outage_grace.is_undecided(sidecar, now):
+        return True
+    command = follow(view, sidecar, main, now)
+    return isinstance(command, PutService) and command.service.id == main.id
 
 
 def fail_main(view: StoreView, main: Service, failed: Task, now: Instant) -> list[AnyCommand]:

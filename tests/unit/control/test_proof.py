@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from swarmlet.control import lost_nodes
 from swarmlet.control.service_notes import timed_notes
 from swarmlet.model.objects import ContainerStatus, NodeState, TaskState, UpdateState
+from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import Availability, Placement, RestartPolicy
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
@@ -518,6 +519,22 @@ def test_a_service_and_its_sidecar_stay_or_go_back_together_after_an_outage(
         world.tick(200)
     assert world.running_images(WEB) + world.running_images(LOG) == images
     assert not is_any_update_open(world)
+
+
+@with_and_without_monitor
+@pytest.mark.parametrize("name", ["shop_a", "shop_z"], ids=["sidecar first", "main first"])
+def test_a_service_follows_the_rollback_of_its_sidecar_whichever_is_reconciled_first(
+    world, update, name
+):
+    def sidecar(image):
+        return member(name, image, labels={OF.name: WEB}, update=ROLLS_BACK)
+
+    world.deploy(web(update=update), sidecar("log:1"))
+    world.send(sidecar("log:2"), web(NEW, update=update), timeout=0)
+    world.tick(15)
+    start_containers_again(world)
+    keep_crashing(world, name)
+    assert world.images() == {WEB: OLD, name: "log:1"}
 
 
 @with_and_without_monitor
