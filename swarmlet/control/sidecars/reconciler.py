@@ -431,7 +431,8 @@ class _SidecarReconciler:
         awaits_proof = found.due_at is not None and not self._is_due(found.due_at)
         if self._service.is_on_trial:
             is_over = self._is_due(trial.ends_at(self._service, self._now))
-            return trial.end(self._service) if is_over and not awaits_proof else None
+            is_final = is_over and not awaits_proof and self._awaited_member() is None
+            return trial.end(self._service) if is_final else None
         step = updater.UpdateStep(self._service, self._now, view=self._view)
         if update_ahead is not None:
             return step.report_reason(WaitCause.GROUP, f"the update of {update_ahead.spec.name}")
@@ -449,7 +450,22 @@ class _SidecarReconciler:
             return step.report_waiting(None)
         if awaits_proof and not trial.applies_to(self._service.spec):
             return step.report_reason(WaitCause.TASK, proof.awaited_run(self._service))
+        if not trial.applies_to(self._service.spec) and (member := self._awaited_member()):
+            return step.report_reason(WaitCause.GROUP, f"the update of {member.spec.name}")
         return step.check_completion((), 0)
+
+    def _awaited_member(self) -> Service | None:
+        """A service of the group that may yet go back, and must then take this update with it."""
+        main = self._main
+        if main is None or not versions.is_tried_with(self._service, main):
+            return None
+        others = (s for s in sidecars_of(self._view, main) if s.id != self._service.id)
+        awaited = [s for s in others if versions.may_take_main_back(self._view, s, main, self._now)]
+        if outage_grace.is_undecided(main, self._now):
+            awaited.append(main)
+        if awaited:
+            self._is_due(self._now + proof.REPORT_TIME)
+        return next(iter(awaited), None)
 
     def _awaits_result(self, pair: _Pair) -> bool:
         """Whether the sidecar's update is still undecided beside this main task."""

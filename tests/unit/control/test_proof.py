@@ -538,6 +538,37 @@ def test_a_service_follows_the_rollback_of_its_sidecar_whichever_is_reconciled_f
 
 
 @with_and_without_monitor
+@pytest.mark.parametrize(("seconds", "is_kept"), [(120, True), (720, False)])
+@pytest.mark.parametrize("name", ["shop_a", "shop_z"], ids=["good first", "bad first"])
+def test_a_good_sidecar_stays_or_goes_back_with_a_crashing_one_after_an_outage(
+    world, update, seconds, is_kept, name
+):
+    def group(number):
+        good = member(name, f"good:{number}", labels={OF.name: WEB}, update=update)
+        bad = log(f"log:{number}", update=ROLLS_BACK)
+        return good, bad, web(f"app:{number}", update=ROLLS_BACK)
+
+    world.deploy(*reversed(group(1)))
+    world.send(*group(2), timeout=0)
+    world.tick(15)
+    start_containers_again(world)
+    keep_crashing(world, LOG, seconds=seconds)
+    world.tick(200)
+    number = 2 if is_kept else 1
+    assert world.images() == {WEB: f"app:{number}", LOG: f"log:{number}", name: f"good:{number}"}
+    assert not is_any_update_open(world)
+
+
+def test_a_rollback_of_the_stack_takes_a_whole_group_back_in_its_grace_period(world):
+    world.deploy(web(update=ROLLS_BACK), log(update=ROLLS_BACK))
+    world.deploy(log("log:2", update=ROLLS_BACK), web(NEW, update=ROLLS_BACK))
+    start_containers_again(world)
+    keep_crashing(world, LOG, seconds=120)
+    world.roll_back_stack()
+    assert world.running_images(WEB) + world.running_images(LOG) == [OLD, "log:1"]
+
+
+@with_and_without_monitor
 def test_a_service_says_how_much_of_its_grace_period_is_left(world, update):
     def notes():
         return dict(timed_notes(world.store, world.named(WEB), world.now))
