@@ -65,7 +65,7 @@ def find(
 
 
 def is_undecided(service: Service, now: Instant) -> bool:
-    """Whether an update is in a grace period, or a task that began in it is still watched."""
+    """Whether an update may still fail because of crashes that followed an outage."""
     status = service.update_status
     if status is None or not (status.grace_until and proof.is_needed(service)):
         return False
@@ -76,7 +76,7 @@ def is_undecided(service: Service, now: Instant) -> bool:
 
 
 def excuses(service: Service, failed: Task, attempts: Sequence[Task]) -> bool:
-    """Whether a slot's failure fell into a grace period, and the version has proven to be good."""
+    """Whether to ignore a crash: it followed an outage, and the version has run well since."""
     status = service.update_status
     if status is None or status.is_unproven:
         return False
@@ -123,7 +123,7 @@ def _is_tried_again(view: StoreView, failed: Task, now: Instant) -> bool:
 
 
 def _has_chance(view: StoreView, service: Service, grace_until: Instant) -> bool:
-    """Whether the period's end must wait: for a task that began in time, or for a node."""
+    """Whether a task that started in the grace period still runs, or no new task has a node."""
     placed = [
         task
         for task in _own_tasks(view, service)

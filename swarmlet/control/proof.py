@@ -49,9 +49,9 @@ def watched_time(service: Service) -> Nanos:
 
 
 def failed_attempt(service: Service, attempts: Sequence[Task]) -> Task | None:
-    """The task that fails an unproven version in a slot: it has crashed early, or could not start.
+    """The first new task of a slot that crashed early or could not start, if that counts.
 
-    A crash that an outage has hidden seems to be late, and does not count. The next one does.
+    A crash that is reported only after an outage looks like a late one, and does not count.
     """
     is_watched = trial.is_watched(service) or not trial.applies_to(service.spec)
     if not (is_watched and is_needed(service)):
@@ -99,7 +99,7 @@ def find(
 
 
 def is_missed(service: Service, found: Proof) -> bool:
-    """Whether a version is unproven, and no task is waited for that could still prove it."""
+    """Whether no new task has run for the whole watched time, and none is expected to."""
     return is_needed(service) and not found.is_given and found.due_at is None
 
 

@@ -238,7 +238,7 @@ class ServiceReconciler(BaseReconciler):
         return None if is_open else trial.end(self.service)
 
     def _awaited_sidecar(self) -> Service | None:
-        """A sidecar for whose sake this update must not become final yet."""
+        """A sidecar whose rollback may still undo this update, which therefore stays open."""
         for sidecar in sidecars_of(self.view, self.service):
             if versions.may_take_main_back(self.view, sidecar, self.service, self.now):
                 self.requeue_at(Instant(self.now + proof.REPORT_TIME))

@@ -455,7 +455,7 @@ class _SidecarReconciler:
         return step.check_completion((), 0)
 
     def _awaited_member(self) -> Service | None:
-        """A service of the group that may yet go back, and must then take this update with it."""
+        """The main service or another sidecar, if its rollback may still undo this update."""
         main = self._main
         if main is None or not versions.is_tried_with(self._service, main):
             return None

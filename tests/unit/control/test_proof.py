@@ -146,7 +146,7 @@ def test_crashes_still_roll_an_update_back_after_a_power_cut_of_all_machines(wor
 
 
 @with_and_without_monitor
-def test_crashes_that_partitions_have_hidden_are_no_crash_loop(world, update):
+def test_crashes_that_are_reported_after_a_network_cut_do_not_fail_an_update(world, update):
     start_update(world, update=update)
     for _ in range(3):
         lose(world)
@@ -185,7 +185,7 @@ def test_a_version_that_lasts_after_the_outage_is_final(world, update):
 @pytest.mark.parametrize("history_limit", [0, 5])
 @pytest.mark.parametrize("is_back_soon", [False, True])
 @pytest.mark.parametrize("gives_up_after", [0, 12])
-def test_a_version_that_only_starts_before_its_database_stays(
+def test_a_version_that_crashes_only_until_its_database_is_up_is_kept(
     world, update, history_limit, is_back_soon, gives_up_after
 ):
     world.history_limit(history_limit)
@@ -212,7 +212,9 @@ def test_an_atomic_deployment_gives_its_database_time_after_a_quick_reboot(world
 
 
 @pytest.mark.parametrize(("was_resumed", "image"), [(True, NEW), (False, OLD)])
-def test_a_crash_is_excused_by_a_boot_that_only_the_node_has_seen(world, was_resumed, image):
+def test_a_crash_does_not_fail_an_update_if_its_node_reports_a_boot_with_it(
+    world, was_resumed, image
+):
     start_update(world, update=ROLLS_BACK)
     end_task(world, was_resumed=was_resumed)
     assert world.running_images(WEB) == [image]
@@ -230,7 +232,7 @@ def test_a_second_reboot_gives_the_database_its_whole_time_again(world, history_
     assert world.images() == {WEB: OLD}
 
 
-def test_a_halt_that_ends_just_before_an_exit_is_no_boot(world):
+def test_a_task_that_is_reported_as_running_just_before_its_crash_gets_no_grace_period(world):
     start_update(world, update=ROLLS_BACK)
     (task,) = world.running(WEB)
     for halted in (True, False):
@@ -559,7 +561,7 @@ def test_a_good_sidecar_stays_or_goes_back_with_a_crashing_one_after_an_outage(
     assert not is_any_update_open(world)
 
 
-def test_a_rollback_of_the_stack_takes_a_whole_group_back_in_its_grace_period(world):
+def test_a_stack_rollback_after_an_outage_restores_a_service_and_its_crashing_sidecar(world):
     world.deploy(web(update=ROLLS_BACK), log(update=ROLLS_BACK))
     world.deploy(log("log:2", update=ROLLS_BACK), web(NEW, update=ROLLS_BACK))
     start_containers_again(world)
