@@ -87,7 +87,7 @@ class Namespace:
         return self.inside(lambda: sh(*words, stdin=stdin, check=check))
 
     def inside(self, function: Callable[[], T]) -> T:
-        """Call a function in this namespace."""
+        """Call a function in this namespace. It must leave no thread behind."""
         results: list[T] = []
         errors: list[Exception] = []
 
@@ -126,9 +126,18 @@ class Namespace:
             lambda: path.read_text().strip() if not value else str(path.write_text(value))
         )
 
+    def _holds(self, thread: threading.Thread) -> bool:
+        with contextlib.suppress(OSError):  # the thread has ended
+            return Path(f"/proc/self/task/{thread.native_id}/ns/net").samefile(self.elsewhere)
+        return False
+
     def delete(self) -> None:
+        # A thread inherits the namespace of its creator, and trio keeps its idle threads for the
+        # whole process. Later tests would start their servers and open their sockets in here.
+        left = [thread.name for thread in threading.enumerate() if self._holds(thread)]
         self._file.close()
         sh("ip", "netns", "del", self.name, check=False)
+        assert not left, f"threads are left in the network namespace {self.name}: {left}"
 
 
 class Server:

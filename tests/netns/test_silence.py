@@ -57,9 +57,8 @@ def test_both_ends_give_up_a_connection_whose_other_end_is_silent(host, tmp_path
                 f"127.0.0.1:{port}", joining_context(root.cert), name=ca.MANAGER_NAME
             )
             await here.wait()
-            await trio.to_thread.run_sync(
-                lambda: host.run("iptables", "-A", "INPUT", "-p", "tcp", "-j", "DROP")
-            )
+            # Not in a thread of trio's, which would stay in this namespace for later tests.
+            host.run("iptables", "-A", "INPUT", "-p", "tcp", "-j", "DROP")
             silent.set()
             with trio.move_on_after(PATIENCE):
                 await talk(stream, "dialler")
