@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmlet.control import proof
 from swarmlet.model import capabilities
 from swarmlet.model.defaults import progress_timeout
-from swarmlet.model.objects import Service, Task, UpdateState
+from swarmlet.model.objects import Service, Task
 from swarmlet.model.quantities import format_duration
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import SetUpdateStatus
@@ -37,8 +37,7 @@ def find(
     """Decide whether an update waits despite its ``failed`` tasks; None if it fails now."""
     status = service.update_status
     assert status is not None
-    is_open = status.state is UpdateState.UPDATING or service.is_on_trial
-    if not (is_open and view.supports(capabilities.GRACE_AFTER_OUTAGES)):
+    if not (proof.can_fail(service) and view.supports(capabilities.GRACE_AFTER_OUTAGES)):
         return None
     if not all(_is_tried_again(view, task, now) for task in failed):
         return None  # nothing would ever show that the version is good
@@ -52,7 +51,7 @@ def find(
         extended = replace(status, grace_until=until)
         command = SetUpdateStatus(id=service.id, expect=service.version, update_status=extended)
         return Grace(next_look, command)
-    if not (status.grace_until and proof.is_needed(service)):
+    if _end_of_grace(service) is None:
         return None
 
     found = proof.find(view, service, (), now, steady_since)
@@ -66,13 +65,13 @@ def find(
 
 def is_undecided(service: Service, now: Instant) -> bool:
     """Whether an update may still fail because of crashes that followed an outage."""
-    status = service.update_status
-    if status is None or not (status.grace_until and proof.is_needed(service)):
+    end = _end_of_grace(service)
+    if end is None:
         return False
     # A sidecar's update may wait for its main service's. Without an end, both would wait for ever.
     extra = proof.watched_time(service) + proof.REPORT_TIME
     period = progress_timeout(service.spec.task_template) + extra
-    return not proof.has_come(Instant(status.grace_until + extra), period, now)
+    return not proof.has_come(Instant(end + extra), period, now)
 
 
 def excuses(service: Service, failed: Task, attempts: Sequence[Task]) -> bool:
@@ -86,15 +85,23 @@ def excuses(service: Service, failed: Task, attempts: Sequence[Task]) -> bool:
 
 def notes(_view: StoreView, service: Service, now: Instant) -> Iterator[str]:
     """Say why crashes have not failed an update yet, and when they will."""
-    status = service.update_status
-    if status is None or not (status.grace_until and proof.is_needed(service)):
+    end = _end_of_grace(service)
+    if end is None:
         return
-    minutes = math.ceil((status.grace_until - now) / (60 * SECOND))
+    minutes = math.ceil((end - now) / (60 * SECOND))
     limit = f"up to {format_duration(minutes * 60 * SECOND)} more " if minutes > 0 else ""
     yield (
         "the new version may crash only because a node has had an outage, so the update has not "
         f"failed yet: it waits {limit}for {proof.awaited_run(service)}"
     )
+
+
+def _end_of_grace(service: Service) -> Instant | None:
+    """When an update's grace period ends. None if it has none, or no longer needs one."""
+    status = service.update_status
+    if status is None or not (status.grace_until and proof.is_needed(service)):
+        return None
+    return status.grace_until
 
 
 def _outages(view: StoreView, service: Service) -> Iterator[Instant]:

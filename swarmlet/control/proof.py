@@ -35,11 +35,15 @@ class Proof(NamedTuple):
     due_at: Instant | None = None
 
 
+def can_fail(service: Service) -> bool:
+    """Whether a service's update is in progress, or complete and still watched."""
+    status = service.update_status
+    return status is not None and (status.state is UpdateState.UPDATING or service.is_on_trial)
+
+
 def is_needed(service: Service) -> bool:
     """Whether a service's update can still fail, and no task has proven its version."""
-    status = service.update_status
-    is_open = status is not None and (status.state is UpdateState.UPDATING or service.is_on_trial)
-    return is_open and service.is_unproven and not service.release
+    return can_fail(service) and service.is_unproven and not service.release
 
 
 def watched_time(service: Service) -> Nanos:

@@ -26,7 +26,6 @@ from swarmlet.control.updater import fits_instead
 from swarmlet.model.objects import Service, Task, TaskState, WaitCause
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, PutService, TaskChange
-from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import SlotKey, StoreView
 
 #: A wide update takes several tasks of a node together, because a message to a node costs the
@@ -239,11 +238,10 @@ class ServiceReconciler(BaseReconciler):
 
     def _awaited_sidecar(self) -> Service | None:
         """A sidecar whose rollback may still undo this update, which therefore stays open."""
-        for sidecar in sidecars_of(self.view, self.service):
-            if versions.may_take_main_back(self.view, sidecar, self.service, self.now):
-                self.requeue_at(Instant(self.now + proof.REPORT_TIME))
-                return sidecar
-        return None
+        sidecar = versions.awaited_member(self.view, self.service, self.service, self.now)
+        if sidecar is not None:
+            self.requeue_at(Instant(self.now + proof.REPORT_TIME))
+        return sidecar
 
     def _awaited_task(self) -> Task | None:
         """The first new task that holds up the update, if one does."""

@@ -456,16 +456,12 @@ class _SidecarReconciler:
 
     def _awaited_member(self) -> Service | None:
         """The main service or another sidecar, if its rollback may still undo this update."""
-        main = self._main
-        if main is None or not versions.is_tried_with(self._service, main):
+        if self._main is None:
             return None
-        others = (s for s in sidecars_of(self._view, main) if s.id != self._service.id)
-        awaited = [s for s in others if versions.may_take_main_back(self._view, s, main, self._now)]
-        if outage_grace.is_undecided(main, self._now):
-            awaited.append(main)
-        if awaited:
+        member = versions.awaited_member(self._view, self._service, self._main, self._now)
+        if member is not None:
             self._is_due(self._now + proof.REPORT_TIME)
-        return next(iter(awaited), None)
+        return member
 
     def _awaits_result(self, pair: _Pair) -> bool:
         """Whether the sidecar's update is still undecided beside this main task."""

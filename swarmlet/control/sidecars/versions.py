@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import outage_grace, restart, updater
+from swarmlet.control import outage_grace, proof, restart, updater
 from swarmlet.control.releases.status import steps_of
 from swarmlet.model import capabilities
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, UpdateState
@@ -17,7 +17,7 @@ from swarmlet.model.specs import decode_spec, stack_of
 from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService, SetUpdateStatus
-from swarmlet.state.sidecars import main_of
+from swarmlet.state.sidecars import main_of, sidecars_of
 from swarmlet.state.stacks.deployments import is_same_version, latest
 from swarmlet.state.store import StoreView
 
@@ -101,7 +101,23 @@ def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> An
     return updater.UpdateStep(main, now, view=view).roll_back_with(sidecar) if follows else None
 
 
-def may_take_main_back(view: StoreView, sidecar: Service, main: Service, now: Instant) -> bool:
+def awaited_member(
+    view: StoreView, service: Service, main: Service, now: Instant
+) -> Service | None:
+    """Another service of the group, if its rollback may still undo the update of ``service``.
+
+    ``service`` is ``main`` or one of its sidecars. Its update must stay open meanwhile.
+    """
+    is_sidecar = service.id != main.id
+    if is_sidecar and not is_tried_with(service, main):
+        return None
+    for other in sidecars_of(view, main):
+        if other.id != service.id and _may_take_main_back(view, other, main, now):
+            return other
+    return main if is_sidecar and outage_grace.is_undecided(main, now) else None
+
+
+def _may_take_main_back(view: StoreView, sidecar: Service, main: Service, now: Instant) -> bool:
     """Whether a sidecar's update may yet fail after an outage, or has just been rolled back.
 
     The main service follows one decision later, which it cannot do once its own update is final.
@@ -114,7 +130,7 @@ def may_take_main_back(view: StoreView, sidecar: Service, main: Service, now: In
 
 def fail_main(view: StoreView, main: Service, failed: Task, now: Instant) -> list[AnyCommand]:
     """The failure action of a main service whose update includes a sidecar that has failed."""
-    if _update_state(main) is not UpdateState.UPDATING and not main.is_on_trial:
+    if not proof.can_fail(main):
         return []
     step = updater.UpdateStep(main, now, view=view)
     previous = step.service.previous_spec
