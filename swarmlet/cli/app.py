@@ -118,11 +118,12 @@ class App:
             idle=self._idle,
         )
         client.on_switch = self._prefer
-        client.find_person = lambda: self._person
+        client.find_person = lambda: self.person
         return client
 
     @cached_property
-    def _person(self) -> str:
+    def person(self) -> str:
+        """Who runs this command, for the history of changes; "" if that is unknown."""
         from swarmlet.cli.person import find_person  # noqa: PLC0415 - only changes need it
 
         return find_person()

@@ -12,7 +12,12 @@ from swarmlet.api.core.json_stream import Fragments, json_array, json_struct
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.local_user import identify_local_user
 from swarmlet.errors import NotFound
-from swarmlet.model.api.service_history import AuthorReport, RevisionNumber, ServiceRevision
+from swarmlet.model.api.service_history import (
+    AuthorReport,
+    RevisionNumber,
+    ServiceRevision,
+    person_name,
+)
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.objects import THE_CLUSTER, Author, Service
 from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
@@ -103,15 +108,13 @@ def spec_at_version(view: StoreView, service: Service, version: int) -> ServiceS
 
 # The most characters kept of a User-Agent. Browsers send about 120, Docker's clients 40.
 _PROGRAM_CHARS: Final = 120
-_PERSON_CHARS: Final = 60
 
 
 async def identify_author(call: ApiCall) -> Author:
     """Identify the user or client, and the program, that sent a request."""
     program = call.exchange.request.header(b"user-agent")[:_PROGRAM_CHARS]
     author = await _identify_caller(call)
-    claim = unquote(call.exchange.request.header(b"swarmlet-person"))[:_PERSON_CHARS]
-    person = "".join(filter(str.isprintable, claim)).strip()
+    person = person_name(unquote(call.exchange.request.header(b"swarmlet-person")))
     if person not in {author.user, author.login, author.client}:
         author = replace(author, person=person)
     return replace(author, program=program, node_id=call.backend.local_state().node_id)

@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.compose.node_folders import note_deployment
 from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.images.local_engine import EngineCli
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks import pulled_images
 from swarmlet.cli.stacks.changes import DesiredService
@@ -16,6 +18,7 @@ from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.selection import only_services
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.stand_in import pulled_by_script
+from swarmlet.model.api.images import ListedImage
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.builds import builders_of
@@ -103,11 +106,43 @@ def choose_images(
             to_build.append(name)
         elif not is_at_hand and not _can_pull(app, project, loaded, spec, auth=options.auth):
             to_build.append(name)
+    if not choice.builds_none:
+        others = {name: spec for name, spec in specs.items() if name not in to_build}
+        to_build += _withdrawn_builds(app, project, others, pushed)
     for name, spec in specs.items():
         # A digest from a registry would replace the nodes' own image with a stranger's.
         if _is_never_pulled(project, name, choice) and pulled_images.tag_of(spec) not in pushed:
             known.setdefault(spec.name, None)
     return with_builds(app, project, loaded, to_build), options._replace(known_images=known)
+
+
+def _withdrawn_builds(
+    app: App,
+    project: ComposeProject,
+    specs: Mapping[str, ServiceSpec],
+    pushed: Mapping[str, ListedImage],
+) -> list[str]:
+    """The services whose last build was rolled back, and which are therefore built again.
+
+    Their tag still names that build. It would come back, under the commit that has reverted it.
+    """
+    built = {name: spec for name, spec in specs.items() if project.outline[name].has_build}
+    if not built:
+        return []
+    tags = pulled_images.withdrawn_tags(app, project.name, project.deployed.values(), pushed)
+    names = [name for name, spec in built.items() if pulled_images.tag_of(spec) in tags]
+    # A pipeline may deploy from a machine without an engine. It gets a warning from the planner.
+    if not (names and _has_engine(app)):
+        return []
+    app.note(f"{', '.join(names)}: the last build was rolled back, so the image is built again")
+    return names
+
+
+def _has_engine(app: App) -> bool:
+    try:
+        return bool(EngineCli(app).platform)
+    except CliError:
+        return False
 
 
 def _is_pulled(project: ComposeProject, name: str, choice: ImageChoice) -> bool:

@@ -28,6 +28,8 @@ class Checkout(NamedTuple):
     env_files: tuple[str, ...]
     #: The paths in whose place the cluster's ``.env`` is read.
     replaced_env_files: frozenset[str]
+    #: The paths that the stack files declare as secrets.
+    secret_files: frozenset[str]
 
     def origin_of(self, service: str) -> Origin:
         inputs = self.services.get(service, ServiceInputs())
@@ -46,6 +48,7 @@ def read_checkout(
         file: name_in_project("-" if file == stdin_copy else file, project.folder)
         for file in project.files
     }
+    secrets = node_at(project.root, "secrets").fields.values()
     services = {}
     for name in node_at(project.as_written or project.root, "services").fields:
         inputs = service_inputs(project, name)
@@ -63,6 +66,7 @@ def read_checkout(
         commit=git.checked_out(project.folder),
         env_files=tuple(dict.fromkeys(_env_file_name(project, file) for file in found)),
         replaced_env_files=frozenset(replaced),
+        secret_files=frozenset(node_at(secret, "file").text for secret in secrets),
     )
 
 

@@ -43,7 +43,7 @@ REPLACE: Final = click.option(
 ACCEPT_INPUTS: Final = click.option(
     "--accept-inputs",
     is_flag=True,
-    help="Go on even if the last deployment used other files or more variables.",
+    help="Go on even if the last deployment used other files, more variables or a newer secret.",
 )
 
 

@@ -25,6 +25,7 @@ from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.endings import describe_endings
 from swarmlet.cli.stacks.history import read_history
+from swarmlet.cli.stacks.history_check import HistoryCheck
 from swarmlet.cli.stacks.image_volumes import with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.cli.stacks.origins import OriginCheck
@@ -144,6 +145,7 @@ class Planner:
             seen={name: s.details.version.index for name, s in self._existing.items()},
         )
         change = self._with_checked_origins(change)
+        self._check_against_history(loaded, desired)
         for text in describe_endings(replaced, {name: s.spec for name, s in desired.items()}):
             self._app.warn(f"with this deployment, {text}")
         return change
@@ -207,6 +209,14 @@ class Planner:
             self._app.warn(text)
         check.require_same_inputs(self._name, change)
         return check.with_origins(change)
+
+    def _check_against_history(
+        self, loaded: LoadedStack, desired: Mapping[str, changes.DesiredService]
+    ) -> None:
+        check = HistoryCheck(self._app, self._name, desired, self._options)
+        if loaded.checkout is not None:
+            check.require_present_files(loaded.stack.files, loaded.checkout)
+        check.warn_of_images()
 
     def _desired(self, specs: Sequence[Json]) -> dict[str, changes.DesiredService]:
         answers, logins = self.images

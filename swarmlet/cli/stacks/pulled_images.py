@@ -5,9 +5,8 @@ is that memory. One config of the stack has the rest: digests that were pulled a
 and those of services that ``down`` has removed.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
-from itertools import pairwise
 
 import msgspec
 
@@ -18,16 +17,16 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks import changes, idempotent, secrets
 from swarmlet.cli.stacks.history import read_history
+from swarmlet.cli.stacks.withdrawn import withdrawn_images
 from swarmlet.client.api import quote_segment
 from swarmlet.client.objects import find_object
 from swarmlet.client.typed import find
 from swarmlet.model.api.docker.files import CONFIGS
 from swarmlet.model.api.docker.services import EditableService
-from swarmlet.model.api.images import LIST_IMAGES
+from swarmlet.model.api.images import LIST_IMAGES, ListedImage
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import DeploymentState
 from swarmlet.stack.references import CONFIG
 
 
@@ -102,10 +101,29 @@ def as_pulled(
     }
 
 
-def pushed_tags(app: App) -> set[str]:
+def pushed_tags(app: App) -> dict[str, ListedImage]:
     """The tags that were built or pushed into the cluster's store, and so need no pull."""
     pushed = (image for image in find(app.client, LIST_IMAGES) or () if not image.cached)
-    return {registry.full_name(name) for image in pushed for name in image.tagged_names}
+    return {registry.full_name(name): image for image in pushed for name in image.tagged_names}
+
+
+def withdrawn_tags(
+    app: App, stack: str, services: Iterable[EditableService], pushed: Mapping[str, ListedImage]
+) -> set[str]:
+    """The pushed tags whose image was taken away from a service, and was not pushed again."""
+    behind = {}
+    for spec in (service.details.spec for service in services):
+        image = pushed.get(tag_of(spec))
+        if image is not None and not spec.image.endswith(image.digest):
+            behind[spec.name] = spec, image
+    tags = set()
+    for each in withdrawn_images(read_history(app, stack) if behind else ()):
+        if each.service in behind:
+            spec, image = behind[each.service]
+            is_later = each.at >= datetime.fromisoformat(image.pushed_at)
+            if is_later and each.image.endswith(image.digest):
+                tags.add(tag_of(spec))
+    return tags
 
 
 # --- the config ---------------------------------------------------------------------------------
@@ -135,24 +153,15 @@ def read_pulled(app: App, stack: str, services: Iterable[EditableService]) -> Pu
         ) from error
     if not any(_would_change(service, pulled) for service in services):
         return pulled
-    undone = set(_undone_images(app, stack, since=datetime.fromisoformat(stored.created_at)))
+    pulled_at = datetime.fromisoformat(stored.created_at)
+    withdrawn = withdrawn_images(read_history(app, stack))
+    undone = {each.image for each in withdrawn if each.at >= pulled_at}
     return {tag: each for tag, each in pulled.items() if each.image not in undone}
 
 
 def _would_change(service: EditableService, pulled: PulledTags) -> bool:
     successor = _successor(service, pulled)
     return successor is not None and successor.image != service.details.spec.image
-
-
-def _undone_images(app: App, stack: str, since: datetime) -> Iterator[str]:
-    for entry, before in pairwise(read_history(app, stack)):
-        if not entry.started_at or datetime.fromisoformat(entry.started_at) < since:
-            return
-        # Who corrects a failed atomic deployment still expects the image that was pulled.
-        is_automatic = before.atomic and before.state == DeploymentState.FAILED
-        if entry.returns_to and not is_automatic:
-            fields = (field for each in entry.changes for field in each.differences)
-            yield from (str(field.before) for field in fields if field.path.endswith(".Image"))
 
 
 def write_pulled(app: App, stack: str, pulled: PulledTags) -> None:

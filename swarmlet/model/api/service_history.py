@@ -6,6 +6,13 @@ from swarmlet.model.access.roles import Permission
 from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
 from swarmlet.model.spec_diff import FieldDiff
 
+_PERSON_CHARS: Final = 60
+
+
+def person_name(claim: str) -> str:
+    """The name that is recorded for a request's claim of who has sent it."""
+    return "".join(filter(str.isprintable, claim[:_PERSON_CHARS])).strip()
+
 
 class AuthorReport(ApiBody, frozen=True, kw_only=True):
     """Who made a change: a user of a node's socket, or a remote client."""
@@ -20,6 +27,11 @@ class AuthorReport(ApiBody, frozen=True, kw_only=True):
     program: str = ""
     node_id: str = ""
     node: str = ""
+
+    def is_by(self, claim: str) -> bool:
+        """Whether the change was made by whoever goes by this name. No right may depend on that."""
+        names = {self.person} if self.person else {self.user, self.login, self.client}
+        return person_name(claim) in names
 
 
 class RevisionNumber(ApiBody, frozen=True):
