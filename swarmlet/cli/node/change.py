@@ -1,7 +1,8 @@
 """``node update``, ``promote``, ``demote``, ``lead``, ``drain`` and ``activate``."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple, TypedDict, Unpack
 
 import click
@@ -13,12 +14,13 @@ from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.risks import warn_of_lockouts
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
+from swarmlet.cli.errors import BadValue, DidNotConverge, PartialFailure, UsageError
 from swarmlet.cli.node import reports
 from swarmlet.cli.node.show import get_node, resolve_node
-from swarmlet.client.api import encode_filters
+from swarmlet.client.api import RemoteError, encode_filters
 from swarmlet.client.objects import write_spec
 from swarmlet.client.typed import ask, decode
+from swarmlet.errors import SwarmletError
 from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.api.docker.nodes import NODES, ApiNode
 from swarmlet.model.api.nodes import LEAD
@@ -109,12 +111,42 @@ def set_spec(app: App, name: str, key: str, value: str) -> bool:
     return has_changed
 
 
-def _set_roles(app: App, names: tuple[str, ...], role: str) -> None:
+def split_off_own_node(app: App, names: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the names of other nodes, and those of the node that answers this command.
+
+    A command that demotes takes the latter last: a worker would refuse the rest of its work.
+    """
+    own = []
+    if len(names) > 1:
+        with suppress(SwarmletError):  # the command reports it for each name
+            own_id = app.client.node_id()
+            own = [name for name in names if _is_name_of(app, name, own_id)]
+    return [name for name in names if name not in own], own
+
+
+def _is_name_of(app: App, name: str, node_id: str) -> bool:
+    with suppress(RemoteError):  # an unknown name must not hide the names after it
+        return get_node(app, name).id == node_id
+    return False
+
+
+def _set_roles(app: App, names: Sequence[str], role: str) -> None:
+    others, own = split_off_own_node(app, names) if role == "worker" else (names, [])
+    done: set[str] = set()
+
     def set_role(name: str) -> None:
-        has_changed = set_spec(app, name, "Role", role)
+        # A node that has demoted itself would refuse the request for a second name of it.
+        is_repeated = name in own and not done.isdisjoint(own)
+        has_changed = not is_repeated and set_spec(app, name, "Role", role)
+        done.add(name)
         app.out(f"Node {name} {'is now' if has_changed else 'was already'} a {role}.")
 
-    for_each_name(app, names, set_role)
+    try:
+        for_each_name(app, [*others, *own], set_role)
+    except PartialFailure:
+        if done:  # one failure must not hide what the other changes do to deployers
+            warn_of_lockouts(app)
+        raise
     warn_of_lockouts(app)
 
 

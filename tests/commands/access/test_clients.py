@@ -213,6 +213,8 @@ def test_status_tells_the_admin_that_the_first_worker_has_locked_deployers_out(m
     assert grant in cluster.run("node", "update", "--role=worker", "n2").err
     assert grant not in cluster.run("node", "promote", "n2").err
     assert grant in cluster.run("node", "demote", "n2").err
+    cluster.ok("node", "promote", "n2")
+    assert grant in cluster.run("node", "demote", "n2", "no-such").err
     assert "locked-out (shop)" in cluster.run("status").err
     details = cluster.ok("doctor", "--only", "risks").out
     assert "swarmlet volume move shop_data NODE" in details

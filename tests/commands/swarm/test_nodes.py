@@ -100,6 +100,51 @@ def test_demote_does_not_claim_that_a_node_is_already_a_worker_if_the_reply_is_l
     assert cli("node", "demote", "n2")[:2] == (6, "")
 
 
+def managers(cluster):
+    nodes = cluster.get("/nodes")
+    return sorted(n["Description"]["Hostname"] for n in nodes if n["Spec"]["Role"] == "manager")
+
+
+@pytest.mark.parametrize(
+    ("on", "names", "kept"),
+    [
+        ("n1", "n1 n2", "n3"),
+        ("n1", "self n2", "n3"),
+        ("n2", "n2 n1", "n3"),
+        ("n2", "n2 n3", "n1"),
+    ],
+)
+def test_demote_takes_the_manager_that_answers_last(make_cluster, on, names, kept):
+    cluster = make_cluster(managers=3)
+    own, other = names.split()
+    result = cluster.ok("node", "demote", own, other, on=on)
+    assert result.out == f"Node {other} is now a worker.\nNode {own} is now a worker.\n"
+    assert managers(cluster) == [kept]
+
+
+def test_demote_takes_several_names_of_the_manager_that_answers(make_cluster):
+    cluster = make_cluster(managers=3)
+    node_id = cluster.machines["n1"].node_id
+    result = cluster.ok("node", "demote", node_id[:8], "n1", "n2", "self", node_id, "n1")
+    assert result.out.count("is now a worker") == 2
+    assert result.out.count("was already a worker") == 4
+    assert managers(cluster) == ["n3"]
+
+
+def test_an_unknown_name_does_not_keep_demote_from_the_other_nodes(make_cluster):
+    cluster = make_cluster(managers=3)
+    result = cluster.run("node", "demote", "no-such", "n1", "n2")
+    assert (result.status, managers(cluster)) == (1, ["n3"])
+    assert "1 of 3 failed" in result.err
+
+
+def test_demoting_all_managers_keeps_the_one_that_answers(make_cluster):
+    cluster = make_cluster(managers=3)
+    result = cluster.run("node", "demote", "n1", "n2", "n3")
+    assert (result.status, managers(cluster)) == (1, ["n1"])
+    assert "the last manager" in result.err
+
+
 def test_node_rm_continues_after_one_node_fails(cli, cluster):
     take_down(cluster, "n2")
     result = cli("node", "rm", "no-such", "n2")
