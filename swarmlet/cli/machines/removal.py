@@ -26,7 +26,7 @@ from swarmlet.cli.machines.machine import (
 )
 from swarmlet.cli.machines.ssh import parse_destination
 from swarmlet.cli.node import reports
-from swarmlet.cli.node.change import NODE_NAMES, set_spec, wait_until_drained
+from swarmlet.cli.node.change import NODE_NAMES, set_spec, split_off_own_node, wait_until_drained
 from swarmlet.cli.node.show import get_node
 from swarmlet.client.api import quote_segment
 from swarmlet.client.typed import decode, find
@@ -70,6 +70,7 @@ def rm(app: App, node: tuple[str, ...], *, force: bool, uninstall: bool, yes: bo
         if details.spec.role == "manager" and details.status.state == "down":
             # The data is checked first: a refused removal must not leave the manager demoted.
             check_losses(app, found, force=force)
+            _use_another_manager(app, found, parse_nodes(app.client.get("/nodes")))
             set_spec(app, found.id, "Role", "worker")
             app.note(f"Now {plan.describe_quorum(parse_nodes(app.client.get('/nodes')))}.")
         elif force:
@@ -84,7 +85,8 @@ def rm(app: App, node: tuple[str, ...], *, force: bool, uninstall: bool, yes: bo
     if uninstall:
         _take_out(app, node[0], force=force, yes=yes)
     else:
-        for_each_name(app, node, remove)
+        others, own = split_off_own_node(app, node)
+        for_each_name(app, [*others, *own], remove)
 
 
 def delete_node(app: App, node: ClusterNode, *, force: bool) -> None:
@@ -149,22 +151,35 @@ def _take_out(app: App, reference: str, *, force: bool, yes: bool) -> None:
 
 def _check_managers(app: App, node: ClusterNode, nodes: list[ClusterNode]) -> None:
     """Refuse a manager that the cluster needs, and send the next requests to another one."""
-    others = [n.hostname for n in nodes if n.manager_address and n.id != node.id]
+    if node.is_reachable and _other_managers(node, nodes):
+        plan.check_quorum_without(node, nodes)
+    _use_another_manager(app, node, nodes)
+
+
+def _other_managers(node: ClusterNode, nodes: list[ClusterNode]) -> list[str]:
+    return [n.hostname for n in nodes if n.manager_address and n.id != node.id]
+
+
+def _use_another_manager(app: App, node: ClusterNode, nodes: list[ClusterNode]) -> None:
+    """Send no more requests to ``node``: once demoted, it could not delete its own record.
+
+    Even a manager that is listed as down may be the one that answers.
+    """
+    if app.client.node_id() != node.id:
+        return
+    others = _other_managers(node, nodes)
     if not others:
         raise FailedPrecondition(
             f"{node.hostname} is the only manager",
             advice="first run swarmlet node promote NODE; to delete the whole cluster, run sudo "
             f"swarmlet uninstall --force on {node.hostname}",
         )
-    if node.is_reachable:
-        plan.check_quorum_without(node, nodes)
-    if app.client.node_id() == node.id:
-        if len(app.addresses) == 1:
-            raise CliError(
-                f"this command reaches the cluster only through {node.hostname}",
-                advice=f"use another manager: swarmlet -H ssh://USER@{others[0]} node rm …",
-            )
-        app.use_only([address for address in app.addresses if address != app.path])
+    if len(app.addresses) == 1:
+        raise CliError(
+            f"this command reaches the cluster only through {node.hostname}",
+            advice=f"use another manager: swarmlet -H ssh://USER@{others[0]} node rm …",
+        )
+    app.use_only([address for address in app.addresses if address != app.path])
 
 
 def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force: bool) -> None:

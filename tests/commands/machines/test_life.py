@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 from swarmlet.cli.common import polling
+from swarmlet.cli.contexts import open_context_store
 from swarmlet.cli.diagnostics import ChecksFailed
 from swarmlet.cli.machines.machine import Machine
 from swarmlet.cli.machines.traffic import TrafficCheck
@@ -64,6 +65,37 @@ def test_rm_demotes_a_manager_only_if_it_is_down(make_logins):
     take_down(cluster, "n3")
     assert "2 managers, of which none may fail" in cluster.ok("node", "rm", "n3").err
     assert names(cluster) == ["n1", "n2"]
+
+
+def list_as_down(cluster, name):
+    """Let commands see a manager as down while it still answers, as when its heartbeats end."""
+    node = cluster.get(f"/nodes/{name}")
+    node["Status"]["State"] = "down"
+    cluster.script(f"GET /nodes/{name}", (200, node))
+
+
+def test_rm_does_not_demote_the_only_manager_that_it_can_reach(make_cluster):
+    cluster = make_cluster(managers=3, workers=1)
+    take_down(cluster, "n4")
+    list_as_down(cluster, "n1")
+    result = cluster.run("node", "rm", "--force", "n1", "n4")
+    assert result[:2] == (1, "n4\n")
+    assert "only through n1" in result.err
+    assert cluster.get("/nodes/n1")["Spec"]["Role"] == "manager"
+
+
+@pytest.mark.parametrize(("second_host", "left"), [("n2", "n2 n3"), ("n4", "n1 n2 n3")])
+def test_rm_turns_to_another_host_only_for_the_manager_that_answers(
+    make_cluster, tmp_path, second_host, left
+):
+    cluster = make_cluster(managers=3, workers=1)
+    cluster.env["XDG_CONFIG_HOME"] = str(tmp_path)
+    hosts = [f"unix://{cluster.machines[name].socket}" for name in ("n1", second_host)]
+    open_context_store(cluster.env).create("prod", hosts, "", {})
+    take_down(cluster, "n4")
+    list_as_down(cluster, "n1")
+    cluster.run("--context", "prod", "node", "rm", "--force", "n1", "n4")
+    assert names(cluster) == left.split()
 
 
 @pytest.mark.parametrize("words", [("node", "rm", "n3"), (*UNINSTALL, "n3"), REPLACE])
