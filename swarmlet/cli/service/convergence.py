@@ -1,6 +1,6 @@
 """Turns the health that a manager reports of a service into the progress of a waiting command."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -217,6 +217,22 @@ def with_failing_checks(
     mentioned = {problem.task: problem.check_errors for problem in problems}
     new_checks = [c for c in checks if not c.check_errors <= mentioned.get(c.task, frozenset())]
     return [*problems, *new_checks]
+
+
+def without_placed(
+    problems: Mapping[str, TaskProblem], statuses: Iterable[ServiceProgress]
+) -> dict[str, TaskProblem]:
+    """The last problems by service, except those of tasks that have found a node since.
+
+    A later failure would be blamed on a node that has long been back. A rollback ends such a
+    problem too, but the problem is then its cause, and stays.
+    """
+    placed = {s.name for s in statuses if not (s.problems or s.failed or s.rolled_back)}
+    return {
+        name: problem
+        for name, problem in problems.items()
+        if not (problem.unschedulable and name in placed)
+    }
 
 
 def fetch_progress(

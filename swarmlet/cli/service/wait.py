@@ -22,6 +22,7 @@ from swarmlet.cli.service.convergence import (
     fetch_all_progress,
     fetch_shortages,
     with_failing_checks,
+    without_placed,
 )
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.model.api.docker.services import ApiService
@@ -413,6 +414,7 @@ class _ConvergenceWatcher:
                 self._culprit = culprit.name if culprit else ""
                 error = timeout_error(statuses, culprit, timeout, self._problems.get(self._culprit))
                 raise self._marked_if_slow(error, statuses)
+            self._problems = without_placed(self._problems, statuses)
             self.app.sleep(POLL)
 
     def _run_check(self, check: Callable[[], None], statuses: Sequence[ServiceProgress]) -> None:

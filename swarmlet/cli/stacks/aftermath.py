@@ -75,6 +75,11 @@ class Aftermath:
 
     def _explain_leftovers(self, error: SwarmletError, version: int) -> None:
         history = read_history(self._app, self._stack)
+        if history and history[0].version > version:
+            # A rollback to the version before this one would undo a colleague's work too.
+            outcome = f"{self._stack} has changed again since, in version {history[0].version}"
+            add_outcome(error, outcome, self._history_advice)
+            return
         whole = (entry for entry in history if not entry.is_halfway)
         good = (entry.version for entry in whole if entry.state in _GOOD_STATES)
         target = next((number for number in good if number < version), version - 1)

@@ -10,7 +10,12 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.cli.service import one_shots, wait
-from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem, parse_progress
+from swarmlet.cli.service.convergence import (
+    ServiceProgress,
+    TaskProblem,
+    parse_progress,
+    without_placed,
+)
 from swarmlet.cli.service.wait import ServiceDidNotConverge, StillStarting
 from swarmlet.cli.stacks.aftermath import print_failed_log
 from swarmlet.cli.stacks.turn import Turn, describe
@@ -113,6 +118,7 @@ class PlanWatcher:
                     view.show(shown, stable_in=self._stable_in(progress))
                 if progress.state != PlanState.RUNNING:
                     break
+                self._troubles = without_placed(self._troubles, self._statuses)
         return progress
 
     def _reports(self, first: PlanProgress) -> Iterator[PlanProgress]:
@@ -188,7 +194,7 @@ class PlanWatcher:
                 advice=f"see swarmlet stack history {turn.stack}",
             )
         error = self._service_error(failure)
-        trouble = self._troubles.get(failure.service)
+        trouble = self._trouble_of(failure.service)
         if trouble is not None and trouble.task_id:
             wait.print_failure_log(self._app, [trouble.task_id])
         else:  # its tasks were replaced before this command saw them fail
@@ -204,7 +210,7 @@ class PlanWatcher:
             return ServiceDidNotConverge(name, failure.message, advice=one_shots.ADVICE)
         if failure.cause == FailureCause.TIMEOUT and self._request.timeout and (status or not name):
             return self._timeout_error(name)
-        trouble = self._troubles.get(name)
+        trouble = self._trouble_of(name)
         if status is not None and (reason := status.failed or self._rollbacks.get(name)):
             return wait.failure_error(status, reason, trouble)
         why = wait.describe_obstacle(status, trouble) if status else ""
@@ -212,6 +218,11 @@ class PlanWatcher:
         if failure.cause == FailureCause.SERVICE and not self._taken:
             advice = "correct that"  # nothing was written, so the service knows no reason
         return ServiceDidNotConverge(name, failure.message, why=why, advice=advice)
+
+    def _trouble_of(self, name: str) -> TaskProblem | None:
+        """A service's latest trouble. A sidecar without one has failed with its main service."""
+        main = next((status.main for status in self._statuses if status.name == name), "")
+        return self._troubles.get(name) or self._troubles.get(main)
 
     def _timeout_error(self, name: str) -> ServiceDidNotConverge:
         named = (status for status in self._statuses if status.name == name)

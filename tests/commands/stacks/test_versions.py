@@ -22,6 +22,52 @@ def shop(cluster):
     return shop
 
 
+def test_failed_deploy_advises_no_rollback_that_would_undo_a_colleagues_later_one(cluster, shop):
+    broken = release(migrate="completes:2", web="crashes:1", worker="app:2")
+    first = shop.start_deploying(broken)
+    cluster.until(lambda: "shop_web  updated" in first.err)
+    first.suspend()
+    cluster.until(lambda: shop.history()[0]["State"] == "failed")
+    shop.deploy(release(migrate="completes:2", web="app:3", worker="app:3"))
+    first.resume()
+    error = error_of(cluster.finish(first))
+    assert "now:  shop has changed again since, in version 3" in error
+    assert "stack rollback" not in error
+
+
+@pytest.mark.parametrize("is_stack", [True, False])
+def test_a_failed_update_does_not_blame_a_lack_of_nodes_that_has_ended(cluster, shop, is_stack):
+    def file(image, *constraints):
+        rules = {"placement": {"constraints": constraints}, "update_config": {"monitor": "10m"}}
+        return {"services": {"api": {"image": image, "deploy": rules}}}
+
+    shop.deploy(file("app:1"), "-d")
+    cluster.until(lambda: shop.running_images("api"))
+    rule = "node.labels.disk==ssd"
+    if is_stack:
+        command = shop.start_deploying(file("app:2", rule), "--timeout=2m")
+    else:
+        command = cluster.start(
+            "service", "update", f"--constraint-add={rule}", "--timeout=2m", "shop_api"
+        )
+    cluster.until(lambda: "no suitable node" in command.err)
+    shop.run("node update --label-add disk=ssd n1")
+    error = error_of(cluster.finish(command))
+    assert "within 120 s" in error
+    assert "no suitable node" not in error
+
+
+def test_failed_deploy_names_the_crash_of_the_main_service_that_took_a_sidecar_back(cluster, shop):
+    def file(main, sidecar):
+        rules = {"update_config": {"monitor": "30s", "failure_action": "rollback"}}
+        beside = {"image": sidecar, "network_mode": "service:main"}
+        return {"services": {"main": {"image": main, "deploy": rules}, "aside": beside}}
+
+    shop.deploy(file("app:1", "app:1"))
+    error = error_of(shop.deploy(file("crashes:1", "app:2"), status=9))
+    assert "shop_main.1 on n1: task: non-zero exit" in error
+
+
 def test_failed_deploy_names_the_updated_services_and_a_working_rollback_command(shop):
     for _ in range(2):
         failed = shop.deploy(
