@@ -108,7 +108,7 @@ def choose_images(
             to_build.append(name)
     if not choice.builds_none:
         others = {name: spec for name, spec in specs.items() if name not in to_build}
-        to_build += _withdrawn_builds(app, project, others, pushed)
+        to_build += _withdrawn_builds(app, project, others, pushed, pulled)
     for name, spec in specs.items():
         # A digest from a registry would replace the nodes' own image with a stranger's.
         if _is_never_pulled(project, name, choice) and pulled_images.tag_of(spec) not in pushed:
@@ -121,6 +121,7 @@ def _withdrawn_builds(
     project: ComposeProject,
     specs: Mapping[str, ServiceSpec],
     pushed: Mapping[str, ListedImage],
+    pulled: pulled_images.PulledTags,
 ) -> list[str]:
     """The services whose last build was rolled back, and which are therefore built again.
 
@@ -129,7 +130,8 @@ def _withdrawn_builds(
     built = {name: spec for name, spec in specs.items() if project.outline[name].has_build}
     if not built:
         return []
-    tags = pulled_images.withdrawn_tags(app, project.name, project.deployed.values(), pushed)
+    services = project.deployed.values()
+    tags = pulled_images.withdrawn_tags(app, project.name, services, pushed, pulled)
     names = [name for name, spec in built.items() if pulled_images.tag_of(spec) in tags]
     # A pipeline may deploy from a machine without an engine. It gets a warning from the planner.
     if not (names and _has_engine(app)):

@@ -203,14 +203,16 @@ def _is_active(app: App, project: ComposeProject, name: str) -> bool:
 def _record_images(app: App, project: ComposeProject) -> None:
     """Store the digests of the images that the project's services run.
 
-    Without them, the next ``up`` would upgrade the services that are removed.
+    Without them, the next ``up`` would upgrade the services that are removed, or give them a build
+    that was rolled back.
     """
     services = project.deployed.values()
     pulled = pulled_images.read_pulled(app, project.name, project.deployed.values())
     pushed = pulled_images.pushed_tags(app)
     present = pulled_images.present_images(services, pulled)
     fetched = {tag: image for tag, image in present.items() if tag not in pushed}
-    if (record := pulled_images.as_pulled(fetched, services)) != pulled:
+    withdrawn = pulled_images.withdrawn_tags(app, project.name, services, pushed, pulled)
+    if (record := pulled_images.as_pulled(fetched, services) | withdrawn) != pulled:
         pulled_images.write_pulled(app, project.name, record)
 
 

@@ -1,7 +1,8 @@
 """Stops or warns of a deployment that brings back a withdrawn image or an earlier file."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
+from typing import NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import NotConfirmed
@@ -9,71 +10,120 @@ from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.stacks import withdrawn
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.checkout import Checkout
+from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.history import read_history
+from swarmlet.cli.stacks.secrets import DesiredFile
+from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.display.changes import author_cells
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.stacks import HistoryEntry
-from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.inputs import name_in_project
 from swarmlet.stack.references import SECRET
 from swarmlet.stack.resources import PACK, StackFileObject
 
 
+class _OldCopy(NamedTuple):
+    """A secret or config whose content on this machine is from before the present version."""
+
+    #: The name of the present version.
+    present: str
+    text: str
+    is_secret: bool
+    #: Only the user's own changes would be taken back.
+    is_own: bool
+
+
 class HistoryCheck:
     """Compares what a deployment gives to a stack's services with the stack's history."""
 
     def __init__(
-        self, app: App, stack: str, desired: Mapping[str, DesiredService], options: DeployOptions
+        self, app: App, stack: str, existing: Mapping[str, EditableService], options: DeployOptions
     ) -> None:
         self._app = app
         self._stack = stack
-        self._desired = desired
         self._options = options
+        #: The secrets and configs that each service has now.
+        self._in_use = {name: withdrawn.files_in(s.spec_json) for name, s in existing.items()}
 
     @cached_property
     def _history(self) -> list[HistoryEntry]:
         return read_history(self._app, self._stack)
 
-    def warn_of_images(self) -> None:
+    def warn_of_images(self, desired: Mapping[str, DesiredService]) -> None:
         """Warn of each service that gets a withdrawn image, under a tag that does not show it."""
-        for name, service in self._desired.items():
+        for name, service in desired.items():
             changed = service.changed if service.has_digest else None
             if changed is None or service.existing is None:
                 continue
-            image = image_of(changed)
-            if image == service.existing.details.spec.image:
+            digest = image_of(changed).partition("@")[2]
+            if not digest or service.existing.details.spec.image.endswith(digest):
                 continue
-            for each in withdrawn.withdrawn_images(self._history):
-                if (each.service, each.image) == (name, image):
-                    self._app.warn(
-                        f"{name} gets the image again that version {each.version} took away; "
-                        f"if you do not want it, give the tag {service.spec.image} a corrected one"
-                    )
-                    break
+            if withdrawn.last_change_of_image(self._history, name, digest):
+                self._app.warn(
+                    f"{name} gets an image again that was rolled back or replaced; if you do not "
+                    f"want it, give the tag {service.spec.image} a corrected one"
+                )
 
-    def require_present_files(self, files: Sequence[StackFileObject], checkout: Checkout) -> None:
-        """Raise NotConfirmed if a secret would go back to before a colleague's change of it.
+    def checked_files(self, loaded: LoadedStack, files: Sequence[DesiredFile]) -> list[DesiredFile]:
+        """Return the files to deploy. Raises NotConfirmed if one would undo a colleague's rotation.
 
-        Git ignores most secrets, so nothing else shows that a copy is out of date. For other files,
-        and for the user's own change, going back is often meant, and a warning is enough.
+        Git ignores most secrets, so nothing else shows that a copy is out of date. This comes
+        before the upload, which would restore a leaked secret that somebody has removed.
         """
+        if loaded.checkout is None:
+            return list(files)
+        wanted = {spec["Name"]: withdrawn.files_in(spec) for spec in loaded.stack.services}
+        checked = []
         refusals = []
-        for file, entry in self._undone_files(files):
-            is_own = entry.author is not None and entry.author.is_by(self._app.person)
-            is_secret = _is_secret(file, checkout)
-            who = author_cells(entry.author)["Who"]
-            text = one_line(
-                f"your {_source_name(file, checkout)} is as it was before {who} changed it in "
-                f"version {entry.version}"
-            )
-            if is_secret and not is_own:
-                refusals.append(text)
-            elif is_secret or not is_own:
-                self._app.warn(text)
-        if not refusals or self._options.accepts_inputs:
-            return
-        message = "; ".join(dict.fromkeys(refusals))
+        for source, file in zip(loaded.stack.files, files, strict=True):
+            copy = self._old_copy(source, file, loaded.checkout)
+            users = [name for name, names in wanted.items() if file.stack_key in names]
+            takers = [name for name in users if file.name not in self._in_use.get(name, ())]
+            if copy is None or (users and not takers):
+                checked.append(file)
+            elif not copy.is_secret or copy.is_own or self._options.accepts_inputs:
+                # Going back is often meant here, so a warning is enough.
+                if takers and (copy.is_secret or not copy.is_own):
+                    self._app.warn(copy.text)
+                checked.append(file)
+            elif any(map(self._gets_settings, takers)):
+                refusals.append(copy.text)
+                checked.append(file)
+            else:  # a restart or a one-off must work without the new value too
+                if takers:
+                    self._app.warn(f"{copy.text}, so the cluster's present value is used")
+                checked.append(file._replace(name=copy.present, body=None))
+        if refusals:
+            self._refuse("; ".join(dict.fromkeys(refusals)))
+        return checked
+
+    def _old_copy(
+        self, source: StackFileObject, file: DesiredFile, checkout: Checkout
+    ) -> _OldCopy | None:
+        if file.fixed:
+            return None
+        in_use = set[str]().union(*self._in_use.values()) - {file.name}
+        for present in withdrawn.versions_of(file.stack_key, in_use):
+            swap = withdrawn.FileSwap(present, file.name)
+            if undone := withdrawn.undone_deployments(swap, self._history):
+                others = [entry for entry in undone if not self._is_own(entry)]
+                entry = (others or undone)[0]
+                text = one_line(
+                    f"your {_source_name(source, checkout)} is as it was before "
+                    f"{author_cells(entry.author)['Who']} changed it in version {entry.version}"
+                )
+                return _OldCopy(present, text, _is_secret(source, checkout), is_own=not others)
+        return None
+
+    def _is_own(self, entry: HistoryEntry) -> bool:
+        return entry.author is not None and entry.author.is_by(self._app.person)
+
+    def _gets_settings(self, service: str) -> bool:
+        return not self._options.treatments.get(service, Treatment.UPDATE).keeps_settings
+
+    def _refuse(self, message: str) -> None:
         if self._options.dry:
             self._app.warn(f"{message}, so this command needs --accept-inputs")
             return
@@ -83,22 +133,6 @@ class HistoryCheck:
             advice="get the present value from that person; to go back to the earlier one, add "
             "--accept-inputs",
         )
-
-    def _undone_files(
-        self, files: Sequence[StackFileObject]
-    ) -> Iterator[tuple[StackFileObject, HistoryEntry]]:
-        """The files that go back to an earlier version, each with the deployment that is undone."""
-        swaps = {swap.file: swap for swap in self._swaps()}
-        for file in files:
-            swap = swaps.get(file.name) if file.origin and not file.fixed else None
-            if swap and (entry := withdrawn.undone_deployment(swap, self._history)):
-                yield file, entry
-
-    def _swaps(self) -> Iterator[withdrawn.FileSwap]:
-        for service in self._desired.values():
-            if service.existing and (changed := service.changed):
-                before = comparable(service.existing.spec_json)
-                yield from withdrawn.file_swaps(diff_specs(before, changed))
 
 
 def _is_secret(file: StackFileObject, checkout: Checkout) -> bool:

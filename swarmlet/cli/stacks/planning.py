@@ -120,10 +120,12 @@ class Planner:
         stack = loaded.stack
         # Before the upload, so that a refused deployment leaves no networks or files behind.
         transfers = self._plan_transfers(loaded, current)
+        history = HistoryCheck(self._app, self._name, self._existing, options)
+        files = history.checked_files(loaded, config.desired_files(stack.files, loaded.data))
 
         # ``asked`` is what the files say. ``desired`` is what this command makes of it: a restart,
         # for example, keeps the present settings.
-        asked = self._desired(self._upload(loaded, stores_needs=stores_needs))
+        asked = self._desired(self._upload(loaded, files, stores_needs=stores_needs))
         treated = treated_services(asked, options.treatments)
         desired = with_reruns(self._app, treated, stack.after, jobs_run)
         replaced = {
@@ -145,7 +147,7 @@ class Planner:
             seen={name: s.details.version.index for name, s in self._existing.items()},
         )
         change = self._with_checked_origins(change)
-        self._check_against_history(loaded, desired)
+        history.warn_of_images(desired)
         for text in describe_endings(replaced, {name: s.spec for name, s in desired.items()}):
             self._app.warn(f"with this deployment, {text}")
         return change
@@ -210,21 +212,15 @@ class Planner:
         check.require_same_inputs(self._name, change)
         return check.with_origins(change)
 
-    def _check_against_history(
-        self, loaded: LoadedStack, desired: Mapping[str, changes.DesiredService]
-    ) -> None:
-        check = HistoryCheck(self._app, self._name, desired, self._options)
-        if loaded.checkout is not None:
-            check.require_present_files(loaded.stack.files, loaded.checkout)
-        check.warn_of_images()
-
     def _desired(self, specs: Sequence[Json]) -> dict[str, changes.DesiredService]:
         answers, logins = self.images
         return changes.desired_services(specs, self._existing, self.built, answers, logins)
 
-    def _upload(self, loaded: LoadedStack, *, stores_needs: bool) -> list[Json]:
+    def _upload(
+        self, loaded: LoadedStack, files: Sequence[secrets.DesiredFile], *, stores_needs: bool
+    ) -> list[Json]:
         """Create the networks and files that are missing, and return the specs to store."""
-        specs = _prepare_specs(self._app, loaded, self._name, dry=self._options.dry)
+        specs = _prepare_specs(self._app, loaded, files, self._name, dry=self._options.dry)
         for spec in specs if stores_needs else ():
             if needs := loaded.stack.after.get(spec["Name"]):
                 spec["Labels"][DEPENDS_ON.name] = label_text(self._name, needs)
@@ -279,10 +275,11 @@ def _among(
     return {name: [need for need in after.get(name, ()) if need.service in names] for name in names}
 
 
-def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> list[Json]:
+def _prepare_specs(
+    app: App, loaded: LoadedStack, desired: Sequence[secrets.DesiredFile], name: str, *, dry: bool
+) -> list[Json]:
     """Create missing networks, secrets and configs unless ``dry``; return specs that use them."""
     stack = loaded.stack
-    desired = config.desired_files(stack.files, loaded.data)
     networks, files = resolve_externals(app, stack.networks, desired)
     files |= secrets.ensure_files(app, desired, dry=dry)
     if not dry:

@@ -5,8 +5,9 @@ is that memory. One config of the stack has the rest: digests that were pulled a
 and those of services that ``down`` has removed.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime
+from itertools import pairwise
 
 import msgspec
 
@@ -17,7 +18,7 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks import changes, idempotent, secrets
 from swarmlet.cli.stacks.history import read_history
-from swarmlet.cli.stacks.withdrawn import withdrawn_images
+from swarmlet.cli.stacks.withdrawn import last_change_of_image
 from swarmlet.client.api import quote_segment
 from swarmlet.client.objects import find_object
 from swarmlet.client.typed import find
@@ -27,6 +28,7 @@ from swarmlet.model.api.images import LIST_IMAGES, ListedImage
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import DeploymentState
 from swarmlet.stack.references import CONFIG
 
 
@@ -40,6 +42,8 @@ class PulledTag(msgspec.Struct, frozen=True):
     image: str
     platforms: list[Json] = []
     replaces: list[str] = []
+    #: It is no pull, but a build that was rolled back. ``down`` deletes the history that shows it.
+    is_withdrawn: bool = False
 
 
 #: By tag, as :func:`.registry.full_name` spells it.
@@ -72,7 +76,11 @@ def present_images(
     services: Iterable[EditableService], pulled: PulledTags
 ) -> dict[str, PinnedImage]:
     """Map each tag of a project to the pinned image that it currently refers to."""
-    present = {tag: PinnedImage(each.image, each.platforms) for tag, each in pulled.items()}
+    present = {
+        tag: PinnedImage(each.image, each.platforms)
+        for tag, each in pulled.items()
+        if not each.is_withdrawn
+    }
     for service in sorted(services, key=lambda service: service.details.version.index):
         if registry.is_pinned(service.details.spec.image):
             own = changes.pinned_image(service.spec_json)
@@ -108,22 +116,29 @@ def pushed_tags(app: App) -> dict[str, ListedImage]:
 
 
 def withdrawn_tags(
-    app: App, stack: str, services: Iterable[EditableService], pushed: Mapping[str, ListedImage]
-) -> set[str]:
-    """The pushed tags whose image was taken away from a service, and was not pushed again."""
-    behind = {}
-    for spec in (service.details.spec for service in services):
-        image = pushed.get(tag_of(spec))
-        if image is not None and not spec.image.endswith(image.digest):
-            behind[spec.name] = spec, image
-    tags = set()
-    for each in withdrawn_images(read_history(app, stack) if behind else ()):
-        if each.service in behind:
-            spec, image = behind[each.service]
-            is_later = each.at >= datetime.fromisoformat(image.pushed_at)
-            if is_later and each.image.endswith(image.digest):
-                tags.add(tag_of(spec))
-    return tags
+    app: App,
+    stack: str,
+    services: Iterable[EditableService],
+    pushed: Mapping[str, ListedImage],
+    pulled: PulledTags,
+) -> dict[str, PulledTag]:
+    """The pushed tags whose image a service has had and lost, and which was not pushed again."""
+    images = {tag: f"{tag}@{image.digest}" for tag, image in pushed.items()}
+    specs = [service.details.spec for service in services]
+    unused = images.keys() - set(map(tag_of, specs))
+    tags = {tag for tag in unused if pulled.get(tag) == PulledTag(images[tag], is_withdrawn=True)}
+    behind = [
+        (spec, image)
+        for spec in specs
+        if (image := pushed.get(tag_of(spec))) and not spec.image.endswith(image.digest)
+    ]
+    history = read_history(app, stack) if behind else []
+    for spec, image in behind:
+        entry = last_change_of_image(history, spec.name, image.digest)
+        pushed_at = datetime.fromisoformat(image.pushed_at)
+        if entry and entry.started_at and datetime.fromisoformat(entry.started_at) >= pushed_at:
+            tags.add(tag_of(spec))
+    return {tag: PulledTag(images[tag], is_withdrawn=True) for tag in sorted(tags)}
 
 
 # --- the config ---------------------------------------------------------------------------------
@@ -153,15 +168,24 @@ def read_pulled(app: App, stack: str, services: Iterable[EditableService]) -> Pu
         ) from error
     if not any(_would_change(service, pulled) for service in services):
         return pulled
-    pulled_at = datetime.fromisoformat(stored.created_at)
-    withdrawn = withdrawn_images(read_history(app, stack))
-    undone = {each.image for each in withdrawn if each.at >= pulled_at}
+    undone = set(_undone_images(app, stack, since=datetime.fromisoformat(stored.created_at)))
     return {tag: each for tag, each in pulled.items() if each.image not in undone}
 
 
 def _would_change(service: EditableService, pulled: PulledTags) -> bool:
     successor = _successor(service, pulled)
     return successor is not None and successor.image != service.details.spec.image
+
+
+def _undone_images(app: App, stack: str, since: datetime) -> Iterator[str]:
+    for entry, before in pairwise(read_history(app, stack)):
+        if not entry.started_at or datetime.fromisoformat(entry.started_at) < since:
+            return
+        # Who corrects a failed atomic deployment still expects the image that was pulled.
+        is_automatic = before.atomic and before.state == DeploymentState.FAILED
+        if entry.returns_to and not is_automatic:
+            fields = (field for each in entry.changes for field in each.differences)
+            yield from (str(field.before) for field in fields if field.path.endswith(".Image"))
 
 
 def write_pulled(app: App, stack: str, pulled: PulledTags) -> None:

@@ -9,7 +9,7 @@ from swarmlet.model.access.roles import Caller, ClientRole
 
 ANN = {"GIT_AUTHOR_NAME": "Ann"}
 BOB = {"GIT_AUTHOR_NAME": "Bob"}
-IMAGE_RETURNS = "gets the image again that version 3 took away"
+IMAGE_RETURNS = "gets an image again that was rolled back"
 WITH_SECRET = """
 services: {web: {image: 'app:latest', restart: always, secrets: [key]}}
 secrets: {key: {file: key.txt}}
@@ -49,11 +49,35 @@ def test_up_builds_an_image_again_once_after_its_last_build_was_rolled_back(
     assert shop.images()["web"] == builder.pushed["shop_web:latest"] != bad_image
 
 
+def test_up_builds_again_after_a_rollback_that_made_no_version(compose, shop, builder):
+    shop.write("services: {web: {build: ., restart: always}}")
+    compose("up --wait")
+    builder.pushed.clear()
+    compose("up -d --build")
+    shop.run("service rollback shop_web")
+    assert len(shop.history()) == 2
+    builder.pushed.clear()
+    compose("up -d")
+    assert shop.images()["web"] == builder.pushed["shop_web:latest"]
+
+
+@pytest.mark.usefixtures("bad_image")
+@pytest.mark.parametrize("is_rolled_back", [True, False])
+def test_after_a_down_only_a_build_that_was_rolled_back_is_made_again(
+    compose, builder, is_rolled_back
+):
+    if is_rolled_back:
+        compose("rollback")
+    for line in ("down", "down", "up -d", "down", "up -d"):
+        compose(line)
+    assert builder.built() == ["shop_web"] * is_rolled_back
+
+
 @pytest.mark.usefixtures("bad_image")
 def test_up_takes_an_image_that_was_built_after_the_rollback(compose, shop, builder):
     compose("rollback")
     compose("build")
-    assert "took away" not in compose("up -d").err
+    assert IMAGE_RETURNS not in compose("up -d").err
     assert builder.built() == ["shop_web"]
     assert shop.images()["web"] == builder.pushed["shop_web:latest"]
 
@@ -83,7 +107,7 @@ def test_a_machine_without_an_engine_can_still_deploy_an_image_that_was_rolled_b
 def test_a_second_pull_of_an_image_that_was_rolled_back_gives_a_warning(compose, shop):
     compose("up --wait")
     shop.move_tag("app:latest", "2")
-    assert "took away" not in compose("up --wait --pull always").err
+    assert IMAGE_RETURNS not in compose("up --wait --pull always").err
     compose("rollback")
     assert IMAGE_RETURNS in compose("up -d --pull always").err
 
@@ -129,6 +153,48 @@ def test_stack_deploy_also_refuses_a_colleagues_old_secret(shop, source, subject
     deploy("old", ANN)
     deploy("new", ANN)
     assert f"your {subject} is as it was" in deploy("old", BOB, 7)
+
+
+@pytest.fixture
+def rotated(shop, deploy):
+    """Ann has changed the secret from 1 to 2. Returns the name of its first version."""
+    shop.write(WITH_SECRET)
+    deploy(1, ANN, "--wait")
+    [first] = shop.container("web")["Secrets"]
+    deploy(2, ANN, "--wait")
+    return first["SecretName"]
+
+
+@pytest.mark.usefixtures("rotated")
+def test_a_renamed_service_does_not_get_a_colleagues_old_secret(shop, deploy):
+    shop.write(WITH_SECRET.replace("web", "app"))
+    deploy(1, BOB, "--remove-orphans", status=7)
+
+
+@pytest.mark.usefixtures("rotated")
+def test_a_later_change_of_ones_own_does_not_hide_a_colleagues_rotation(deploy):
+    deploy(3, BOB)
+    assert "before Ann" in deploy(1, BOB, status=7)
+    deploy(2, BOB)
+
+
+@pytest.mark.parametrize(
+    ("line", "status"), [("up -d", 7), ("restart", 0), ("start", 0), ("run web true", 7)]
+)
+def test_an_old_copy_neither_restores_a_removed_secret_nor_keeps_a_service_from_starting(
+    compose, shop, rotated, one_offs, line, status
+):
+    shop.run(f"secret rm {rotated}")
+    compose("stop")
+    present = shop.container("web")["Secrets"]
+    Path("key.txt").write_text("staff:password-1\n")
+    told = compose(line, status, env=BOB).err
+    assert ("the cluster's present value is used" in told) == (line != "up -d")
+    assert shop.container("web")["Secrets"] == present
+    assert rotated not in shop.names("secrets")
+    for settings in one_offs():
+        [secret] = settings.task_template.container.secrets
+        assert secret.secret_name == present[0]["SecretName"]
 
 
 def test_a_colleague_may_deploy_the_present_or_a_new_value_of_a_secret(shop, deploy):
