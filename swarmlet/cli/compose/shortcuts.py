@@ -19,6 +19,7 @@ from swarmlet.cli.compose.down import down, stop_in_order
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.compose.up import up
 from swarmlet.cli.errors import BadValue, CliError, NoSuchObject, UnsupportedCommand
+from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS
 from swarmlet.cli.task import stats as task_stats
 from swarmlet.cli.task.exec import run_inside
 from swarmlet.cli.task.streams import RemoteCommand
@@ -39,11 +40,14 @@ def _run(command: click.Command, *args: str) -> None:
 @click.command(epilog=example("swarmlet compose scale web=3 worker=2"))
 @click.argument("pairs", nargs=-1, required=True, metavar="SERVICE=N...", type=flags.SHORT_NAME)
 @flags.NO_DEPS
-def scale(pairs: tuple[str, ...], *, no_deps: bool) -> None:
+@ACCEPT_INPUTS
+def scale(pairs: tuple[str, ...], *, no_deps: bool, accept_inputs: bool) -> None:
     """Set the replicas of services until the next up, as up -d --scale does."""
     options = [f"--scale={pair}" for pair in pairs]
     if no_deps:
         options.append("--no-deps")
+    if accept_inputs:
+        options.append("--accept-inputs")
     _run(up, "--detach", *options, "--", *parse_pairs("SERVICE=N", pairs))
 
 

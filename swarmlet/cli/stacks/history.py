@@ -11,7 +11,7 @@ from swarmlet.cli.common.history import HistoryView, author_columns, describe_or
 from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.cli.errors import UnsupportedCommand
-from swarmlet.client.api import if_route_is_unknown
+from swarmlet.client.api import RemoteError, if_route_is_unknown, is_unsupported
 from swarmlet.client.typed import ask_for_json, find
 from swarmlet.display.changes import (
     deployment_result,
@@ -39,8 +39,13 @@ _UNRECORDED: Final = "the stack before its history began"
 
 
 def read_history(app: App, stack: str) -> list[HistoryEntry]:
-    """The versions of a stack, newest first. A manager that keeps no history has none."""
-    return find(app.client, STACK_HISTORY, name=stack) or []
+    """The versions of a stack, newest first. There are none while a manager is too old for them."""
+    try:
+        return find(app.client, STACK_HISTORY, name=stack) or []
+    except RemoteError as error:
+        if not is_unsupported(error):
+            raise
+        return []
 
 
 def no_history() -> UnsupportedCommand:

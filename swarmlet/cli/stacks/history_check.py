@@ -70,7 +70,8 @@ class HistoryCheck:
         """Return the files to deploy. Raises NotConfirmed if one would undo a colleague's rotation.
 
         Git ignores most secrets, so nothing else shows that a copy is out of date. This comes
-        before the upload, which would restore a leaked secret that somebody has removed.
+        before the upload, which would restore a leaked secret that somebody has removed. For the
+        same reason, an old copy that none of the chosen services uses is left out.
         """
         if loaded.checkout is None:
             return list(files)
@@ -91,9 +92,8 @@ class HistoryCheck:
             elif any(map(self._gets_settings, takers)):
                 refusals.append(copy.text)
                 checked.append(file)
-            else:  # a restart or a one-off must work without the new value too
-                if takers:
-                    self._app.warn(f"{copy.text}, so the cluster's present value is used")
+            elif takers:  # a restart or a one-off must work without the new value too
+                self._app.warn(f"{copy.text}, so the cluster's present value is used")
                 checked.append(file._replace(name=copy.present, body=None))
         if refusals:
             self._refuse("; ".join(dict.fromkeys(refusals)))
@@ -104,8 +104,7 @@ class HistoryCheck:
     ) -> _OldCopy | None:
         if file.fixed:
             return None
-        in_use = set[str]().union(*self._in_use.values()) - {file.name}
-        for present in withdrawn.versions_of(file.stack_key, in_use):
+        for present in sorted(self._present_versions(file) - {file.name}):
             swap = withdrawn.FileSwap(present, file.name)
             if undone := withdrawn.undone_deployments(swap, self._history):
                 others = [entry for entry in undone if not self._is_own(entry)]
@@ -116,6 +115,14 @@ class HistoryCheck:
                 )
                 return _OldCopy(present, text, _is_secret(source, checkout), is_own=not others)
         return None
+
+    def _present_versions(self, file: DesiredFile) -> set[str]:
+        """The versions of a file that services use, or else had before they were removed."""
+        in_use = set[str]().union(*self._in_use.values())
+        versions = withdrawn.versions_of(file.stack_key, in_use)
+        if not versions and self._in_use:  # a stack without services has no history
+            versions = withdrawn.last_versions(file.stack_key, self._history)
+        return set(versions)
 
     def _is_own(self, entry: HistoryEntry) -> bool:
         return entry.author is not None and entry.author.is_by(self._app.person)

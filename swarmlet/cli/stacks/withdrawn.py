@@ -4,13 +4,14 @@ A rollback moves no tag, and a rotation changes no colleague's copy of a secret.
 deployment may bring back what was withdrawn, although nobody has asked for it.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
-from swarmlet.model.spec_diff import FieldDiff, diff_specs
+from swarmlet.model.spec_diff import diff_specs
+from swarmlet.model.stacks import DeploymentState
 from swarmlet.stack.references import CONFIG, SECRET
 
 
@@ -51,15 +52,19 @@ def files_in(spec: Json) -> set[str]:
 def undone_deployments(swap: FileSwap, history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
     """The deployments whose change of a file a swap would take back, the latest first."""
     undone: list[HistoryEntry] = []
-    # Rollbacks do not count, or nobody could try a version again after a rollback.
-    for entry in (each for each in history if each.origin and each.returns_to is None):
-        fields = (field for step in entry.changes for field in step.differences)
-        swaps = [each for field in fields for each in _swaps(field, file_of(swap.old))]
-        has_begun = bool(undone) or any(each.new == swap.old for each in swaps)
-        if swaps and has_begun:
+    for entry, swaps in reversed(_changes_of(file_of(swap.old), history)):
+        if undone or any(each.new == swap.old for each in swaps):
             undone.append(entry)
             if any(each.old == swap.new for each in swaps):
                 return undone
+    return []
+
+
+def last_versions(file: str, history: Sequence[HistoryEntry]) -> list[str]:
+    """The versions that the last successful change of a file gave to its services."""
+    for entry in history:
+        if entry.state != DeploymentState.FAILED and (swaps := _swaps(entry, file)):
+            return sorted({swap.new for swap in swaps})
     return []
 
 
@@ -67,11 +72,30 @@ def versions_of(file: str, names: Iterable[str]) -> list[str]:
     return sorted(name for name in names if file_of(name) == file)
 
 
-def _swaps(field: FieldDiff, file: str) -> Iterator[FileSwap]:
-    for old in versions_of(file, _file_names(field.path, field.before)):
-        for new in versions_of(file, _file_names(field.path, field.after)):
-            if old != new:
-                yield FileSwap(old, new)
+def _changes_of(
+    file: str, history: Sequence[HistoryEntry]
+) -> list[tuple[HistoryEntry, list[FileSwap]]]:
+    """The deployments that brought a new content of a file, the oldest first."""
+    changes: list[tuple[HistoryEntry, list[FileSwap]]] = []
+    for entry in reversed(history):
+        # Rollbacks do not count, or nobody could try a version again after a rollback.
+        swaps = _swaps(entry, file) if entry.origin and entry.returns_to is None else []
+        # Who only gives the same content to further services is not the author of the change.
+        earlier = {swap.new for swap in changes[-1][1]} if changes else set()
+        if any(swap.new not in earlier for swap in swaps):
+            changes.append((entry, swaps))
+    return changes
+
+
+def _swaps(entry: HistoryEntry, file: str) -> list[FileSwap]:
+    fields = (field for step in entry.changes for field in step.differences)
+    return [
+        FileSwap(old, new)
+        for field in fields
+        for old in versions_of(file, _file_names(field.path, field.before))
+        for new in versions_of(file, _file_names(field.path, field.after))
+        if old != new
+    ]
 
 
 def _file_names(path: str, value: Json) -> list[str]:

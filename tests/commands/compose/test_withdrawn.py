@@ -171,6 +171,42 @@ def test_a_renamed_service_does_not_get_a_colleagues_old_secret(shop, deploy):
     deploy(1, BOB, "--remove-orphans", status=7)
 
 
+@pytest.fixture
+def two_users(shop):
+    shop.write("""
+    x-app: &app {image: 'app:latest', restart: always}
+    services: {web: {<<: *app, secrets: [key]}, worker: {<<: *app, secrets: [key]}, db: *app}
+    secrets: {key: {file: key.txt}}
+    """)
+
+
+@pytest.mark.usefixtures("two_users")
+def test_a_rotation_stays_protected_after_its_services_were_removed(compose, deploy):
+    deploy(1, ANN, "--wait")
+    deploy(2, ANN, "--wait")
+    compose("rm -sf web worker")
+    deploy(1, BOB, "db")
+    deploy(1, BOB, status=7)
+    deploy(2, BOB)
+
+
+@pytest.mark.usefixtures("two_users")
+def test_who_only_completes_a_rotation_does_not_become_its_author(deploy):
+    deploy(1, ANN)
+    deploy(2, ANN, "web")
+    deploy(2, BOB)
+    assert "before Ann" in deploy(1, BOB, status=7)
+    deploy(1, ANN)
+
+
+@pytest.mark.usefixtures("rotated")
+def test_compose_scale_takes_the_option_that_its_refusal_names(compose, shop):
+    Path("key.txt").write_text("staff:password-1\n")
+    assert "--accept-inputs" in compose("scale web=2", 7, env=BOB).err
+    compose("scale --accept-inputs web=2", env=BOB)
+    assert len(shop.running_images("web")) == 2
+
+
 @pytest.mark.usefixtures("rotated")
 def test_a_later_change_of_ones_own_does_not_hide_a_colleagues_rotation(deploy):
     deploy(3, BOB)
