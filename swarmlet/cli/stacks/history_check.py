@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from itertools import chain
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
@@ -44,8 +45,12 @@ class HistoryCheck:
         self._app = app
         self._stack = stack
         self._options = options
-        #: The secrets and configs that each service has now.
-        self._in_use = {name: withdrawn.files_in(s.spec_json) for name, s in existing.items()}
+        self._existing = existing
+
+    @cached_property
+    def _in_use(self) -> dict[str, set[str]]:
+        """The secrets and configs that each service has now."""
+        return {name: withdrawn.files_in(s.spec_json) for name, s in self._existing.items()}
 
     @cached_property
     def _history(self) -> list[HistoryEntry]:
@@ -73,7 +78,7 @@ class HistoryCheck:
         before the upload, which would restore a leaked secret that somebody has removed. For the
         same reason, an old copy that none of the chosen services uses is left out.
         """
-        if loaded.checkout is None:
+        if loaded.checkout is None or all(file.fixed for file in files):
             return list(files)
         wanted = {spec["Name"]: withdrawn.files_in(spec) for spec in loaded.stack.services}
         checked = []
@@ -118,9 +123,9 @@ class HistoryCheck:
 
     def _present_versions(self, file: DesiredFile) -> set[str]:
         """The versions of a file that services use, or else had before they were removed."""
-        in_use = set[str]().union(*self._in_use.values())
+        in_use = chain.from_iterable(self._in_use.values())
         versions = withdrawn.versions_of(file.stack_key, in_use)
-        if not versions and self._in_use:  # a stack without services has no history
+        if not versions and self._existing:  # a stack without services has no history
             versions = withdrawn.last_versions(file.stack_key, self._history)
         return set(versions)
 

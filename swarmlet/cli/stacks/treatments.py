@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum, auto
 
 from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.cli.stacks.withdrawn import file_of
 from swarmlet.client.typed import decode
 from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.https.routes import route_secrets
@@ -123,4 +124,4 @@ def _take_contents(spec: Json, source: Json) -> None:
 def _mount_of(reference: Json) -> tuple[str, str]:
     """A secret's name without its version, and its path in the container."""
     secret = decode(reference, SecretReference)
-    return secret.secret_name.rpartition(".")[0], secret.file.name if secret.file else ""
+    return file_of(secret.secret_name), secret.file.name if secret.file else ""
