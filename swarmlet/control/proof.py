@@ -53,7 +53,7 @@ def watched_time(service: Service) -> Nanos:
 
 
 def failed_attempt(service: Service, attempts: Sequence[Task]) -> Task | None:
-    """The first new task of a slot that crashed early or could not start, if that counts.
+    """In an unproven update, a slot's first task that crashed early or could not start.
 
     A crash that is reported only after an outage looks like a late one, and does not count.
     """

@@ -161,9 +161,9 @@ def _other_managers(node: ClusterNode, nodes: list[ClusterNode]) -> list[str]:
 
 
 def _use_another_manager(app: App, node: ClusterNode, nodes: list[ClusterNode]) -> None:
-    """Send no more requests to ``node``: once demoted, it could not delete its own record.
+    """Switch to another manager if this command is connected to the one that it removes.
 
-    Even a manager that is listed as down may be the one that answers.
+    Once demoted, that node would refuse the rest. Even a manager listed as down may still answer.
     """
     if app.client.node_id() != node.id:
         return

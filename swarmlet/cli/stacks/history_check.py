@@ -57,7 +57,7 @@ class HistoryCheck:
         return read_history(self._app, self._stack)
 
     def warn_of_images(self, desired: Mapping[str, DesiredService]) -> None:
-        """Warn of each service that gets a withdrawn image, under a tag that does not show it."""
+        """Warn if a service keeps its tag, but gets an image that was rolled back or replaced."""
         for name, service in desired.items():
             changed = service.changed if service.has_digest else None
             if changed is None or service.existing is None:
@@ -68,7 +68,7 @@ class HistoryCheck:
             if withdrawn.last_change_of_image(self._history, name, digest):
                 self._app.warn(
                     f"{name} gets an image again that was rolled back or replaced; if you do not "
-                    f"want it, give the tag {service.spec.image} a corrected one"
+                    f"want it, build or push a corrected image as {service.spec.image}"
                 )
 
     def checked_files(self, loaded: LoadedStack, files: Sequence[DesiredFile]) -> list[DesiredFile]:
@@ -122,7 +122,7 @@ class HistoryCheck:
         return None
 
     def _present_versions(self, file: DesiredFile) -> set[str]:
-        """The versions of a file that services use, or else had before they were removed."""
+        """The versions of a file that are in use; if none is, the last ones in the history."""
         in_use = chain.from_iterable(self._in_use.values())
         versions = withdrawn.versions_of(file.stack_key, in_use)
         if not versions and self._existing:  # a stack without services has no history
@@ -156,7 +156,7 @@ def _is_secret(file: StackFileObject, checkout: Checkout) -> bool:
 
 
 def _source_name(file: StackFileObject, checkout: Checkout) -> str:
-    """What the user must correct to give a secret or config another content."""
+    """Name the file or variable that a secret or config is read from, for a message."""
     assert file.origin is not None
     if file.origin.source == "environment":
         return f"variable {file.origin.text}"

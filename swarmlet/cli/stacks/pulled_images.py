@@ -42,7 +42,7 @@ class PulledTag(msgspec.Struct, frozen=True):
     image: str
     platforms: list[Json] = []
     replaces: list[str] = []
-    #: It is no pull, but a build that was rolled back. ``down`` deletes the history that shows it.
+    #: The image is a build that was rolled back. ``down`` notes that, as it deletes the history.
     is_withdrawn: bool = False
 
 
@@ -122,7 +122,7 @@ def withdrawn_tags(
     pushed: Mapping[str, ListedImage],
     pulled: PulledTags,
 ) -> dict[str, PulledTag]:
-    """The pushed tags whose image a service has had and lost, and which was not pushed again."""
+    """The tags in the store whose image was rolled back, and has not been pushed since."""
     images = {tag: f"{tag}@{image.digest}" for tag, image in pushed.items()}
     specs = [service.details.spec for service in services]
     unused = images.keys() - set(map(tag_of, specs))

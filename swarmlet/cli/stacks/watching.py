@@ -220,7 +220,7 @@ class PlanWatcher:
         return ServiceDidNotConverge(name, failure.message, why=why, advice=advice)
 
     def _trouble_of(self, name: str) -> TaskProblem | None:
-        """A service's latest trouble. A sidecar without one has failed with its main service."""
+        """A service's last task error; for a sidecar without one, that of its main service."""
         main = next((status.main for status in self._statuses if status.name == name), "")
         return self._troubles.get(name) or self._troubles.get(main)
 

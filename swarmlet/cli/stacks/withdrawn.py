@@ -50,7 +50,7 @@ def files_in(spec: Json) -> set[str]:
 
 
 def undone_deployments(swap: FileSwap, history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
-    """The deployments whose change of a file a swap would take back, the latest first."""
+    """The deployments that are undone if a file goes back to ``swap.new``, the latest first."""
     undone: list[HistoryEntry] = []
     for entry, swaps in reversed(_changes_of(file_of(swap.old), history)):
         if undone or any(each.new == swap.old for each in swaps):
@@ -80,7 +80,7 @@ def _changes_of(
     for entry in reversed(history):
         # Rollbacks do not count, or nobody could try a version again after a rollback.
         swaps = _swaps(entry, file) if entry.origin and entry.returns_to is None else []
-        # Who only gives the same content to further services is not the author of the change.
+        # A deployment that only gives the same content to more services is no new change.
         earlier = {swap.new for swap in changes[-1][1]} if changes else set()
         if any(swap.new not in earlier for swap in swaps):
             changes.append((entry, swaps))

@@ -10,7 +10,7 @@ _PERSON_CHARS: Final = 60
 
 
 def person_name(claim: str) -> str:
-    """The name that is recorded for a request's claim of who has sent it."""
+    """Shorten the user's name that a client has sent, and drop unprintable characters."""
     return "".join(filter(str.isprintable, claim[:_PERSON_CHARS])).strip()
 
 
@@ -29,7 +29,7 @@ class AuthorReport(ApiBody, frozen=True, kw_only=True):
     node: str = ""
 
     def is_by(self, claim: str) -> bool:
-        """Whether the change was made by whoever goes by this name. No right may depend on that."""
+        """Whether the author has this name. Nobody checks names, so grant no rights by this."""
         names = {self.person} if self.person else {self.user, self.login, self.client}
         return person_name(claim) in names
 

@@ -49,7 +49,7 @@ def test_up_builds_an_image_again_once_after_its_last_build_was_rolled_back(
     assert shop.images()["web"] == builder.pushed["shop_web:latest"] != bad_image
 
 
-def test_up_builds_again_after_a_rollback_that_made_no_version(compose, shop, builder):
+def test_up_rebuilds_an_image_that_was_rolled_back_during_its_update(compose, shop, builder):
     shop.write("services: {web: {build: ., restart: always}}")
     compose("up --wait")
     builder.pushed.clear()
@@ -63,7 +63,7 @@ def test_up_builds_again_after_a_rollback_that_made_no_version(compose, shop, bu
 
 @pytest.mark.usefixtures("bad_image")
 @pytest.mark.parametrize("is_rolled_back", [True, False])
-def test_after_a_down_only_a_build_that_was_rolled_back_is_made_again(
+def test_up_after_down_rebuilds_an_image_only_if_it_was_rolled_back(
     compose, builder, is_rolled_back
 ):
     if is_rolled_back:
@@ -191,7 +191,7 @@ def test_a_rotation_stays_protected_after_its_services_were_removed(compose, dep
 
 
 @pytest.mark.usefixtures("two_users")
-def test_who_only_completes_a_rotation_does_not_become_its_author(deploy):
+def test_a_colleague_who_completes_a_rotation_still_may_not_undo_it(deploy):
     deploy(1, ANN)
     deploy(2, ANN, "web")
     deploy(2, BOB)
@@ -250,7 +250,9 @@ def test_a_colleague_may_deploy_the_present_or_a_new_value_of_a_secret(shop, dep
         (WITH_MOUNT, ANN, False),
     ],
 )
-def test_an_own_secret_and_any_other_file_may_go_back(shop, deploy, file, person, is_warned):
+def test_reverting_ones_own_secret_or_a_config_or_a_mounted_file_is_not_refused(
+    shop, deploy, file, person, is_warned
+):
     shop.write(file)
     deploy(1, ANN)
     first = shop.container("web")
@@ -259,7 +261,7 @@ def test_an_own_secret_and_any_other_file_may_go_back(shop, deploy, file, person
     assert shop.container("web") == first
 
 
-def test_a_person_whose_name_is_that_of_the_account_may_take_an_own_change_back(shop, deploy):
+def test_a_user_named_like_the_account_may_revert_their_own_secret(shop, deploy):
     shop.write(WITH_SECRET)
     client = Caller(role=ClientRole.ADMIN, name="Ann")
     for value in (1, 2):
@@ -268,7 +270,9 @@ def test_a_person_whose_name_is_that_of_the_account_may_take_an_own_change_back(
     deploy(1, ANN, caller=client)
 
 
-def test_after_a_rollback_the_newer_secret_may_return_but_not_an_older_one(compose, shop, deploy):
+def test_a_colleague_may_retry_a_rolled_back_secret_but_not_deploy_an_older_one(
+    compose, shop, deploy
+):
     shop.write(WITH_SECRET)
     for value in (1, 2, 3):
         deploy(value, ANN, "--wait")

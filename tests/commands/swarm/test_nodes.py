@@ -138,7 +138,7 @@ def test_an_unknown_name_does_not_keep_demote_from_the_other_nodes(make_cluster)
     assert "1 of 3 failed" in result.err
 
 
-def test_demoting_all_managers_keeps_the_one_that_answers(make_cluster):
+def test_demoting_all_managers_leaves_the_connected_one_as_the_last_manager(make_cluster):
     cluster = make_cluster(managers=3)
     result = cluster.run("node", "demote", "n1", "n2", "n3")
     assert (result.status, managers(cluster)) == (1, ["n1"])
