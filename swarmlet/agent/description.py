@@ -12,6 +12,7 @@ from swarmlet.agent.host_subnets import own_addresses, own_subnets
 from swarmlet.engine.client import Engine
 from swarmlet.model.networks import NODE_ADDRESSES
 from swarmlet.model.objects import ADDRESS_PLUGIN, ARCHIVE_PLUGIN, NodeDescription, Plugin
+from swarmlet.model.since import NEWEST_FORMAT
 from swarmlet.model.specs import GenericResource, Platform, Resources
 from swarmlet.net.relay.supervisor import own_ipv6_addresses
 
@@ -33,7 +34,9 @@ async def describe_node(engine: Engine) -> NodeDescription:
     addresses = await trio.to_thread.run_sync(outer_addresses, subnets)
     listed = (Plugin(type=ADDRESS_PLUGIN, name=address) for address in addresses)
     plugins = (*description.plugins, ARCHIVE_PLUGIN, *listed)
-    return msgspec.structs.replace(description, plugins=plugins, runs_hooks=True)
+    return msgspec.structs.replace(
+        description, plugins=plugins, runs_hooks=True, newest_format=NEWEST_FORMAT
+    )
 
 
 def outer_addresses(subnets: Iterable[str]) -> list[str]:

@@ -11,7 +11,7 @@ import msgspec
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE, NetworkSpec
-from swarmlet.model.since import Introduced
+from swarmlet.model.since import Introduced, knows
 from swarmlet.model.specs import (
     Availability,
     ClusterSpec,
@@ -692,6 +692,8 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     plugins: tuple[Plugin, ...] = ()
     #: A node of an older release would start a task without its ``post_start``.
     runs_hooks: bool = False
+    #: The newest log format that the node reads, which tells its release; 0 before 0.7.
+    newest_format: int = 0
 
     @property
     def runtimes(self) -> list[str]:
@@ -812,6 +814,8 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
                 return not self.description.unpacks_archives
             case "0.6":
                 return not self.description.runs_hooks
+            case _:
+                return not knows(self.description.newest_format, thing)
 
     @property
     def behind_nat(self) -> bool:

@@ -6,7 +6,7 @@ Nodes tell each other their release as the number of its log format, so the chec
 
 from typing import Final, Literal, Protocol
 
-SwarmletRelease = Literal["0.1", "0.2", "0.3", "0.4", "0.5", "0.6"]
+SwarmletRelease = Literal["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"]
 
 #: The log format of each release. :mod:`swarmlet.state.formats` says what each has added.
 FORMATS: Final[dict[SwarmletRelease, int]] = {
@@ -16,6 +16,7 @@ FORMATS: Final[dict[SwarmletRelease, int]] = {
     "0.4": 8,
     "0.5": 9,
     "0.6": 10,
+    "0.7": 11,
 }
 NEWEST_FORMAT: Final = max(FORMATS.values())
 

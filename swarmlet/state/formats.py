@@ -102,6 +102,8 @@ V0_5: Final = FORMATS["0.5"]
 #: A new node gets no address that a host relies on.
 #: A task knows when it was resumed, and an update whether a task has proven its version.
 V0_6: Final = FORMATS["0.6"]
+#: The format of swarmlet 0.7. The description of a node names the newest format that it reads.
+V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
 
@@ -149,6 +151,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "behind_nat": V0_3,
         "checks_readiness": V0_4,
         "runs_hooks": V0_6,
+        "newest_format": V0_7,
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
     JobRun: {"timed_out": V0_3, "only_exit_code": V0_5},

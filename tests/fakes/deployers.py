@@ -9,6 +9,7 @@ from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Service, StoredImage
 from swarmlet.model.paths import NETWORK_VERSION
+from swarmlet.model.since import NEWEST_FORMAT
 from swarmlet.model.specs import Role, ServiceSpec
 from swarmlet.state.access import own_grants
 from swarmlet.state.commands import (
@@ -61,7 +62,10 @@ def replicas(count):
 def current_node(ident, role=Role.WORKER, **fields):
     """A node that runs this release."""
     node = a_node(ident, role=role, **fields)
-    return replace(node, description=replace(node.description, network_version=NETWORK_VERSION))
+    description = replace(
+        node.description, network_version=NETWORK_VERSION, newest_format=NEWEST_FORMAT
+    )
+    return replace(node, description=description)
 
 
 def _labelled(stored, labels):

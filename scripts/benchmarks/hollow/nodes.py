@@ -33,6 +33,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.paths import NETWORK_VERSION
+from swarmlet.model.since import NEWEST_FORMAT
 from swarmlet.model.specs import Availability, Platform, Resources
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.node import join as node_join
@@ -166,6 +167,7 @@ class HollowNode:
             checks_readiness=True,
             plugins=(ARCHIVE_PLUGIN,),
             runs_hooks=True,
+            newest_format=NEWEST_FORMAT,
         )
 
     async def run(self) -> None:
