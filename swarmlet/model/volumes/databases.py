@@ -104,6 +104,8 @@ class DatabaseReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     unreached_backup: str = ""
     #: The database is behind the log that was saved of it, as on a disk from a snapshot.
     has_gone_back: bool = False
+    #: A digest of the server's image, version and settings; "" until the server is examined.
+    setup: str = ""
 
 
 def volume_of(path: str) -> str:
