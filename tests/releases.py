@@ -20,6 +20,7 @@ FORMATS: Final = {
     "2e0fdd0476159ef50edef1eda12dee7b1d71dbbd": 7,  # 0.3.0
     "e00b8cc7ddc778037c63c4270597af567f787511": 8,  # 0.4.0
     "779cb5bda858429297afacfa9182f6f2a1b3aef2": 9,  # 0.5.0
+    "9c55acbe4f8fad73f5e6ab35df68cf7d91600d54": 10,  # 0.6.0
 }
 RELEASES: Final = tuple(FORMATS)
 

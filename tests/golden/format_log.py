@@ -6,6 +6,7 @@ It records random logs, and stories with what random commands do not reach.
 import gzip
 import hashlib
 from collections.abc import Iterator
+from functools import partial
 from itertools import product
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from swarmlet.model.https.certificates import HostCertificate, IssuedCertificate
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import (
     Author,
+    ContainerStatus,
     HostShutdown,
     NodeCause,
     NodeState,
@@ -33,17 +35,22 @@ from swarmlet.model.objects import (
     TaskCause,
     TaskState,
 )
+from swarmlet.model.origins import Commit, Origin
 from swarmlet.model.recovery import Recovery, Survivor, VolumeGap
 from swarmlet.model.specs import PortConfig, Role, ServiceSpec, UpdateConfig
+from swarmlet.model.stack_plans import Cleanup, Plan, PlanKind, PlanStep, StepEffect, TakenStep
 from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupRecord,
     BackupSpec,
+    DatabaseRecord,
     EarlierBackup,
     OperationKind,
     OperationResult,
     SourceKind,
+    VolumeCopy,
     VolumeGroup,
     VolumeOperation,
     VolumeSource,
@@ -57,30 +64,48 @@ from swarmlet.state.commands import (
     AnyCommand,
     Batch,
     BeginDeployment,
+    BeginPlan,
     ChangeNodes,
     ChangeTasks,
+    CleanUp,
+    DeleteConfig,
+    DeleteDeployments,
+    DeleteNetwork,
+    DeleteNode,
+    DeleteSecret,
     DeleteService,
+    EndPlan,
+    JoinLine,
     NodeChange,
+    NoteBackupPassword,
     NoteClusterBackup,
+    NoteExpiredBackups,
     NoteVolumeData,
     Outcome,
     PutCertificate,
     PutCluster,
     PutImage,
     PutNetwork,
+    PutNode,
     PutRecovery,
+    PutRepositoryCheck,
     PutService,
     ReplaceVolumeGroups,
     RequestClusterBackup,
+    RequestVolumeBackups,
+    ServiceWrite,
     SetClusterBackups,
     SetDeploymentState,
     SetStopped,
+    TakeSteps,
     TaskAnnotation,
     TaskChange,
     decode,
     encode,
     encode_outcomes,
 )
+from swarmlet.state.plans import find_plan
+from swarmlet.state.stacks.deployments import latest, service_versions
 from swarmlet.state.store import Store
 
 from tests.fakes.deployers import (
@@ -427,6 +452,167 @@ def sharing() -> Log:
     return world.log
 
 
+def planning() -> Log:
+    """Plans wait, deploy, replace each other, fail, and remove their stack."""
+    world = Recording()
+    store = world.store
+    world.nodes(current_node("n0"))
+    world.ok(*two_stacks())
+    origins = {"shop_web": Origin(files=("compose.yml",), commit=Commit(id="a" * 40, time=1))}
+
+    def spec_of(name: str, image: str) -> ServiceSpec:
+        networks = {"Networks": [{"Target": "id-shop_net"}]}
+        return shop_spec(name, container={"Image": image}, template=networks)
+
+    def write(name: str, image: str, **fields: object) -> PutService:
+        old = store.service(name)
+        service = Service(id=name, spec=spec_of(name, image))
+        return PutService(service=service, expect=old.version if old else 0, author=ADMIN, **fields)
+
+    def begin(ident: str, kind: PlanKind, image: str = "", **fields: object) -> None:
+        names = ("shop_web", "shop_job") if image else ()
+        specs = {name: msgspec.msgpack.encode(spec_of(name, image)) for name in names}
+        steps = tuple(PlanStep(service=name, writes=True, spec=specs[name]) for name in names)
+        cleanup = Cleanup(is_whole=True) if kind is PlanKind.REMOVAL else None
+        author = Author(client="ci", person="Ann")
+        last = latest(store, "shop")
+        command = BeginPlan(
+            stack="shop",
+            plan=Plan(id=ident, kind=kind, steps=steps, cleanup=cleanup, author=author),
+            deployment=Deployment(id=ident, services=names) if image else None,
+            after_deployment=last.id if last else "",
+            seen=service_versions(store, "shop"),
+            service_origins=origins,
+        )
+        world.pass_time(60)
+        world.do(replace(command, **fields))
+
+    def take(ident: str, name: str, *writes: ServiceWrite) -> None:
+        taken = (TakenStep(name, StepEffect.UPDATED),)
+        expect = len(find_plan(store, "shop", ident).taken)
+        world.ok(TakeSteps(stack="shop", id=ident, expect=expect, taken=taken, writes=writes))
+        world.run()
+
+    succeeds = partial(EndPlan, stack="shop", version_state=DeploymentState.SUCCEEDED)
+    begin("d1", PlanKind.DEPLOYMENT, "app:1")
+    world.do(DeleteNetwork(id="id-shop_net"))  # only the plan needs it so far
+    world.ok(JoinLine(stack="shop", plan=Plan(id="d2", kind=PlanKind.DEPLOYMENT)))
+    begin("d2", PlanKind.DEPLOYMENT, "app:2")  # it is not its turn
+    world.do(BeginDeployment(stack="shop", deployment=Deployment(id="older", author=ADMIN)))
+    for name in ("shop_web", "shop_job"):
+        take("d1", name, write(name, "app:1", deployment="d1"))
+    world.ok(succeeds(id="d1", unused_files=(DeleteConfig(id="id-shop_conf"),)))
+
+    begin("d2", PlanKind.DEPLOYMENT, "app:2", seen={})  # computed from another state
+    begin("d2", PlanKind.DEPLOYMENT, "app:2")
+    world.ok(write("shop_web", "app:by-hand"))  # which the plan will replace
+    hold = SetStopped(id="shop_web", is_stopped=True, for_job=True)
+    take("d2", "shop_job", hold, write("shop_job", "app:2", deployment="d2"))
+    release = replace(hold, is_stopped=False)
+    take("d2", "shop_web", write("shop_web", "app:2", deployment="d2"), release)
+    world.ok(succeeds(id="d2", is_unproven=True))
+
+    begin("d3", PlanKind.DEPLOYMENT, "app:3")
+    take("d3", "shop_web", write("shop_web", "app:3", deployment="d3"))
+    begin("stop", PlanKind.STOP, replaced=("d3",))
+    take("stop", "shop_web", SetStopped(id="shop_web", is_stopped=True), release)
+    world.ok(EndPlan(stack="shop", id="stop"))
+    for number in range(22):  # the half-done d3 outlasts them
+        begin(f"restart-{number}", PlanKind.RESTART)
+        world.ok(EndPlan(stack="shop", id=f"restart-{number}"))
+    begin("d4", PlanKind.DEPLOYMENT, "app:4")
+    take("d4", "shop_job", PutService(service=Service(id="twin", spec=shop_spec()), expect=0))
+
+    begin("d5", PlanKind.DEPLOYMENT, "app:5")
+    rollback = Deployment(id="back", returns_to=1, author=ADMIN, services=("shop_web",))
+    world.ok(BeginDeployment(stack="shop", deployment=rollback))
+    world.do(write("shop_web", "app:5", deployment="d5"))  # too late
+    world.ok(write("shop_web", "app:1", deployment="back"))
+    world.ok(write("shop_job", "app:by-hand"))  # the rollback goes on
+    for state in (DeploymentState.SUCCEEDED, DeploymentState.FAILED):
+        world.do(SetDeploymentState(stack="shop", id="back", state=state))
+
+    for ident in ("first", "second"):  # of older commands, which write by themselves
+        version = Deployment(id=ident, services=("shop_web",))
+        world.ok(BeginDeployment(stack="shop", deployment=version))
+    world.do(*(write(name, "app:7", deployment="first") for name in ("shop_web", "shop_job")))
+
+    begin("d6", PlanKind.DEPLOYMENT, "app:6")
+    begin("removal", PlanKind.REMOVAL, replaced=("d6",))
+    clean = partial(CleanUp, stack="shop", id="removal")
+    world.do(clean(generation=1), clean(leftover=DeleteSecret(id="id-shop_key")))  # services remain
+    for name in ("shop_web", "shop_job"):
+        take("removal", name, DeleteService(id=name))
+    world.ok(clean(leftover=DeleteSecret(id="id-shop_key"), cleaned="secret shop_key"))
+    world.ok(clean(begun_volume="shop_data"), clean(leftover=DeleteDeployments(stack="shop")))
+    world.ok(EndPlan(stack="shop", id="removal"))
+    world.jump(3601)
+    for number in range(21):  # one too many, and the plans of shop are forgotten
+        world.do(JoinLine(stack="blog", plan=Plan(id=str(number), kind=PlanKind.START)))
+    return world.log
+
+
+def checking() -> Log:
+    """A database's repository is checked, damaged, moved and replaced. Then its node is removed."""
+    world = Recording()
+    store = world.store
+    world.ok(PutNode(node=current_node("n0"), expect=0, avoid=("100.64.0.0/28",)))
+    settings = ClusterBackups(place="/old", cluster_repository_id="c1", volumes_repository_id="v1")
+    repository = settings.volumes_repository
+    world.ok(SetClusterBackups(settings=settings), NoteBackupPassword(place="/old", is_unseen=True))
+    labels = {"swarmlet.volumes.database": "postgres"}
+    world.service(Service(id="db", spec=shop_spec("db", labels=labels, container=volume("data"))))
+    world.run()
+    record = BackupRecord(
+        repository=repository,
+        repository_id="v1",
+        backup_id="b2",
+        data_at=world.now,
+        names=("data",),
+        kept=("b1", "b2"),
+        rank=world.now,
+    )
+    copy = VolumeCopy(node_id="n1", names=("data",), snapshot=1, data_at=world.now)
+    group = VolumeGroup(
+        names=("data",),
+        primary="n0",
+        owners=(("db", 1),),
+        backups=(record,),
+        database=DatabaseRecord(series="s1", service_id="db", path="data", log_error="no answer"),
+        copies=(replace(copy, term=1, is_complete=True, may_take_over=True),),
+    )
+    old = store.volumes.get("data")
+    world.ok(ReplaceVolumeGroups(expect={"data": old.version} if old else {}, groups=(group,)))
+    damage = Damage(reason="a file is lost", backups=(DamagedBackup(id="b2", names=("data",)),))
+    check = RepositoryCheck(
+        repository=repository, repository_id="v1", damage=damage, given_up=("b0",)
+    )
+    for command in (
+        RequestVolumeBackups(),
+        NoteExpiredBackups(repository=repository, ids=("b1",)),
+        *[PutRepositoryCheck(check=check, heals=("data",))] * 2,
+        SetClusterBackups(settings=replace(settings, place="/copy")),
+        SetClusterBackups(settings=replace(settings, place="/copy", volumes_repository_id="v2")),
+        SetClusterBackups(settings=replace(settings, place="/copy", is_keep_set=True)),
+        SetClusterBackups(settings=None),
+        SetClusterBackups(settings=settings),
+    ):
+        world.pass_time(1)
+        world.do(command)
+
+    [task] = world.wanted("db")
+    world.report(task.id, TaskState.RUNNING, container=ContainerStatus(container_id="c", pid=2))
+    world.report(task.id, TaskState.RUNNING, container=ContainerStatus(container_id="c", pid=3))
+    world.ok(DeleteService(id="db"))
+    world.run()
+    world.ok(RequestVolumeBackups())
+    world.nodes(current_node("n1"))
+    for ident in ("n0", "n1"):
+        world.jump(3601)
+        world.ok(DeleteNode(id=ident, expect=store.node(ident).version))
+    return world.log
+
+
 def _parts(info: inspect.Type) -> list[inspect.Type]:
     several = (*getattr(info, "types", ()), *getattr(info, "item_types", ()))
     single = (getattr(info, name, None) for name in ("item_type", "key_type", "value_type"))
@@ -481,6 +667,7 @@ def forms() -> set[str]:
 if __name__ == "__main__":
     fields = {name: struct.__struct_fields__ for name, struct in replicated_structs().items()}
     stories = (publishing, serving, deploying, backing_up, keeping_volumes, failing, sharing)
+    stories += (planning, checking)
     logs = [*(story() for story in stories), *random_logs()]
     record = {"logs": logs, "fields": fields, "forms": sorted(forms())}
     path = Path(__file__).with_name(f"format-{FORMAT}.msgpack.gz")

@@ -106,7 +106,9 @@ def test_hooks_are_refused_if_an_older_manager_would_ignore_them(shop, compose):
 
 
 def test_no_hooks_are_stored_while_an_older_manager_could_lead(shop, monkeypatch):
-    monkeypatch.setitem(FORMATS, "0.6", NEWEST_FORMAT + 1)
+    # The manager that answers has the newest release, but the log lacks its format.
+    for release in (PRE_STOP.since, max(FORMATS, key=FORMATS.get)):
+        monkeypatch.setitem(FORMATS, release, NEWEST_FORMAT + 1)
     hook = f'{PRE_STOP.name}=[{{"command":["save"]}}]'
     said = shop.run(f"service create -d --container-label {hook} app:latest", 1).err
     assert f"{PRE_STOP.name}: " in said
