@@ -114,3 +114,5 @@ PLANS: Final = Capability("0.6", "cannot carry out plans")
 RISKS_OF_STACKS: Final = Capability("0.6", "cannot accept a risk for one stack")
 RESTORES_TO_A_TIME: Final = Capability("0.6", "does not support volume restore --at")
 STAGED_ENCRYPTION: Final = Capability("0.6", "cannot go through the stages itself")
+
+DATA_ARCHITECTURES: Final = Capability("0.7", "cannot store which architecture wrote a volume")

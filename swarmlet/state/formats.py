@@ -103,6 +103,7 @@ V0_5: Final = FORMATS["0.5"]
 #: A task knows when it was resumed, and an update whether a task has proven its version.
 V0_6: Final = FORMATS["0.6"]
 #: The format of swarmlet 0.7. The description of a node names the newest format that it reads.
+#: A volume group knows the processor architecture of its data.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -201,7 +202,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         ("by_default", "apart", "refusal", "found", "new_since", "earlier_backup"), V0_5
     )
     | dict.fromkeys(("backup_pause", "owed_since", "failed_id", "replaced_backups"), V0_6)
-    | {"database": V0_6},
+    | {"database": V0_6, "architecture": V0_7},
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

@@ -11,8 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control.access import confinement, verdict
-from swarmlet.control.sidecars.status import suits_group
-from swarmlet.control.volumes import databases, default_policy, notes, settings
+from swarmlet.control.volumes import architectures, databases, default_policy, notes, settings
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model import budgets
 from swarmlet.model.access.grants import command_to_allow_managers
@@ -387,7 +386,9 @@ def _set_copies(view: StoreView, data: _Data, copies: int) -> str:
 def _could_have_copy(view: StoreView, data: _Data, node: Node) -> bool:
     if node.id == data.group.primary or not settings.can_receive(view, data.group, node):
         return False
-    return all(suits_group(view, service, node) for service in data.services)
+    if architectures.exclusion(view, data.group, data.services, node):
+        return False
+    return not settings.service_exclusions(view, data.group, node)
 
 
 def _unmanaged(view: StoreView, found: Sequence[tuple[Service, Mount]]) -> Risk | None:

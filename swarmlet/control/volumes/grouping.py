@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import databases, operations, settings, sources
+from swarmlet.control.volumes import architectures, databases, operations, settings, sources
 from swarmlet.control.volumes.protection import is_misdated
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model import capabilities, older_texts
@@ -214,8 +214,15 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         found=group.found if sources.is_sought(view, group) else (),
         new_since={name: at or now for name, at in group.new_since.items()},
         lost_in_service=lost_in_service,
+        architecture=_architecture(view, updated),
         backups=group.backups or _backups_of_format_6(group, group_labels),
     )
+
+
+def _architecture(view: StoreView, group: VolumeGroup) -> str:
+    if not view.supports(capabilities.DATA_ARCHITECTURES):
+        return ""  # the log would drop the field, and the write would be proposed for ever
+    return architectures.of_data(view, group)
 
 
 def _schedule_start(group: VolumeGroup, group_labels: Mapping[str, str], now: Instant) -> Instant:

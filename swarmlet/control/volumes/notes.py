@@ -5,8 +5,15 @@ from itertools import islice
 from typing import Final
 
 from swarmlet.control.budgets import Gate
-from swarmlet.control.volumes import databases, default_policy, left_data, own_places, protection
-from swarmlet.control.volumes.settings import has_other_data, is_lost
+from swarmlet.control.volumes import (
+    databases,
+    default_policy,
+    failover,
+    left_data,
+    own_places,
+    protection,
+)
+from swarmlet.control.volumes.settings import has_other_data, is_lost, nearest_miss
 from swarmlet.model import capabilities
 from swarmlet.model.cron import NEVER
 from swarmlet.model.naming import AS_COMPOSE_LABEL
@@ -201,7 +208,7 @@ def service_times(view: StoreView, service: Service) -> Iterator[tuple[str, Inst
         for result in group.outcomes:
             instants += (result.at, result.data_at)
         if group.awaited_since:
-            instants.append(Instant(group.awaited_since + protection.takeover_wait(view, group)))
+            instants.append(Instant(group.awaited_since + failover.wait_of(view, group)))
         yield from ((format_time(instant), instant) for instant in instants)
         schedule = labels.SCHEDULE.read(volumes.group_labels(view, group))
         if schedule and group.scheduled_at:
@@ -252,8 +259,7 @@ def _database_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     if not access.is_live:
         yield "copies and backups pause the tasks, because another service has a volume of its own"
     for copy in (copy for copy in group.copies if copy.is_complete):
-        line = f"commits wait for the copy on node {node_name(view, copy.node_id)}"
-        yield line if copy.may_take_over else f"{line}, which {_NO_REFEREE}"
+        yield f"commits wait for the copy on node {node_name(view, copy.node_id)}"
 
 
 def _database_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
@@ -331,7 +337,7 @@ def _why_move_waits(view: StoreView, group: VolumeGroup) -> DrainWait:
         message += " and is not behind NAT too"
     if group.by_default and any(has_other_data(view, group, node.id) for node in view.nodes()):
         message += ", and has no other data of this name (see swarmlet volume ls)"
-    return DrainWait(message, lacks_target=True)
+    return DrainWait(message + nearest_miss(view, group, [group.primary]), lacks_target=True)
 
 
 def _budget_line(view: StoreView, group: VolumeGroup) -> str:
@@ -373,3 +379,7 @@ def _copy_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
         node = node_name(view, copy.node_id)
         state = " (down)" if is_lost(view, copy.node_id) else ""
         yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"
+        # The other obstacles are problems.
+        for obstacle in failover.judge(view, group, copy, copy.data_at).obstacles:
+            if obstacle.cause in failover.LIMITS_OF_MANAGERS:
+                yield f"the copy on {node} takes over only by your command: {obstacle}"

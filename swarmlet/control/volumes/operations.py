@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import checks, databases
-from swarmlet.control.volumes.protection import lacking_volumes
+from swarmlet.control.volumes.failover import lacking_volumes
 from swarmlet.control.volumes.settings import (
     is_backed_up_to,
     is_lost,

@@ -12,6 +12,7 @@ from swarmlet.control.volumes import (
     checks,
     databases,
     default_policy,
+    failover,
     grouping,
     operations,
     protection,
@@ -291,6 +292,10 @@ class _Planner:
     def _is_usable(self, copy: VolumeCopy) -> bool:
         return settings.is_usable(self._view, self._group, copy.node_id)
 
+    def _suits_tasks(self, copy: VolumeCopy) -> bool:
+        node = self._view.node(copy.node_id)
+        return node is not None and not settings.task_exclusions(self._view, self._group, node)
+
     # --- the group itself -----------------------------------------------------------------------
 
     def _regroup(self) -> ReplaceVolumeGroups | None:
@@ -360,9 +365,16 @@ class _Planner:
         if len(holders) <= self._wanted_copies:
             return group
         # A copy that could not take over goes first, however new it is; then the oldest.
-        worst = min(group.copies, key=lambda c: (self._is_usable(c), c.is_complete, c.snapshot))
+        worst = min(group.copies, key=self._worth_of)
+        has_successor = any(copy.is_complete for copy in group.copies if copy != worst)
+        if worst.is_complete and self._is_usable(worst) and not has_successor:
+            return group  # until then, commits would be on one disk only
         group = operations.without_copy(group, worst.node_id)
         return operations.with_stale(group, StaleData(worst.node_id))
+
+    def _worth_of(self, copy: VolumeCopy) -> tuple[bool, bool, bool, int]:
+        is_in_good_place = failover.is_good_place(self._view, self._group, copy.node_id)
+        return self._is_usable(copy), is_in_good_place, copy.is_complete, copy.snapshot
 
     def _stop_tasks(self) -> list[AnyCommand]:
         """Stop tasks whose data is outdated, or is about to be."""
@@ -704,7 +716,8 @@ class _Planner:
         if not target:
             raise FailedPrecondition(
                 f"no node can run one more task of {service.spec.name}: each is down, drained, "
-                "full, excluded by the service's constraints, or runs an older release"
+                "full, does not suit the service or its data, or runs an older release"
+                + settings.nearest_miss(view, group, ())
             )
         return replace(op, target=target, backup=backup)
 
@@ -775,43 +788,33 @@ class _Planner:
         """The automatic failover that is due, if any."""
         view = self._view
         group = self._group
-        copies = protection.failover_copies(view, group, self._now)
-        if not copies:
+        if not failover.is_needed(view, group):
             return None
         # A failover drops the writes since the copy. A node that only reboots must not cause one.
-        wait = labels.failover_after(self._labels)
-        if not self._has_passed(self._now - self._inputs.lost_for, wait):
+        if not self._has_passed(self._now - self._inputs.lost_for, failover.wait_of(view, group)):
+            return None
+        copy = failover.forecast(view, group, self._now, self._is_capable).choice
+        if copy is None:
+            if group.copies:
+                self._delays.append(TARGET_RECHECK)  # a partner's start does not change this group
             return None
         last = group.result(Kind.FAILOVER)
-        failing = last.target if last and last.failures else ""
-        # The newest copy comes first, unless it is known not to work: else no other would be tried.
-        copies.sort(key=lambda copy: (bool(copy.obstacle), copy.node_id == failing))
-        copy = next(self._useful_copies(copies), None)
-        if copy is None:
-            return None  # writes would be given up, and the service would still be down
-        if copy.node_id == failing and not self._may_retry(Kind.FAILOVER):
+        if last and last.target == copy.node_id and not self._may_retry(Kind.FAILOVER):
             return None
         # It begins with the images: without them, no task would start on the copy. Managers of
         # format 6 do not know that phase of a failover.
         phase = Phase.PREPARE if view.supports(capabilities.PREPARED_FAILOVERS) else Phase.INSTALL
         return operations.failover_to(copy, phase)
 
-    def _useful_copies(self, copies: list[VolumeCopy]) -> Iterator[VolumeCopy]:
-        """The volume copies that are worth a failover, because the tasks could start afterwards."""
-        view = self._view
-        group = self._group
-        if settings.can_start_on(view, group, copies[0].node_id) or self._to_best_node(Kind.MOVE):
-            yield copies[0]
-        # Preemption may make room, but it brings no partner.
-        yield from (copy for copy in copies if settings.has_partners(view, group, copy.node_id))
+    def _is_capable(self, node_id: str) -> bool:
+        """Whether a node's release can hold this group's data."""
+        needed = capabilities.DATABASES if self._group.database else capabilities.MANAGED_VOLUMES
+        return knows(self._inputs.format_of(node_id), needed)
 
     def _to_best_node(self, kind: Kind, among: Collection[str] = ()) -> VolumeOperation | None:
         def is_capable(node_id: str) -> bool:
             is_allowed = not among or node_id in among
-            needed = (
-                capabilities.DATABASES if self._group.database else capabilities.MANAGED_VOLUMES
-            )
-            return is_allowed and knows(self._inputs.format_of(node_id), needed)
+            return is_allowed and self._is_capable(node_id)
 
         target = settings.choose_target(self._view, self._group, kind, is_capable)
         if not target:
@@ -1017,11 +1020,14 @@ class _Planner:
         usable = list(filter(self._is_usable, group.copies))
         holders = set()
         for copy in group.copies:
+            if failover.better_node(self._view, group, copy, self._is_capable):
+                continue
             is_refreshable = copy in usable and copy.node_id != failing
             if is_refreshable or not self._needs_other_node(copy):
                 holders.add(copy.node_id)
         due = []
-        to_refresh = usable
+        # Also on another architecture: a user may let that copy take over.
+        to_refresh = list(filter(self._suits_tasks, group.copies))
         if len(holders) < self._wanted_copies:
             if new := self._to_best_node(Kind.COPY):
                 due.append(new)

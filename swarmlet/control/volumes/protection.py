@@ -3,18 +3,17 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.control.volumes import checks, databases, settings, sources
+from swarmlet.control.volumes import checks, databases, failover, settings, sources
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import capabilities
 from swarmlet.model.cron import CronSchedule
 from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
 from swarmlet.model.paths import name_first
-from swarmlet.model.quantities import NANOS, format_age, format_duration
+from swarmlet.model.quantities import format_age, format_duration
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.anchors import is_anchor
-from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.records import OperationKind as Kind
-from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup
 from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import volumes
 from swarmlet.state.lookup import node_name
@@ -39,14 +38,6 @@ class Problem(NamedTuple):
         return "; ".join(filter(None, self))
 
 
-class _Obstacle(NamedTuple):
-    """Why a failover to a copy would not work, or would not be automatic."""
-
-    reason: str
-    #: Only room for the tasks is missing. The copy still takes over: preemption may make room.
-    only_lacks_room: bool = False
-
-
 def is_misdated(at: Instant, now: Instant) -> bool:
     """Whether a past event is dated so far in the future that a clock was wrong."""
     return at > now + _MAX_AHEAD
@@ -58,109 +49,21 @@ def complete_copies(group: VolumeGroup) -> list[VolumeCopy]:
     return sorted(copies, key=lambda copy: copy.snapshot, reverse=True)
 
 
-def has_all_writes(group: VolumeGroup, copy: VolumeCopy | VolumeOperation) -> bool:
-    """Whether a volume copy is up to date: it was made after the last task had ended."""
-    return copy.names == group.names and 0 < group.idle_since < copy.snapshot
-
-
-def lacking_volumes(group: VolumeGroup, copy: VolumeCopy | VolumeOperation) -> tuple[str, ...]:
-    """The volumes of which a copy may lack writes. A database's copy may have all its commits."""
-    if has_all_writes(group, copy):
-        return ()
-    if group.database and copy.has_all_commits:
-        return tuple(name for name in group.names if name != volume_of(group.database.path))
-    return group.names
-
-
-def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
-    """The time span of writes that a volume copy may lack. Negative if a clock was wrong."""
-    return (group.lost_at or now) - copy.data_at if lacking_volumes(group, copy) else 0
-
-
-def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant) -> str:
-    """Why a failover to a copy needs a user's decision; "" if it may be automatic."""
-    if group.anchor:
-        return f"it lacks the node's folder that volume {group.anchor} stands for"
-    needed = {*group.names, *_unreported_volumes(view, group)}
-    if missing := needed - set(copy.names):
-        return f"it lacks volume {min(missing)}"  # that volume would start empty
-    if not lacking_volumes(group, copy):
-        return ""  # nothing is lost, however old it is
-    if databases.service_of(view, group) and not copy.has_all_commits:
-        # The database's node may still acknowledge commits, and go on doing so beside the copy.
-        if copy.is_complete:
-            return "it has all commits, unless the database has gone on while it was cut off"
-        return "it is not known to have all commits"
-    if copy.snapshot < group.restored_as:
-        # The data that a user has replaced would come back.
-        return "it has the data from before the last restore"
-    primary = view.node(group.primary)
-    if primary and primary.is_drained and not group.lost_in_service:
-        # A drained node was probably switched off on purpose, and still has those writes.
-        return f"node {primary.hostname} was drained, and the copy lacks its last writes"
-    if (
-        not view.supports(capabilities.VOLUME_STAMPS)
-        and primary
-        and settings.is_lost(view, primary.id)
-    ):
-        # This format has no ``lost_at``. The copy must not age while the failover waits.
-        lacking = abs(primary.status.since - copy.data_at)
-    else:
-        # A copy from the future has a wrong date, and may be of any age.
-        lacking = abs(lacking_time(group, copy, now))
-    limit = labels.max_age(volumes.group_labels(view, group))
-    if lacking > limit:
-        return (
-            f"it lacks the writes of {format_duration(lacking // NANOS * NANOS)}, "
-            f"and {labels.MAX_AGE.name} allows {format_duration(limit)}"
-        )
-    return ""
-
-
-def _unreported_volumes(view: StoreView, group: VolumeGroup) -> Iterator[str]:
-    """The new volumes on a lost primary node for which the tasks of a group wait as well."""
-    if not group.lost_at:
-        return
-    for task in volumes.tasks_of(view, *group.names):
-        if task.is_active and task.node_id != group.primary:
-            for other in volumes.groups_of(view, task):
-                if other.empty and other.primary == group.primary:
-                    yield from other.names
-
-
-def failover_copies(view: StoreView, group: VolumeGroup, now: Instant) -> list[VolumeCopy]:
-    """The copies that may replace a lost primary without a user's decision, the newest first."""
-    if labels.COPIES.get(volumes.group_labels(view, group), 1) < 2:
-        return []  # copies may be left, but the owner no longer accepts the loss of a failover
-    if not settings.is_lost(view, group.primary):
-        return []
-    is_used = any(task.is_active for task in volumes.tasks_of(view, *group.names))
-    if view.node(group.primary) and not is_used:
-        return []  # nobody needs the data now, and its node may still return with all writes
-    allowed = [
-        copy
-        for copy in group.copies
-        # On a node that the tasks may not use, writes would be given up for nothing.
-        if settings.is_usable(view, group, copy.node_id)
-        and not needs_decision(view, group, copy, now)
-    ]
-    return sorted(allowed, key=lambda copy: -copy.snapshot)
-
-
 def takeover_note(view: StoreView, group: VolumeGroup) -> str:
     """Says when a copy will replace a lost primary by itself, and what is lost; "" if none will."""
     if group.operation is not None and group.operation.blocks_tasks:
         return ""  # an install has begun
-    copies = failover_copies(view, group, group.lost_at)
-    copy = next((copy for copy in copies if _would_take_over(view, group, copy)), None)
-    if copy is None:
+    if not failover.is_needed(view, group):
         return ""
-    wait = takeover_wait(view, group)
+    copy = failover.forecast(view, group, group.lost_at).choice
+    if copy is None or copy.obstacle:
+        return ""
+    wait = failover.wait_of(view, group)
     if group.awaited_since:
         when = f"at {format_time(group.awaited_since + wait)}"
     else:
         when = f"after {format_duration(wait)}"
-    if not lacking_volumes(group, copy):
+    if not failover.lacking_volumes(group, copy):
         effect = "with all writes"
     elif copy.has_all_commits:
         effect = f"with all commits, but with the other files of {format_time(copy.data_at)}"
@@ -171,23 +74,12 @@ def takeover_note(view: StoreView, group: VolumeGroup) -> str:
     )
 
 
-def takeover_wait(view: StoreView, group: VolumeGroup) -> int:
-    """How long the leader waits for a lost primary before a copy takes over."""
-    return labels.failover_after(volumes.group_labels(view, group))
-
-
-def _would_take_over(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> bool:
-    if settings.has_partners(view, group, copy.node_id):
-        return not copy.obstacle  # a lack of room does not stop it: preemption may make some
-    return _failover_obstacle(view, group, copy) is None
-
-
 def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
     """A line with the ages of a volume group's newest copy, backup and verification."""
     newest = next(iter(complete_copies(group)), None)
     if newest is None:
         copy = "no copy"
-    elif has_all_writes(group, newest):
+    elif failover.has_all_writes(group, newest):
         copy = "a copy has all writes"
     elif any(each.is_complete for each in group.copies):
         copy = "a copy has all commits"
@@ -271,7 +163,9 @@ def _database_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iter
         return
     if record.error:
         yield Problem(f"its database is only paused and copied like other files: {record.error}")
-    elif wanted and not any(c.is_complete or has_all_writes(group, c) for c in group.copies):
+    elif wanted and not any(
+        c.is_complete or failover.has_all_writes(group, c) for c in group.copies
+    ):
         reason = f" ({record.copy_error})" if record.copy_error else ""
         yield Problem(f"the database is unprotected: no copy has all of its commits{reason}")
     if record.log_error:
@@ -485,8 +379,18 @@ def _copy_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator
     if len(copies) < wanted:
         yield Problem(f"{len(copies) + 1} of {wanted + 1} copies; {_why_copy_lacks(view, group)}")
     for copy in copies:
-        if obstacle := _failover_obstacle(view, group, copy):
-            yield _cannot_take_over(view, copy, obstacle)
+        # These lines do not change with the time. While the primary is up, overdue() has the age.
+        candidate = failover.judge(view, group, copy, group.lost_at or copy.data_at)
+        obstacles = [each for each in candidate.obstacles if _is_problem(group, each)]
+        if obstacles:
+            yield Problem(failover.describe(view, copy, obstacles))
+
+
+def _is_problem(group: VolumeGroup, obstacle: failover.Obstacle) -> bool:
+    if obstacle.cause in failover.LIMITS_OF_MANAGERS:
+        return False  # a small cluster is a choice, and ``service why`` says what it costs
+    # While the primary is up, the database has a problem of its own for that.
+    return obstacle.cause is not failover.Cause.LACKS_COMMITS or bool(group.lost_at)
 
 
 def _why_copy_lacks(view: StoreView, group: VolumeGroup) -> str:
@@ -496,36 +400,7 @@ def _why_copy_lacks(view: StoreView, group: VolumeGroup) -> str:
             return f"the next one is being made on {node_name(view, operation.target)}"
     if settings.choose_target(view, group, Kind.COPY, lambda _: True):
         return "the next one has not been made yet"
-    return "each needs a node that suits the service"
-
-
-def _cannot_take_over(view: StoreView, copy: VolumeCopy, obstacle: _Obstacle) -> Problem:
-    node = node_name(view, copy.node_id)
-    verb = "be enough" if obstacle.only_lacks_room else "take over"
-    return Problem(f"the copy on {node} would not {verb}: {obstacle.reason}")
-
-
-def _failover_obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> _Obstacle | None:
-    """What would hinder a failover to this volume copy, if anything."""
-    node = view.node(copy.node_id)
-    if node is None:
-        return _Obstacle("its node was removed")
-    if reason := settings.unsuitable_reason(view, group, node):
-        return _Obstacle(f"its node {reason}")
-    if copy.obstacle:
-        return _Obstacle(copy.obstacle)
-    # If the tasks do not fit beside the copy, the volumes move on after the failover.
-    fits_there = settings.can_start_on(view, group, node.id)
-    if not fits_there and not settings.choose_target(view, group, Kind.MOVE, lambda _: True):
-        if not settings.has_partners(view, group, node.id):
-            reason = "the failover waits for a node that meets the affinities of the service"
-            return _Obstacle(reason)
-        reason = "no other node has room for the tasks, or their host ports free"
-        return _Obstacle(reason, only_lacks_room=True)
-    if not group.lost_at:
-        return None  # while the primary is up, overdue() reports a copy that is too old
-    reason = needs_decision(view, group, copy, group.lost_at)
-    return _Obstacle(reason) if reason else None
+    return f"each needs a node that suits the service{settings.nearest_miss(view, group, holders)}"
 
 
 def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Problem]:
@@ -538,10 +413,9 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
     if labels.COPIES.get(group_labels, 1) > 1:
         # Said now, while a new copy can be made. After the loss of the primary it is too late.
         for copy in complete_copies(group):
-            if group.database and not copy.has_all_commits:
-                continue  # that is a problem of its own, or a limit of a cluster of two
-            if reason := needs_decision(view, group, copy, now):
-                yield _cannot_take_over(view, copy, _Obstacle(reason))
+            for obstacle in failover.judge(view, group, copy, now).obstacles:
+                if obstacle.cause is failover.Cause.TOO_OLD:
+                    yield Problem(failover.describe(view, copy, [obstacle]))
     schedule = labels.SCHEDULE.read(group_labels)
     if schedule is None or not group.scheduled_at or view.is_rehearsal:
         return
@@ -580,7 +454,7 @@ def awaits_last_copy(view: StoreView, group: VolumeGroup) -> bool:
     if group.empty or volumes.moves_with_drain(view, group):
         return False  # no such copy is made, so the drain would wait for ever
     for copy in group.copies:
-        if not has_all_writes(group, copy):
+        if not failover.has_all_writes(group, copy):
             continue
         # A plain container may have written after a copy from before the drain. But once the node
         # is lost, no better copy can come.
@@ -637,7 +511,7 @@ def _loss_with_primary(view: StoreView, group: VolumeGroup) -> str:
     reachable = [copy for copy in copies if settings.is_ready(view, copy.node_id)]
     if not reachable:
         return f"only node {node} has {group.title}"
-    if any(has_all_writes(group, copy) for copy in reachable):
+    if any(failover.has_all_writes(group, copy) for copy in reachable):
         return ""
     since = format_time(reachable[0].data_at)
     return f"only node {node} has the writes to {group.title} since {since}"

@@ -7,12 +7,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmlet.control import exclusions
 from swarmlet.control.access.confinement import bars
+from swarmlet.control.exclusions import Exclusion
 from swarmlet.control.filters import TaskRequirements, explain, is_eligible
 from swarmlet.control.nodeset import host_ports, load_of
 from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.control.sidecars.status import suits_group
-from swarmlet.control.volumes import left_data, own_places
+from swarmlet.control.volumes import architectures, left_data, own_places
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.objects import Node, NodeState, Service, Task
@@ -53,9 +55,15 @@ def has_referee(view: StoreView, primary: str, receiver: str) -> bool:
 
     Otherwise nobody could end the wait for a lost copy, so the database's node must do that.
     """
+    pair = {primary, receiver}
+    return all(has_majority_without(view, lost, live=pair) for lost in pair)
+
+
+def has_majority_without(view: StoreView, node_id: str, live: Collection[str] = ()) -> bool:
+    """Whether the managers could decide after a node's loss. ``live`` nodes count as up."""
     managers = {node.id for node in view.nodes() if node.role is Role.MANAGER}
-    live = managers.difference(view.down_nodes()) | managers & {primary, receiver}
-    return all(2 * len(live - {lost}) > len(managers) for lost in (primary, receiver))
+    down = view.down_nodes() - set(live)
+    return 2 * len(managers - down - {node_id}) > len(managers)
 
 
 def drained_since(view: StoreView, group: VolumeGroup) -> int:
@@ -106,14 +114,35 @@ def has_other_data(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
     return any(node_id in left.left_on for left in found)
 
 
-def unsuitable_reason(view: StoreView, group: VolumeGroup, node: Node) -> str:
-    """Why the tasks of a volume group could not run on a node, however empty it is; else ""."""
-    if not node.schedulable:
-        return "is not ready and active"
-    for service in services_of(view, group):
-        if not suits_group(view, service, node):
-            return f"does not meet the constraints of service {service.spec.name}"
-    return ""
+def service_exclusions(view: StoreView, group: VolumeGroup, node: Node) -> list[Exclusion]:
+    """Why the services of a volume group may not run on a node, however empty it is."""
+    services = services_of(view, group)
+    found = (each for service in services for each in exclusions.of_service(view, service, node))
+    return list(dict.fromkeys(found))
+
+
+def task_exclusions(view: StoreView, group: VolumeGroup, node: Node) -> list[Exclusion]:
+    """Why a node takes no task of a volume group now, even if a user brings the data there."""
+    return [*exclusions.of_node(node), *service_exclusions(view, group, node)]
+
+
+def all_exclusions(view: StoreView, group: VolumeGroup, node: Node) -> list[Exclusion]:
+    """Why the cluster does not take a volume group to a node by itself."""
+    found = task_exclusions(view, group, node)
+    if foreign := architectures.exclusion(view, group, services_of(view, group), node):
+        found.append(foreign)
+    return found
+
+
+def nearest_miss(view: StoreView, group: VolumeGroup, taken: Collection[str]) -> str:
+    """The end of a sentence about a lack of nodes: what excludes the node that lacks the least."""
+    others = (node for node in view.nodes() if node.id not in taken)
+    misses = [(all_exclusions(view, group, node), node.display_name) for node in others]
+    misses = [(found, name) for found, name in misses if found]
+    if not misses:
+        return ""
+    found, name = min(misses, key=lambda miss: (len(miss[0]), miss[1]))
+    return f"; {exclusions.describe(name, found)}"
 
 
 def can_receive(view: StoreView, group: VolumeGroup, node: Node) -> bool:
@@ -123,9 +152,9 @@ def can_receive(view: StoreView, group: VolumeGroup, node: Node) -> bool:
 
 
 def is_usable(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
-    """Whether the tasks of a volume group could run on a node, if it were empty."""
+    """Whether the cluster may start a group's tasks on its data on a node, if that has room."""
     node = view.node(node_id)
-    return node is not None and not unsuitable_reason(view, group, node)
+    return node is not None and not all_exclusions(view, group, node)
 
 
 def has_room(view: StoreView, group: VolumeGroup, node: Node) -> bool:
@@ -244,6 +273,7 @@ def choose_target(
         and not (group.by_default and has_other_data(view, group, node.id))
         # Tasks follow their data, so they would stay pending on a node that they may not use.
         and all(suits_group(view, service, node) for service in services)
+        and not architectures.exclusion(view, group, services, node)
     )
     nodes = list(islice(suitable, _COPY_TRIALS if is_copy else None))
     if not nodes:
@@ -292,6 +322,8 @@ def choose_verifier(
         and is_capable(node.id)
         and is_eligible(spec, node)
         and not bars(view, service, node)
+        # Its result would say nothing about a restore on the architecture of the data.
+        and not architectures.exclusion(view, group, [service], node)
         and load_of(view, node).has_capacity(spec.reservations)
     ]
     # A verification competes with production for disk and memory. A copy's node has the image.

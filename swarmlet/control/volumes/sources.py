@@ -10,10 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import settings
+from swarmlet.control.volumes import architectures, settings
 from swarmlet.model import capabilities
 from swarmlet.model.quantities import format_bytes
-from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import choice, earlier_volume
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import (
@@ -202,9 +201,10 @@ def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
     node = node_name(view, node_id)
     command = f"swarmlet volume move {group.id} {node} --from {node}"
     stored = view.node(node_id)
-    if stored and stored.spec.availability is not Availability.ACTIVE:
-        return f"swarmlet node activate {node} && {command}"
-    return command
+    found = settings.task_exclusions(view, group, stored) if stored else []
+    # Without these, the command would be refused.
+    cures = dict.fromkeys(each.cures[0] for each in found if each.cures)
+    return " && ".join((*cures, command))
 
 
 def restoring_node(view: StoreView, group: VolumeGroup) -> str:
@@ -254,11 +254,27 @@ def ways_to_data(view: StoreView, group: VolumeGroup) -> str:
         command = takeover_command(view, group, group.found_on)
         return f"to use the newest data, which is on {node_name(view, group.found_on)}: {command}"
     ways = [
-        f"from {title_of(view, source)}{_log_note(group, source)}: "
-        + command_for(view, group, source)
+        f"from {title_of(view, source)}{_log_note(group, source)}"
+        f"{_node_note(view, group, source)}: " + command_for(view, group, source)
         for source in newest_first(view, group)[:_MAX_ADVISED]
     ]
     return f"to start {'; or '.join(ways)}" if ways else ""
+
+
+def _node_note(view: StoreView, group: VolumeGroup, source: VolumeSource) -> str:
+    """What is against a source's node, apart from what its command puts right."""
+    node = view.node(source.node_id)
+    if node is None:
+        return ""
+    reasons = [
+        each.reason for each in settings.task_exclusions(view, group, node) if not each.cures
+    ]
+    if not settings.has_room(view, group, node):
+        reasons.append("lacks room for the tasks")
+    if reasons:
+        return f", but not while its node {' and '.join(reasons)}"
+    foreign = architectures.exclusion(view, group, settings.services_of(view, group), node)
+    return f", although its node {foreign.reason}" if foreign else ""
 
 
 def _log_note(group: VolumeGroup, source: VolumeSource) -> str:

@@ -435,8 +435,11 @@ def _require_data(view: StoreView, group: VolumeGroup) -> None:
 
 
 def _require_suitable(view: StoreView, group: VolumeGroup, node: Node) -> None:
-    if reason := settings.unsuitable_reason(view, group, node):
-        raise FailedPrecondition(f"node {node.hostname} {reason}")
+    # Another architecture is no obstacle here: the user has named the node, and gets a warning.
+    if found := settings.task_exclusions(view, group, node):
+        reasons = " and ".join(each.reason for each in found)
+        advice = "; ".join(each.advice for each in found if each.advice)
+        raise FailedPrecondition(f"node {node.hostname} {reasons}", advice=advice)
     if not settings.has_room(view, group, node):
         raise FailedPrecondition(
             f"node {node.hostname} has no room for the reservations of the tasks of {group.title}"

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import (
     checks,
     default_policy,
+    failover,
     grouping,
     left_data,
     node_requests,
@@ -548,7 +549,7 @@ def _group_metrics(view: StoreView, group: VolumeGroup, now: Instant) -> Iterato
     if group.primary:
         copies = protection.complete_copies(group)
         ages = {
-            "copy": protection.lacking_time(group, copies[0], now) if copies else math.inf,
+            "copy": failover.lacking_time(group, copies[0], now) if copies else math.inf,
             "backup": now - group.backed_up_at if group.backed_up_at else math.inf,
         }
         for kind, age in ages.items():

@@ -348,6 +348,8 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     #: no backups, unless such a repository comes back.
     replaced_backups: tuple[BackupRecord, ...] = ()
     database: DatabaseRecord | None = None
+    #: The processor architecture of the primary, for the time after that node's removal.
+    architecture: str = ""
 
     @property
     def id(self) -> str:

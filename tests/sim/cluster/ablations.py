@@ -30,11 +30,11 @@ from swarmlet.control.stacks import plan_steps, rollback, turns
 from swarmlet.control.volumes import (
     checks,
     databases,
+    failover,
     grouping,
     handover,
     operations,
     planner,
-    protection,
 )
 from swarmlet.features.volumes.node import backups, damage, files, restic, server, storage, vacancy
 from swarmlet.features.volumes.node.postgres import receiver
@@ -220,8 +220,8 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (executor, "require_volumes", _do_nothing),
     ],
     "other-writers-unseen": [(other_writers, "written_mounts", lambda _: [])],
-    "any-copy-is-a-last-copy": [(protection, "has_all_writes", lambda *_: True)],
-    "copy-of-any-age": [(protection, "lacking_time", lambda *_: 0)],
+    "any-copy-is-a-last-copy": [(failover, "has_all_writes", lambda *_: True)],
+    "copy-of-any-age": [(failover, "lacking_time", lambda *_: 0)],
     "groups-never-split": [(grouping, "split", lambda *_: None)],
     "unused-volume-counts": [
         (grouping, "_with_first_use", lambda _, g, __: replace(g, empty=False))
@@ -294,7 +294,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (restic.Snapshot, "values", _with_unchecked(restic.Snapshot.values))
     ],
     "incomplete-copy-takes-over": [
-        (protection, "databases", _but(databases, service_of=lambda *_: None))
+        (failover, "databases", _but(databases, service_of=lambda *_: None))
     ],
     "releasable-copy-takes-over": [
         (VolumeCopy, "has_all_commits", property(lambda copy: copy.is_complete))

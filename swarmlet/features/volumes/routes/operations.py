@@ -623,7 +623,7 @@ def _receiving_node(call: ApiCall, group: VolumeGroup, preferred: str) -> str:
         return group.primary
     view = call.backend.view()
     nodes = sorted(view.nodes(), key=lambda node: (node.id != preferred, node.id))
-    usable = (n.id for n in nodes if not settings.unsuitable_reason(view, group, n))
+    usable = (n.id for n in nodes if not settings.task_exclusions(view, group, n))
     return next(usable, preferred)
 
 

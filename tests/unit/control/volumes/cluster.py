@@ -1,7 +1,7 @@
 """A service with volume ``data`` on node n1, and shortcuts to put its group into any state."""
 
 from msgspec.structs import replace
-from swarmlet.control.volumes import operations
+from swarmlet.control.volumes import failover, operations
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Placement
 from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeOperation
@@ -47,3 +47,9 @@ def exclude_node(world, node_id):
     placement = Placement(constraints=(f"node.id!={node_id}",))
     template = replace(service.spec.task_template, placement=placement)
     world.service(replace(service, spec=replace(service.spec, task_template=template)))
+
+
+def needs_decision(view, group, copy, now):
+    """What a copy's data has against an automatic failover; "" for nothing."""
+    candidate = failover.judge(view, group, copy, now)
+    return "; ".join(str(each) for each in candidate.obstacles if each not in candidate.lasting)

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.volumes import operations, protection
+from swarmlet.control.volumes import failover, operations, protection
 from swarmlet.model.objects import NodeState
 from swarmlet.model.volumes.records import (
     BackupRecord,
@@ -18,7 +18,7 @@ from swarmlet.state import formats
 
 from tests.fakes.volumes import VolumeWorld
 from tests.fakes.world import START
-from tests.unit.control.volumes.cluster import operation
+from tests.unit.control.volumes.cluster import needs_decision, operation
 
 NAMES = ("data", "wal")
 COPY = VolumeCopy("n2", NAMES, 9, START)
@@ -35,8 +35,8 @@ def losses(group, node_id, *down):
 
 def test_a_copy_from_before_the_last_restore_does_not_take_over_automatically():
     store, restored = VolumeWorld().store, replace(GROUP, restored_as=COPY.snapshot + 1)
-    assert protection.needs_decision(store, GROUP, COPY, START) == ""
-    assert "before the last restore" in protection.needs_decision(store, restored, COPY, START)
+    assert needs_decision(store, GROUP, COPY, START) == ""
+    assert "before the last restore" in needs_decision(store, restored, COPY, START)
 
 
 def test_a_copy_made_while_a_restore_fetched_its_backup_does_not_take_over_automatically():
@@ -51,13 +51,13 @@ def test_a_copy_made_while_a_restore_fetched_its_backup_does_not_take_over_autom
     )
     group = replace(GROUP, copies=(COPY,), operation=restore)
     (restored,) = operations.conclude(store, group, restore, VolumeReply(), START).groups
-    assert "before the last restore" in protection.needs_decision(store, restored, COPY, START)
+    assert "before the last restore" in needs_decision(store, restored, COPY, START)
 
 
 def test_a_copy_that_lacks_a_volume_is_not_up_to_date():
     idle = replace(GROUP, idle_since=COPY.snapshot - 1)
-    assert protection.has_all_writes(idle, COPY)
-    assert not protection.has_all_writes(idle, replace(COPY, names=("data",)))
+    assert failover.has_all_writes(idle, COPY)
+    assert not failover.has_all_writes(idle, replace(COPY, names=("data",)))
 
 
 @pytest.mark.parametrize(("names", "down"), [(("data",), ()), (NAMES, ("n2",))])
@@ -82,7 +82,7 @@ def test_in_format_6_max_age_counts_until_the_primary_went_down(lost_after, is_a
     world.node_state("n1", NodeState.DOWN)
     world.pass_time(86_400)
     world.store.format = formats.V0_2
-    assert (protection.needs_decision(world.store, GROUP, COPY, world.now) == "") is is_automatic
+    assert (needs_decision(world.store, GROUP, COPY, world.now) == "") is is_automatic
 
 
 def test_in_format_6_a_copy_keeps_ageing_while_the_primary_is_up():
@@ -90,9 +90,7 @@ def test_in_format_6_a_copy_keeps_ageing_while_the_primary_is_up():
     world.node_state("n1", NodeState.READY)
     world.pass_time(3600)
     world.store.format = formats.V0_2
-    assert "lacks the writes of 1h" in protection.needs_decision(
-        world.store, GROUP, COPY, world.now
-    )
+    assert "lacks the writes of 1h" in needs_decision(world.store, GROUP, COPY, world.now)
 
 
 def test_max_age_counts_until_the_stored_loss_though_the_primary_went_down_again_later():
@@ -100,7 +98,7 @@ def test_max_age_counts_until_the_stored_loss_though_the_primary_went_down_again
     world.pass_time(3600)
     world.node_state("n1", NodeState.DOWN)
     group = replace(GROUP, lost_at=START + 1)
-    assert protection.needs_decision(world.store, group, COPY, world.now) == ""
+    assert needs_decision(world.store, group, COPY, world.now) == ""
 
 
 def test_the_restore_of_a_postdated_backup_does_not_let_those_of_an_earlier_volume_expire():

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.volumes import (
+    failover,
     grouping,
     node_requests,
     operations,
     planner,
-    protection,
     settings,
 )
 from swarmlet.model.objects import ContainerStatus, NodeState, TaskState
@@ -163,7 +163,7 @@ def test_the_final_copy_after_a_scale_to_zero_ignores_the_backoff_of_earlier_fai
     change_group(world, results=(failure(Kind.COPY, "n2", world.now, failures=9),))
     world.service(with_volumes("web", "data", replicas=0, **COPIES))
     wait(world, 10)
-    assert any(protection.has_all_writes(world.group(), copy) for copy in world.group().copies)
+    assert any(failover.has_all_writes(world.group(), copy) for copy in world.group().copies)
 
 
 def test_a_copy_keeps_counting_as_complete_if_its_primary_is_drained_while_it_is_down():
@@ -173,7 +173,7 @@ def test_a_copy_keeps_counting_as_complete_if_its_primary_is_drained_while_it_is
     world.node_state("n1", NodeState.DOWN)
     world.availability("n1", Availability.DRAIN)
     world.rest()
-    assert any(protection.has_all_writes(world.group(), copy) for copy in world.group().copies)
+    assert any(failover.has_all_writes(world.group(), copy) for copy in world.group().copies)
 
 
 @pytest.mark.parametrize(("failures", "target"), [(1, "n2"), (2, "n3")])

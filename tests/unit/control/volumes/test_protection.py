@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.decision import shut_down
 from swarmlet.control.problems.listing import find_problems
-from swarmlet.control.volumes import grouping, operations, protection, user_requests
+from swarmlet.control.volumes import failover, grouping, operations, protection, user_requests
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.control.volumes.node_requests import requests, secret_of
 from swarmlet.control.volumes.settings import backup_spec
@@ -258,7 +258,7 @@ def test_a_volume_copy_stops_counting_as_up_to_date_once_a_task_is_placed():
     for replicas in (0, 1):
         world.service(with_volumes("web", "data", replicas=replicas, **COPIES))
         world.run() if replicas else world.rest()  # the leader's planner has not looked yet
-        assert protection.has_all_writes(world.group(), world.group().copies[0]) is not replicas
+        assert failover.has_all_writes(world.group(), world.group().copies[0]) is not replicas
 
 
 @pytest.mark.parametrize(("drained", "holder"), [(["n2"], "n3"), (["n2", "n3"], "n2")])
@@ -452,6 +452,7 @@ def test_stamps_and_backup_records_of_a_group_are_dropped_in_format_6():
     group = backed_up(**COPIES, backup_verify="true").group()
     assert set(formats.dropped_fields(group, 6)) == {
         "stamp",
+        "architecture",
         "new_since",
         "backups",
         "data_at",

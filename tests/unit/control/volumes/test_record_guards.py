@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.volumes import grouping, operations, protection
+from swarmlet.control.volumes import failover, grouping, operations
 from swarmlet.model.objects import NodeState
 from swarmlet.model.volumes.records import (
     BackupRecord,
@@ -20,7 +20,7 @@ from swarmlet.state.commands import ReplaceVolumeGroups
 
 from tests.fakes.volumes import VolumeWorld
 from tests.fakes.world import START
-from tests.unit.control.volumes.cluster import deployed, operation
+from tests.unit.control.volumes.cluster import deployed, needs_decision, operation
 
 GROUP = VolumeGroup(names=("data",), primary="n1", stamp=20)
 
@@ -45,8 +45,8 @@ def test_only_a_move_lets_the_old_primary_delete_its_data(kind, moved_as):
 def test_a_volumes_copy_no_longer_counts_as_up_to_date_after_a_restore():
     copy = VolumeCopy("n3", ("data",), 9, START)
     idle = replace(GROUP, copies=(copy,), idle_since=8)
-    assert protection.has_all_writes(idle, copy)
-    assert not protection.has_all_writes(after(install(Kind.RESTORE, "n1"), idle), copy)
+    assert failover.has_all_writes(idle, copy)
+    assert not failover.has_all_writes(after(install(Kind.RESTORE, "n1"), idle), copy)
 
 
 def test_a_restore_of_only_some_volumes_of_a_group_resets_the_groups_version_stamp():
@@ -112,7 +112,7 @@ def test_merging_volume_groups_does_not_let_the_backups_of_an_earlier_volume_exp
 
 def test_a_copy_that_is_dated_far_in_the_future_does_not_take_over_automatically():
     copy = VolumeCopy("n2", ("data",), 9, START + 86_400 * SECOND)
-    assert protection.needs_decision(VolumeWorld().store, GROUP, copy, START)
+    assert needs_decision(VolumeWorld().store, GROUP, copy, START)
 
 
 def test_in_format_6_the_record_of_a_lost_primary_is_written_only_once():

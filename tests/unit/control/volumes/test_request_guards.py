@@ -96,14 +96,14 @@ def test_data_on_a_down_node_is_neither_moved_nor_backed_up(request_):
 def test_data_does_not_go_to_a_drained_node(request_):
     world = deployed(volumes_copies="2")
     world.availability("n2", Availability.DRAIN)
-    with pytest.raises(FailedPrecondition, match="not ready and active"):
+    with pytest.raises(FailedPrecondition, match="is drained"):
         request_(world)
 
 
 def test_a_move_is_refused_if_the_target_violates_a_constraint():
     world = deployed()
     exclude_node(world, "n2")
-    with pytest.raises(FailedPrecondition, match="does not meet the constraints"):
+    with pytest.raises(FailedPrecondition, match="does not meet the constraint node.id!=n2"):
         move(world)
     assert settings.choose_target(world.store, world.group(), Kind.COPY, lambda _: True) == "n3"
 
