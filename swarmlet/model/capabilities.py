@@ -116,3 +116,4 @@ RESTORES_TO_A_TIME: Final = Capability("0.6", "does not support volume restore -
 STAGED_ENCRYPTION: Final = Capability("0.6", "cannot go through the stages itself")
 
 DATA_ARCHITECTURES: Final = Capability("0.7", "cannot store which architecture wrote a volume")
+DATABASE_FINDINGS: Final = Capability("0.7", "cannot store that a database's commits hang")

@@ -30,6 +30,7 @@ class ProblemKind(enum.StrEnum):
     PROXY_FAILED = "proxy-failed"
     RECOVERY_UNFINISHED = "recovery-unfinished"
     SERVICE_UNHEALTHY = "service-unhealthy"
+    COMMITS_HANG = "commits-hang"
     ROUTE_UNSERVED = "route-unserved"
     ROUTE_FAILING = "route-failing"
     SERVICE_UNREACHABLE = "service-unreachable"
@@ -141,6 +142,12 @@ _KINDS: Final = {
     ),
     ProblemKind.SERVICE_UNHEALTHY: _Declared(
         "0.3", _DEGRADED, "service {} does not run as asked", _WHY
+    ),
+    ProblemKind.COMMITS_HANG: _Declared(
+        "0.7",
+        _OUTAGE,
+        "the commits of the database in volume {} hang",
+        "mend the setting or the file that is named, and the commits go on",
     ),
     ProblemKind.ROUTE_UNSERVED: _Declared(
         "0.3", _OUTAGE, "a route of service {} is not served", _WHY

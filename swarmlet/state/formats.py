@@ -104,6 +104,7 @@ V0_5: Final = FORMATS["0.5"]
 V0_6: Final = FORMATS["0.6"]
 #: The format of swarmlet 0.7. The description of a node names the newest format that it reads.
 #: A volume group knows the processor architecture of its data.
+#: A database's record has its system ID, a warning about its settings, and why its commits hang.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -188,6 +189,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     | dict.fromkeys(("was_saved", "attempt"), V0_6),
     volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4}
     | dict.fromkeys(("term", "is_complete", "may_take_over"), V0_6),
+    volumes.DatabaseRecord: dict.fromkeys(("warning", "hang", "system"), V0_7),
     volumes.StaleData: {"is_superseded": V0_6},
     volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3, "has_all_commits": V0_6},
     volumes.VolumeGroup: dict.fromkeys(

@@ -18,7 +18,7 @@ from swarmlet.control.problems.subjects import node_problem, open_problem, servi
 from swarmlet.control.problems.work import work_problems
 from swarmlet.control.recovery.progress import recovery_problems
 from swarmlet.control.volumes import left_data, protection
-from swarmlet.control.volumes.settings import services_of
+from swarmlet.control.volumes.settings import is_ready, services_of
 from swarmlet.control.work.listing import find_work
 from swarmlet.model.notifications.records import ReceiverForm
 from swarmlet.model.objects import Node, NodeState, Service
@@ -154,6 +154,9 @@ def _receiver_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem
 def _volume_problems(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[ClusterProblem]:
     if group.loss and abs(now - group.loss.since) < EVENT_SHOWN:
         yield group.loss
+    # The finding of a lost node is out of date.
+    if group.database and group.database.hang and is_ready(view, group.primary):
+        yield ClusterProblem.of(ProblemKind.COMMITS_HANG, group.id, group.database.hang)
     if not (problems := protection.all_problems(view, group, now)):
         return
     node_ids = absent_nodes(view, lambda node_id: group.id in view.volumes.related(node_id))

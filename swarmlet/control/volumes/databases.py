@@ -256,15 +256,22 @@ def after_report(
         return group
     if sent.is_over:
         is_outdated = service_of(view, group) or sent.service_id != _last_service(view, record)
-        return group if is_outdated else replace(group, database=None)
+        if is_outdated:
+            return group
+        if report.finding:  # it still waits for its receivers, and nothing else would say so
+            return _with_observations(view, group, report.finding)
+        return replace(group, database=None)
     if sent.series != record.series:
         return group  # the report is about data that has been replaced since
     finding = report.finding
     if finding and finding.path not in {"", record.path}:
         found = replace(group, database=replace(record, path=finding.path))
         return _with_finding(as_new_history(found, now), finding)
-    if report.has_gone_back:
+    # As after an upgrade in place. Its log may have the same file names, but fits no earlier copy.
+    is_other_data = finding and finding.system and record.system not in {"", finding.system}
+    if report.has_gone_back or is_other_data:
         return as_new_history(group, now)
+    group = _with_observations(view, group, finding)
     if finding:
         group = _with_finding(group, finding)
     return _with_log_report(view, _with_receivers_report(view, group, sent, report), report)
@@ -277,6 +284,19 @@ def _with_finding(group: VolumeGroup, finding: DatabaseFinding) -> VolumeGroup:
     return replace(without_terms(group) if finding.error else group, database=record)
 
 
+def _with_observations(
+    view: StoreView, group: VolumeGroup, finding: DatabaseFinding | None
+) -> VolumeGroup:
+    record = group.database
+    if record is None or not view.supports(capabilities.DATABASE_FINDINGS):
+        return group
+    if finding is None:  # the warning stays, since it may say why no server runs
+        return replace(group, database=replace(record, hang=""))
+    system = finding.system or record.system
+    record = replace(record, warning=finding.warning, hang=finding.hang, system=system)
+    return replace(group, database=record)
+
+
 def event_of(view: StoreView, before: VolumeGroup, after: VolumeGroup) -> str:
     """The text of a warning event about what a node's report has changed; "" for none.
 
@@ -286,7 +306,8 @@ def event_of(view: StoreView, before: VolumeGroup, after: VolumeGroup) -> str:
     is_used = any(task.is_active for task in volumes.tasks_of(view, *after.names))
     for copy in before.copies:
         if copy.is_complete and copy.node_id not in in_step and is_used:
-            return f"commits no longer wait for the copy on {node_name(view, copy.node_id)}"
+            # Whether commits still wait for it is not known yet: the database has yet to be told.
+            return f"the copy on {node_name(view, copy.node_id)} no longer counts as complete"
     if after.owed_since != before.owed_since and log_backups(view, after):
         return "the database's log does not follow its latest backup, so a new one is made"
     return ""

@@ -168,6 +168,8 @@ def _database_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iter
     ):
         reason = f" ({record.copy_error})" if record.copy_error else ""
         yield Problem(f"the database is unprotected: no copy has all of its commits{reason}")
+    if record.warning:
+        yield Problem(record.warning)
     if record.log_error:
         yield Problem(f"the database's log does not reach its backups: {record.log_error}")
     if group.is_latest(record.unreached_backup):

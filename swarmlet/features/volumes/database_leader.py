@@ -90,7 +90,7 @@ class DatabaseController(LeaderTask):
         backup = databases.log_backups(view, group)
         secret = secret_of(view, backup) if backup else b""
         order = databases.order(view, group, addrs, secret, self._now())
-        if known and not order.path:  # the node answers such an order at once
+        if known and (order.is_over or not order.path):  # the node answers such an order at once
             await trio.sleep(_RETRY_AFTER_ERROR if known.finding else _RETRY)
         try:
             with trio.fail_after(_TIMEOUT):

@@ -4,7 +4,6 @@ docs/design/postgres.md has the rules. A *term* is one attempt of a copy to have
 """
 
 import posixpath
-import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -81,6 +80,12 @@ class DatabaseFinding(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
     #: Why its commits cannot wait for a copy, although its log can be read.
     obstacle: str = ""
+    #: What else is wrong with its settings, such as a file that the server would reject.
+    warning: str = ""
+    #: Why its commits hang.
+    hang: str = ""
+    #: The ID that ``initdb`` has given to the data; "" until the server is examined.
+    system: str = ""
 
 
 class DatabaseReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -163,5 +168,4 @@ def _settings_in(arguments: list[str]) -> dict[str, str]:
     for argument in arguments:
         with suppress(ValueError):
             words += shlex.split(argument)
-    matches = (re.fullmatch(r"(?:--|-c)?([A-Za-z_-]+)=(.*)", word) for word in words)
-    return {match[1].lower().replace("-", "_"): match[2] for match in matches if match}
+    return postgres_settings.in_command(words)

@@ -270,6 +270,10 @@ class DatabaseRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     log_error: str = ""
     #: The latest backup, if the saved log does not follow it.
     unreached_backup: str = ""
+    #: See :class:`.DatabaseFinding`.
+    warning: str = ""
+    hang: str = ""
+    system: str = ""
 
 
 class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

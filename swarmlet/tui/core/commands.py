@@ -182,7 +182,9 @@ _PAGER_COMMANDS: Final = {
     ("configs", "open"): ("config", "inspect", "--pretty"),
 }
 
-_OF_VOLUMES: Final = frozenset({ProblemKind.VOLUME_UNPROTECTED, ProblemKind.WRITES_LOST})
+_OF_VOLUMES: Final = frozenset(
+    {ProblemKind.VOLUME_UNPROTECTED, ProblemKind.WRITES_LOST, ProblemKind.COMMITS_HANG}
+)
 
 
 def dispatch_action(

@@ -136,6 +136,7 @@ def problem_link(problem: ClusterProblem) -> str:
     """The view that says most about a problem."""
     section = {
         ProblemKind.VOLUME_UNPROTECTED: "volumes",
+        ProblemKind.COMMITS_HANG: "volumes",
         ProblemKind.CERTIFICATE_FAILED: "routes",
         ProblemKind.WORK_UNFINISHED: "work",
     }

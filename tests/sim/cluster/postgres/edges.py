@@ -18,7 +18,7 @@ from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.postgres import receiver
 from swarmlet.features.volumes.node.postgres.folder import opened
 from swarmlet.features.volumes.node.postgres.programs import Program, ProgramEnd, ProgramRunner
-from swarmlet.features.volumes.node.postgres.server import PostgresServer
+from swarmlet.features.volumes.node.postgres.server import DatabaseContainer, PostgresServer
 from swarmlet.rpc import bulk
 
 from tests.sim.cluster import volumes
@@ -91,14 +91,13 @@ async def _exec(own: PostgresServer):
     return server
 
 
-async def _is_running(own: PostgresServer) -> bool:
-    return await trio.to_thread.run_sync(own.folder.ready_server) == own.file and bool(
-        _server_of(own)
-    )
+async def _runs(own: DatabaseContainer, file) -> bool:
+    await trio.lowlevel.checkpoint()
+    return own.has_written(file) and own.id in here().world.database.servers
 
 
 @asynccontextmanager
-async def _session(own: PostgresServer):
+async def _session(own: PostgresServer, **_):
     server = await _exec(own)
     session = Session(server)
     try:
@@ -281,7 +280,7 @@ async def _rsync(arguments: list[str], options: dict) -> None:
 def replacements() -> list[tuple[object, str, object]]:
     listeners: dict[Path, _Listener] = {}
     return [
-        (PostgresServer, "is_running", _is_running),
+        (DatabaseContainer, "runs", _runs),
         (PostgresServer, "session", _session),
         (PostgresServer, "_run", _run_script),
         (PostgresServer, "connect", _connect),

@@ -6,6 +6,7 @@ import re
 from contextlib import suppress
 from typing import NamedTuple
 
+import msgspec
 import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.runtime.clock import SECOND
@@ -27,6 +28,10 @@ CLIENTS = 4
 COMMIT_EVERY = 0.4
 
 _PID_FILE = "postmaster.pid"
+
+#: The user's own file of settings, and a name that makes the server reject all of its files.
+USERS_SETTINGS = "postgresql.conf"
+TYPO = "work_men"
 
 
 class Commit(NamedTuple):
@@ -78,6 +83,11 @@ class Server:
         #: Its open sessions that hold the log for a backup.
         self.backups: set[Session] = set()
         self.settings: dict[str, str] = {}
+        #: The sessions of clients with ``synchronous_commit = local``: when each began.
+        self.hasty_sessions: list[float] = []
+        #: Whether a database has that setting for its new sessions.
+        self.has_hasty_database = False
+        self.takes_password = True
         self._database, self._rng = database, database.world.rng
         self._started_at = machine.wall_clock() // SECOND
         #: Whether commits wait at all. The checkpointer sets this, some time after a reload.
@@ -155,8 +165,13 @@ class Server:
 
     # Its settings.
 
+    def lines(self) -> list[tuple[str, str]]:
+        text = self.data.read(USERS_SETTINGS) + self.data.read(SETTINGS)
+        return re.findall(r"(?m)^(\w+) = '(.*)'$", text)
+
     def _read_settings(self) -> None:
-        self.settings = dict(re.findall(r"(?m)^(\w+) = '(.*)'$", self.data.read(SETTINGS)))
+        if TYPO not in (settings := dict(self.lines())):
+            self.settings = settings
 
     def reload(self) -> None:
         self._read_settings()
@@ -197,7 +212,11 @@ class Server:
     def commit(self) -> int:
         number = next(self._database.clients.numbers)
         self.data.rows.add(number)
-        self.waiting.append(Commit(number, self.append(f"commit {number}"), trio.current_time()))
+        commit = Commit(number, self.append(f"commit {number}"), trio.current_time())
+        if self.hasty_sessions:
+            self._database.clients.on_acknowledged(self, commit)
+        else:
+            self.waiting.append(commit)
         self._acknowledge()
         return number
 
@@ -256,6 +275,7 @@ class Session:
     def __init__(self, server: Server) -> None:
         self._server = server
         self._backup_start = 0
+        self._is_refused = not server.takes_password
 
     async def row(self, select: str, kind, *, after: str = ""):
         server = self._server
@@ -265,21 +285,46 @@ class Session:
         await trio.lowlevel.checkpoint_if_cancelled()
         if server.state != "ready":
             raise FailedPrecondition("psql has ended")
+        if self._is_refused:
+            raise FailedPrecondition('FATAL: password authentication failed for user "postgres"')
         if after:
             assert after == "CHECKPOINT", after
             server.checkpoint()
-        return kind(**self._answer(select))
+        return msgspec.convert(self._answer(select), kind)
+
+    def _examination(self) -> dict:
+        server = self._server
+        is_rejected = TYPO in dict(server.lines())
+        lines = [
+            {"name": name, "value": value, "is_applied": not is_rejected}
+            | ({"error": "unrecognized configuration parameter"} if name == TYPO else {})
+            for name, value in server.lines()
+        ]
+        settings = {
+            name: {"value": value.removesuffix("MB"), "source": "configuration file"}
+            for name, value in server.settings.items()
+        }
+        names = re.findall(r"\w+(?=[,)])", server.settings.get("synchronous_standby_names", ""))
+        hasty = {"name": "synchronous_commit", "value": "local", "database_id": 1, "database": "db"}
+        return {
+            "at": trio.current_time(),
+            "version": "170000",
+            "system": str(server.data.system),
+            "lines": lines,
+            "settings": settings,
+            "scoped": [hasty] if server.has_hasty_database else [],
+            "waiting": [str(commit.number) for commit in server.waiting],
+            "synchronous": sum(standby.name in names for standby in server.standbys),
+        }
 
     def _answer(self, select: str) -> dict:
         server, data = self._server, self._server.data
         standbys = server.settings.get("synchronous_standby_names", "")
         if "pg_settings" in select:
-            size = server.settings.get("wal_keep_size", "0").removesuffix("MB")
-            settings = {"synchronous_standby_names": standbys}
-            obstacles = ("is_standby", "has_fixed_standbys", "awaits_replay")
-            return {"settings": settings, "most_kept_log": int(size)} | dict.fromkeys(
-                obstacles, False
-            )
+            return self._examination()
+        if "backend_start" in select:
+            began = server.hasty_sessions
+            return {"sessions": [{"database_id": 1, "role_id": 1, "began_at": at} for at in began]}
         if "pg_stat_replication" in select:
             position, name = re.search(r"'0/(\w+)' -.*name = '(\w+)'", select).groups()
             own = [standby for standby in server.standbys if standby.name == name]

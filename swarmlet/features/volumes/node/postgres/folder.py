@@ -32,6 +32,8 @@ class ServerFile(NamedTuple):
     port: int
     #: The entry point of the official images first runs a server without TCP, for its scripts.
     has_tcp: bool
+    #: It takes connections. Else it starts or stops.
+    is_ready: bool = True
 
 
 class Directory:
@@ -55,10 +57,10 @@ class Directory:
     def status(self, name: str = ".") -> os.stat_result:
         return os.lstat(name, dir_fd=self.descriptor)
 
-    def _open(self, name: str) -> BinaryIO:
+    def _open(self, name: str, access: int = os.O_RDONLY) -> BinaryIO:
         if not stat.S_ISREG(self.status(name).st_mode):  # opening a device could act on the node
             raise OSError(errno.EINVAL, "it is no regular file", name)
-        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+        flags = access | os.O_NOFOLLOW | os.O_NONBLOCK
         return os.fdopen(os.open(name, flags, dir_fd=self.descriptor), "rb")
 
     def read(self, name: str, limit: int = _MAX_SEGMENT) -> bytes:
@@ -93,6 +95,27 @@ class Directory:
         os.rename(temporary, name, src_dir_fd=self.descriptor, dst_dir_fd=self.descriptor)
         os.fsync(self.descriptor)
 
+    def overwrite(self, name: str, old: bytes, new: bytes) -> None:
+        """Change a text file durably and in place, if it has the content ``old``.
+
+        No file is created, not even for a moment. If another program replaces the file meanwhile,
+        as ``ALTER SYSTEM`` does, its version stays. After each step the file has one of the two
+        texts, and perhaps empty lines at its end, so a power cut leaves no half line.
+        """
+        with self._open(name, os.O_RDWR) as file:
+            if file.read(len(old) + 1) != old:
+                raise OSError(errno.EAGAIN, "another program has just changed it", name)
+            descriptor = file.fileno()
+            size = max(len(old), len(new))
+            if len(old) < size:
+                _write_at(descriptor, len(old), b"\n" * (size - len(old)))
+            start = len(os.path.commonprefix([old, new]))  # noqa: RUF071 - they are no paths
+            _write_at(descriptor, start, new.ljust(size, b"\n")[start:])
+            has_grown = os.fstat(descriptor).st_size > size  # by a line that somebody has appended
+            if len(new) < size and not has_grown:
+                os.ftruncate(descriptor, len(new))
+                os.fsync(descriptor)
+
     def remove(self, name: str) -> None:
         with suppress(FileNotFoundError):
             os.unlink(name, dir_fd=self.descriptor)
@@ -109,6 +132,12 @@ class Directory:
         return found
 
 
+def _write_at(descriptor: int, offset: int, data: bytes) -> None:
+    if os.pwrite(descriptor, data, offset) < len(data):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    os.fsync(descriptor)
+
+
 @contextmanager
 def opened(folder: Path, subpath: str = "") -> Generator[Directory]:
     """Open a subpath of a folder, without following links out of it.
@@ -117,6 +146,10 @@ def opened(folder: Path, subpath: str = "") -> Generator[Directory]:
     """
     with opened_subpath(folder, subpath) as handle, Directory(handle).below(".") as directory:
         yield directory
+
+
+def _encoded(text: str) -> bytes:
+    return text.encode(errors="surrogateescape")
 
 
 class LastSegment(NamedTuple):
@@ -153,14 +186,19 @@ class DataFolder:
             status = folder.status()
         return status.st_uid, status.st_gid
 
-    def ready_server(self) -> ServerFile | None:
-        """The server that takes connections, or that did when it crashed."""
+    def server_file(self) -> ServerFile | None:
+        """The server that runs, starts or stops; or that did when it crashed."""
         with suppress(FileNotFoundError, ValueError), self.opened() as folder:
             lines = folder.read_text("postmaster.pid").split("\n")
             pid, _, started_at, port, _, address, _, state = lines[:8]
-            if state.strip() in {"ready", "standby"}:
-                return ServerFile(int(pid), int(started_at), int(port), bool(address))
+            is_ready = state.strip() in {"ready", "standby"}
+            return ServerFile(int(pid), int(started_at), int(port), bool(address), is_ready)
         return None
+
+    def ready_server(self) -> ServerFile | None:
+        """The server that takes connections, or that did when it crashed."""
+        file = self.server_file()
+        return file if file and file.is_ready else None
 
     def has_server(self) -> bool:
         """Whether a server runs, starts or stops; or has crashed."""
@@ -172,15 +210,27 @@ class DataFolder:
             return folder.read_text(postgres_settings.FILE)
         return ""
 
-    def write_settings(self, text: str) -> None:
+    def has_settings(self) -> bool:
+        """Whether the file for swarmlet's settings exists. swarmlet never creates it."""
+        with suppress(FileNotFoundError), self.opened() as folder:
+            folder.status(postgres_settings.FILE)
+            return True
+        return False
+
+    def change_settings(self, old: str, new: str) -> None:
+        """Change the settings in a volume. Only a caller that ``may_write`` there may do so."""
         with self.opened() as folder:
-            folder.write(postgres_settings.FILE, text.encode(errors="surrogateescape"))
+            folder.overwrite(postgres_settings.FILE, _encoded(old), _encoded(new))
 
     def make_ordinary(self) -> None:
-        """Remove swarmlet's settings, so that the database commits wherever it is started."""
+        """Remove swarmlet's settings from a copy, so that it commits wherever it is started.
+
+        This replaces the file, which the copy may share with another. It is not for a volume.
+        """
         text = self.read_settings()
         if postgres_settings.ordinary(text) != text:
-            self.write_settings(postgres_settings.ordinary(text))
+            with self.opened() as folder:
+                folder.write(postgres_settings.FILE, _encoded(postgres_settings.ordinary(text)))
 
     def obstacle(self) -> str:
         """A message if some of the database's files are outside its data folder; else ""."""

@@ -2,29 +2,32 @@
 
 The database's file of settings is the only record of the receivers for which commits wait. A term
 leaves that file only when an order lacks it, unless its copy may not take over by itself.
+What the server has made of that file is read back from it.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
-import msgspec
 import trio
 
 from swarmlet.engine.client import Engine
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.postgres.examiner import Examiner, client_sessions
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.postgres.sender import LogSender
 from swarmlet.features.volumes.node.postgres.server import (
     PostgresServer,
+    SqlSession,
     find_container,
     find_server,
+    may_write,
 )
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volumes import postgres_settings
+from swarmlet.model.volumes import postgres_examination, postgres_settings
 from swarmlet.model.volumes.databases import (
     DatabaseFinding,
     DatabaseOrder,
@@ -32,18 +35,22 @@ from swarmlet.model.volumes.databases import (
     LogReceiver,
     volume_of,
 )
+from swarmlet.model.volumes.postgres_examination import Examination, UnfitPeriod
+from swarmlet.model.volumes.postgres_findings import ServerFindings
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 
-#: Seconds between two looks at the database's files, for its container, and at its settings.
+#: Seconds between two looks at the database's files, and for its container.
 _TICK: Final = 0.5
 _SEARCH_EVERY: Final = 5.0
-_EXAMINE_EVERY: Final = 60.0
 
-#: Seconds for which a new server may refuse swarmlet; and one that may still run its first scripts.
+#: Seconds before a server that has not taken its settings is told again.
+_REMIND_AFTER: Final = 5.0
+
+#: Seconds for which a server may refuse swarmlet; and one that may still run its first scripts.
 _PATIENCE: Final = 30.0
 _PATIENCE_WITHOUT_TCP: Final = 900.0
 
@@ -56,41 +63,27 @@ _EXIT_TIME: Final = 3.0
 #: The first and the longest pause in seconds before a receiver is tried again.
 _RETRY: Final = (0.5, 5.0)
 
-_EXAMINATION: Final = """\
-SELECT json_object_agg(name, setting) AS settings, pg_is_in_recovery() AS is_standby,
-  bool_or(name = 'synchronous_standby_names' AND source = 'command line') AS has_fixed_standbys,
-  EXISTS (SELECT FROM pg_db_role_setting
-    WHERE 'synchronous_commit=remote_apply' = ANY (setconfig)) AS awaits_replay,
-  (SELECT coalesce(max(pg_size_bytes(setting || CASE WHEN setting ~ 'B' THEN '' ELSE 'MB' END)), 0)
-    >> 20 FROM pg_file_settings WHERE lower(name) = 'wal_keep_size'
-    AND setting ~ '^[0-9]+ *([kMGT]B)?$') AS most_kept_log
-FROM pg_settings WHERE name IN ('wal_level', 'max_wal_senders', 'max_replication_slots',
-  'synchronous_commit', 'synchronous_standby_names')"""
+_LOGIN_HINT: Final = (
+    "swarmlet logs in with POSTGRES_PASSWORD, so give that variable the present password"
+)
 
 
-class _Examination(msgspec.Struct):
-    settings: dict[str, str]
-    is_standby: bool
-    has_fixed_standbys: bool
-    awaits_replay: bool
-    most_kept_log: int = 0
+class _Stream(NamedTuple):
+    """The log for the receiver of a term, and the term under whose name the server knows it."""
 
-    def finding(self, path: str) -> DatabaseFinding:
-        if self.is_standby:
-            return DatabaseFinding(path, "it is a standby of another server")
-        settings = self.settings
-        if self.awaits_replay:  # for one user, or in one database
-            settings = settings | {"synchronous_commit": "remote_apply"}
-        obstacle = postgres_settings.obstacle_to_waiting(settings)
-        if self.has_fixed_standbys:
-            obstacle = postgres_settings.FIXED_STANDBYS
-        return DatabaseFinding(path, postgres_settings.obstacle_to_log(settings), obstacle)
+    term: int
+    named: int
+
+    @property
+    def is_own(self) -> bool:
+        return self.term == self.named
 
 
 class DatabaseGuard:
     """Keeps one database connected to its copies' receivers, as the leader has ordered.
 
-    ``on_change`` is called whenever :meth:`report` may have changed.
+    ``on_change`` is called whenever :meth:`report` may have changed. ``unfit_periods`` must
+    outlast the daemon, as the sessions that began in them do; ``save`` is called when they change.
     """
 
     def __init__(
@@ -100,21 +93,30 @@ class DatabaseGuard:
         storage: VolumeStorage,
         order: DatabaseOrder,
         on_change: Callable[[], None],
+        save: Callable[[], Awaitable[None]],
     ) -> None:
         self._engine = engine
         self._nodes = nodes
         self._storage = storage
         self.order = order
         self._on_change = on_change
+        self.unfit_periods: list[UnfitPeriod] = []
+        self._save = save
         self._wakeup = Wakeup()
         self._settings_lock = trio.Lock()
         self._folder: DataFolder | None = None
         self._server: PostgresServer | None = None
         self._finding: DatabaseFinding | None = None
-        #: The largest ``wal_keep_size`` in its files of settings, in MB, once it is known.
-        self._most_kept_log: int | None = None
+        self._findings = ServerFindings()
+        self._examiner: Examiner | None = None
+        #: Since when the server could not be examined.
+        self._failing_since = math.inf
+        #: The ``wal_keep_size`` that the user's own lines give, in MB, once it is known.
+        self._users_kept_log: float | None = None
         #: The text of the settings that the running server is known to have been told of.
         self._loaded: str | None = None
+        self._told_at = -math.inf
+        #: The terms in the file of settings.
         self._required: frozenset[int] | None = None
         self._complete: set[int] = set()
         self._lost: set[int] = set()
@@ -131,10 +133,16 @@ class DatabaseGuard:
             return None
         terms = {receiver.term for receiver in self.order.receivers}
         failures = {term: setbacks.lasting for term, setbacks in self._setbacks.items()}
+        required = self._required
+        setup = ""
+        if self._server and (examination := self._findings.latest):
+            required &= examination.awaited_terms  # a line in a file makes no commit wait
+            setup = examination.setup(self._server.container.image_id)
         return DatabaseReport(
             finding=self._finding,
-            required=self._required,
-            complete=frozenset(self._complete & self._required - self._lost),
+            setup=setup,
+            required=required,
+            complete=frozenset(self._complete & required - self._lost),
             lost=frozenset(self._lost & terms),
             failures={t: why for t, why in failures.items() if why},
         )
@@ -183,7 +191,7 @@ class DatabaseGuard:
         """Keep a server connected to its receivers for as long as it takes connections."""
         self._server = server
         self._loaded = None
-        senders: dict[int, trio.CancelScope] = {}
+        senders: dict[_Stream, trio.CancelScope] = {}
         try:
             async with trio.open_nursery() as nursery:
                 async with files.in_background(partial(self._examine_regularly, server)):
@@ -193,8 +201,9 @@ class DatabaseGuard:
                             await self._write_settings(server.folder)
                         await self._pause()
                 # A server that stops may let its clients finish, so their receivers stay.
-                for term in senders.keys() - (self._required or frozenset()):
-                    senders[term].cancel()
+                for stream, scope in senders.items():
+                    if stream.is_own and stream.term not in (self._required or ()):
+                        scope.cancel()
         except BaseException:
             # The log travels through this daemon. Without it, only a failover would end the wait.
             self._lost.update(self._required or ())
@@ -203,20 +212,27 @@ class DatabaseGuard:
             raise
         finally:
             self._server = None
+            self._examiner = None
+            self._findings = ServerFindings()
             self._note(None)  # the next server may have other settings
 
     def _follow_receivers(
-        self, nursery: trio.Nursery, server: PostgresServer, senders: dict[int, trio.CancelScope]
+        self,
+        nursery: trio.Nursery,
+        server: PostgresServer,
+        senders: dict[_Stream, trio.CancelScope],
     ) -> None:
         terms = {receiver.term for receiver in self.order.receivers}
-        for term in senders.keys() - terms:
-            senders.pop(term).cancel()
-            self._setbacks.pop(term, None)
+        stand_ins = self._findings.stand_ins(terms)
+        streams = {_Stream(term, stand_ins.get(term, term)) for term in terms}
+        for stream in senders.keys() - streams:
+            senders.pop(stream).cancel()
+            self._setbacks.pop(stream.term, None)
         self._complete &= terms
         self._lost &= terms
-        for term in sorted(terms - senders.keys()):
-            senders[term] = trio.CancelScope()
-            nursery.start_soon(self._send_in_term, server, term, senders[term])
+        for stream in sorted(streams - senders.keys()):
+            senders[stream] = trio.CancelScope()
+            nursery.start_soon(self._send_in_term, server, stream, senders[stream])
 
     # --- the settings ---------------------------------------------------------------------------
 
@@ -227,18 +243,34 @@ class DatabaseGuard:
         """
         async with self._settings_lock:
             text = await trio.to_thread.run_sync(folder.read_settings)
-            terms = postgres_settings.required_terms(text).union(added) & self._awaitable_terms()
+            written = postgres_settings.written_terms(text)
+            terms = written.union(added) & self._awaitable_terms()
             wanted = postgres_settings.with_settings(text, terms, keeps_log=self._keeps_log(text))
-            if wanted != text:
-                await trio.to_thread.run_sync(folder.write_settings, wanted)
+            # Without a server, only the wait is taken out: a plain container could not commit.
+            is_needed = wanted != text if self._server else terms != written
+            if is_needed and await self._may_write(folder):
+                await trio.to_thread.run_sync(folder.change_settings, text, wanted)
+                text = wanted
+            else:
+                terms &= written
             if terms != self._required:
                 self._lost |= (self._required or frozenset()) - terms  # as after ALTER SYSTEM
                 self._required = terms
                 self._complete &= terms
                 self._on_change()
-            if self._server and wanted != self._loaded:
+            if self._server and text != self._loaded:
                 await self._server.reload()
-                self._loaded = wanted
+                self._loaded = text
+                self._told_at = trio.current_time()
+                if self._examiner:
+                    self._examiner.hurry()
+
+    async def _may_write(self, folder: DataFolder) -> bool:
+        if not await trio.to_thread.run_sync(folder.has_settings):
+            return False
+        if self._server and await self._server.is_running():
+            return True  # without the engine, which must not hold up the release of commits
+        return await may_write(self._engine, self._storage, self.order.service_id, folder)
 
     def _awaitable_terms(self) -> set[int]:
         return {
@@ -248,42 +280,82 @@ class DatabaseGuard:
             if receiver.may_take_over or receiver.term not in self._lost
         }
 
+    @property
+    def _needs_log(self) -> bool:
+        return bool(self.order.receivers or self.order.saves_log)
+
     def _keeps_log(self, text: str) -> bool:
-        if not (self.order.receivers or self.order.saves_log):
+        if not self._needs_log:
             return False
-        if self._most_kept_log is None:
+        if self._users_kept_log is None:
             return postgres_settings.has_kept_log(text)
-        return self._most_kept_log <= postgres_settings.KEPT_LOG  # a user's larger value stays
+        return self._users_kept_log <= postgres_settings.KEPT_LOG  # a user's larger value stays
+
+    # --- reading them back ----------------------------------------------------------------------
 
     async def _examine_regularly(self, server: PostgresServer) -> None:
-        patience = _PATIENCE if server.file.has_tcp else _PATIENCE_WITHOUT_TCP
-        deadline = trio.current_time() + patience
+        self._examiner = examiner = Examiner(server, partial(self._take, server))
+        self._failing_since = math.inf
         backoff = Backoff(*_RETRY)
-        was_examined = False
         while True:
             try:
-                self._note(await self._examine(server))
+                if error := await self._error_of_place(server):
+                    self._note_examined(error)
+                    await trio.sleep(_PATIENCE)
+                    continue
+                await examiner.run_session()
+                backoff.reset()
             except (SwarmletError, OSError) as exc:
-                # A later failure is more likely a lack of connections, and changes nothing.
-                if not was_examined and trio.current_time() > deadline:
-                    error = f"swarmlet cannot query it: {_reason_of(exc)}"
-                    self._note(DatabaseFinding(self.order.path, error))
-                await backoff.wait()
-                continue
-            was_examined = True
-            if self._finding and self._finding.obstacle:
-                self._lose(*(self._required or ()))
-            await trio.sleep(_EXAMINE_EVERY)
+                self._note_unexamined(server, _reason_of(exc))
+            await backoff.wait()
 
-    async def _examine(self, server: PostgresServer) -> DatabaseFinding:
+    async def _error_of_place(self, server: PostgresServer) -> DatabaseFinding | None:
+        """The finding that a server's container or its folder rules out the protection."""
         if (finding := server.container.finding(self.order.mounts)).error:
             return finding
-        if obstacle := await files.in_own_thread(server.folder.obstacle):
-            return DatabaseFinding(self.order.path, obstacle)
-        async with server.session() as session:
-            examination = await session.row(_EXAMINATION, _Examination)
-        self._most_kept_log = examination.most_kept_log
-        return examination.finding(self.order.path)
+        obstacle = await files.in_own_thread(server.folder.obstacle)
+        return DatabaseFinding(self.order.path, obstacle) if obstacle else None
+
+    def _note_unexamined(self, server: PostgresServer, reason: str) -> None:
+        now = trio.current_time()
+        self._failing_since = min(self._failing_since, now)
+        patience = _PATIENCE if server.file.has_tcp else _PATIENCE_WITHOUT_TCP
+        if now - self._failing_since > patience:  # its settings may have changed in any way
+            hint = f"; {_LOGIN_HINT}" if "password" in reason else ""
+            error = f"swarmlet cannot query it: {reason}{hint}"
+            self._note_examined(DatabaseFinding(self.order.path, error))
+
+    async def _take(
+        self, server: PostgresServer, examination: Examination, session: SqlSession
+    ) -> None:
+        self._failing_since = math.inf
+        earlier = self._findings.latest
+        periods = postgres_examination.unfit_periods(
+            self.unfit_periods, examination, earlier.at if earlier else 0
+        )
+        if any(period.until for period in periods):
+            periods = postgres_examination.still_felt(periods, await client_sessions(session))
+        has_file = await trio.to_thread.run_sync(server.folder.has_settings)
+        if not examination.rejection:  # else the server may have left some files unread
+            self._users_kept_log = examination.users_kept_log
+        keeps_log = has_file and self._needs_log
+        now = trio.current_time()
+        self._findings.add(examination, self._required or (), now, keeps_log=keeps_log)
+        if self._findings.ignored and now - self._told_at > _REMIND_AFTER:
+            self._loaded = None  # as when the user has mended a file, but has not reloaded
+            self._wakeup.set()
+        self._note_examined(
+            self._findings.finding(self.order.path, periods, keeps_log=keeps_log, has_file=has_file)
+        )
+        self._on_change()  # its terms or its setup may be new
+        if periods != self.unfit_periods:
+            self.unfit_periods = periods
+            await self._save()
+
+    def _note_examined(self, finding: DatabaseFinding) -> None:
+        self._note(finding)
+        if finding.error or finding.obstacle:
+            self._lose(*(self._required or ()))
 
     # --- the receivers --------------------------------------------------------------------------
 
@@ -296,9 +368,11 @@ class DatabaseGuard:
         self._on_change()
 
     async def _send_in_term(
-        self, server: PostgresServer, term: int, scope: trio.CancelScope
+        self, server: PostgresServer, stream: _Stream, scope: trio.CancelScope
     ) -> None:
-        sender = LogSender(self._nodes, server, term, partial(self._require, server, term))
+        term = stream.term
+        require = partial(self._require, server, term) if stream.is_own else None
+        sender = LogSender(self._nodes, server, stream.named, require)
         backoff = Backoff(*_RETRY)
         with scope:
             while (receiver := self._receiver(term)) and await server.is_running():
@@ -319,12 +393,24 @@ class DatabaseGuard:
 
     async def _require(self, server: PostgresServer, term: int) -> None:
         self._setbacks.pop(term, None)
-        while self._finding != DatabaseFinding(self.order.path):  # noqa: ASYNC110 - rarely waits
+        while True:
+            if self._may_require(term):
+                await self._write_settings(server.folder, term)
+                if term in (self._required or ()):
+                    return
             await trio.sleep(_TICK)
-        await self._write_settings(server.folder, term)
+
+    def _may_require(self, term: int) -> bool:
+        finding = self._finding
+        if finding is None or finding.error or finding.obstacle:
+            return False
+        # A deaf server would begin to wait at some later reload, when the receiver may be gone.
+        return term in (self._required or ()) or not self._findings.is_deaf
 
     def _note_complete(self, term: int) -> None:
         self._complete.add(term)
+        if self._examiner:
+            self._examiner.hurry()  # the report has only the terms that an examination has seen
         self._on_change()
 
     def _note_failure(self, receiver: LogReceiver, reason: str) -> None:

@@ -1,8 +1,9 @@
 """Looks after the databases on this node, and saves their instructions in ``databases.json``."""
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
@@ -15,12 +16,25 @@ from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes.messages import GUARD_DATABASE, SHIP_LOG, GuardDatabase
 from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.postgres.examiner import examine_once
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.postgres.guard import DatabaseGuard
-from swarmlet.features.volumes.node.postgres.server import find_container, find_server
+from swarmlet.features.volumes.node.postgres.server import (
+    PostgresServer,
+    find_container,
+    find_server,
+    may_write,
+)
 from swarmlet.features.volumes.node.postgres.shipper import LogShipper
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volumes.databases import DatabaseOrder, DatabaseReport, volume_of
+from swarmlet.model.volumes import postgres_settings
+from swarmlet.model.volumes.databases import (
+    DatabaseFinding,
+    DatabaseOrder,
+    DatabaseReport,
+    volume_of,
+)
+from swarmlet.model.volumes.postgres_examination import UnfitPeriod
 from swarmlet.runtime import durable, log
 from swarmlet.runtime.wakeup import Wakeup
 
@@ -40,6 +54,8 @@ _SUPERSEDED: Final = "a later order has taken over"
 class _OrdersFile(msgspec.Struct):
     format: int = 1
     orders: list[DatabaseOrder] = []
+    #: By the path of a data folder.
+    unfit_periods: dict[str, list[UnfitPeriod]] = {}
 
 
 class _Guarded:
@@ -145,16 +161,27 @@ class DatabaseGuards:
         for order in stored.orders:
             # An older order would release the receivers of a later one that was not saved.
             if not self._is_superseded(order):
-                self._start(order)
+                self._start(order, stored.unfit_periods.get(order.path, ()))
 
     async def _save(self) -> None:
-        orders = [_as_stored(guarded.guard.order) for guarded in self._guarded.values()]
-        data = msgspec.json.encode(_OrdersFile(orders=orders))
+        guards = [guarded.guard for guarded in self._guarded.values()]
+        stored = _OrdersFile(
+            orders=[_as_stored(guard.order) for guard in guards],
+            unfit_periods={guard.order.path: guard.unfit_periods for guard in guards},
+        )
+        data = msgspec.json.encode(stored)
         await trio.to_thread.run_sync(durable.replace_file, self._path, data)
 
-    def _start(self, order: DatabaseOrder) -> _Guarded:
+    async def _save_in_turn(self) -> None:
+        async with self._lock:
+            await self._save_or_warn()
+
+    def _start(self, order: DatabaseOrder, unfit_periods: Sequence[UnfitPeriod] = ()) -> _Guarded:
         notify = self._changes.notify
-        guard = DatabaseGuard(self._engine, self._nodes, self._storage, order, notify)
+        guard = DatabaseGuard(
+            self._engine, self._nodes, self._storage, order, notify, self._save_in_turn
+        )
+        guard.unfit_periods = list(unfit_periods)
         guarded = _Guarded(
             guard, LogShipper(self._storage, guard.folder, lambda: guard.order, notify)
         )
@@ -176,10 +203,11 @@ class DatabaseGuards:
         try:
             with trio.CancelScope(shield=True):  # the leader hangs up when it has a newer order
                 guarded = await self._follow(order)
+            if order.is_over:
+                return DatabaseReport(finding=await self._confirm_release(order))
         except OSError as exc:
             raise FailedPrecondition(f"the database's settings cannot be changed: {exc}") from exc
-        if guarded is None:
-            return DatabaseReport()
+        assert guarded is not None
         with trio.move_on_after(ANSWER_WITHIN):
             while guarded.report() in (None, request.known):
                 await self._changes.wait()
@@ -250,6 +278,8 @@ class DatabaseGuards:
                 await leaving.stop()  # it would save the log of other data as its own
             for volume in sorted(self._guarded.keys() & set(names)):
                 await self._raise_fence(volume, attempt + 1)
+                # Else the settings would have to stay, and nothing would take them out later.
+                await self._storage.require_no_writer([volume])
                 await self._dismiss(volume)
 
     async def dismiss_all(self) -> None:
@@ -267,27 +297,48 @@ class DatabaseGuards:
         guarded = self._leaving[volume] = self._guarded.pop(volume)
         await guarded.stop(saves_rest=saves_rest)
         try:
-            await files.in_own_thread((await guarded.guard.folder()).make_ordinary)
+            await self._take_settings_out(guarded.guard.order, await guarded.guard.folder())
         except (SwarmletError, OSError) as exc:  # it must not keep the data from being set aside
             if not isinstance(exc, NotFound):
                 log.warning("database-settings-left", volume=volume, reason=str(exc))
         await self._save_or_warn()
 
+    async def _take_settings_out(self, order: DatabaseOrder, folder: DataFolder) -> None:
+        text = await trio.to_thread.run_sync(folder.read_settings)
+        ordinary = postgres_settings.ordinary(text)
+        if ordinary == text:
+            return
+        if not await may_write(self._engine, self._storage, order.service_id, folder):
+            raise FailedPrecondition("a container uses the volume, but runs no database there")
+        await files.in_own_thread(partial(folder.change_settings, text, ordinary))
+
     async def _release(self, order: DatabaseOrder) -> None:
         """Remove swarmlet's settings from a database that may go on running."""
+        if top := await self._storage.find(volume_of(order.path)):
+            await self._take_settings_out(order, DataFolder(top, order.path))
+        if server := await self._released_server(order):
+            await server.reload()
+
+    async def _released_server(self, order: DatabaseOrder) -> PostgresServer | None:
         volume = volume_of(order.path)
         top = await self._storage.find(volume)
-        if top is None:
-            return
-        folder = DataFolder(top, order.path)
-        await files.in_own_thread(folder.make_ordinary)
-        container = await find_container(self._engine, order.service_id, [volume])
-        if container is None or not container.data_folder:
-            return
-        server = await find_server(self._engine, container, folder)
+        container = top and await find_container(self._engine, order.service_id, [volume])
+        if not (top and container and container.data_folder):
+            return None
+        server = await find_server(self._engine, container, DataFolder(top, order.path))
         if server is None:  # it may have read the settings, and its commits would wait for ever
             raise FailedPrecondition("the database is starting or stopping")
-        await server.reload()
+        return server
+
+    async def _confirm_release(self, order: DatabaseOrder) -> DatabaseFinding | None:
+        """The finding that a database still waits for receivers, which are gone; else None."""
+        server = await self._released_server(order)
+        # One that refuses swarmlet would else stay on record for good.
+        with suppress(SwarmletError):
+            examination = server and await examine_once(server)
+            if examination and examination.awaited_terms:
+                return DatabaseFinding(order.path, hang=examination.reason_to_wait)
+        return None
 
 
 def _fence(volume: str) -> str:

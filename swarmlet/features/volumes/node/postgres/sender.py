@@ -46,7 +46,7 @@ class LogSender:
     """Relays a database's write-ahead log to one receiver.
 
     The callback ``require`` makes commits wait for that receiver, and returns when the server was
-    told.
+    told. A receiver that stands in for an ended term has that ``term``, and no such callback.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class LogSender:
         nodes: NodeCalls,
         server: PostgresServer,
         term: int,
-        require: Callable[[], Awaitable[None]],
+        require: Callable[[], Awaitable[None]] | None,
     ) -> None:
         self._nodes = nodes
         self._server = server
@@ -70,8 +70,9 @@ class LogSender:
         stream = await self._open(receiver, is_required=is_required)
 
         async def complete() -> None:
-            await self._wait_complete()
-            on_complete()
+            if self._require:
+                await self._wait_complete()
+                on_complete()
 
         async with stream:
             with await self._server.connect() as local:
@@ -86,7 +87,7 @@ class LogSender:
             request = StreamLog(
                 volume=volume_of(self._server.folder.path),
                 snapshot=receiver.snapshot,
-                term=receiver.term,
+                term=self._term,
                 is_required=is_required,
                 user=login.user,
                 password=login.password,
@@ -112,6 +113,7 @@ class LogSender:
     async def _catch_up(self, session: SqlSession) -> None:
         # Only then, or commits would wait until it has received all that it lacks.
         await self._wait_until(session, "0/0", lambda progress: progress.state == "streaming")
+        assert self._require is not None
         await self._require()
         await self._wait_until(session, "0/0", lambda p: self._term in required_terms(p.standbys))
         # Commits wait only once the checkpointer has read the setting, which it puts off while it

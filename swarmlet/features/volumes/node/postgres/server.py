@@ -14,8 +14,9 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.volumes import is_stopped
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node.postgres.folder import DataFolder, ServerFile
+from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.json_types import Json
-from swarmlet.model.volumes.databases import DatabaseFinding, find_data
+from swarmlet.model.volumes.databases import DatabaseFinding, find_data, volume_of
 from swarmlet.runtime.clock import SECOND
 
 _Row = TypeVar("_Row")
@@ -24,6 +25,9 @@ _Row = TypeVar("_Row")
 _TIMEOUT: Final = 30.0
 
 _LAST_BYTES: Final = slice(-2000, None)
+
+#: The bytes of the longest answer to a query.
+_MAX_ROW: Final = 1 << 22
 
 #: The superuser, as the entry point of the official images makes it.
 _LOGIN: Final = """\
@@ -35,9 +39,14 @@ PGUSER=${POSTGRES_USER:-postgres} PGPASSWORD=${POSTGRES_PASSWORD-}
 #: A user's own timeouts must not end a backup, which can take hours.
 _PSQL: Final = f"""{_LOGIN}\
 export PGUSER PGPASSWORD PGAPPNAME=swarmlet PGCONNECT_TIMEOUT=10
-export PGOPTIONS='-c statement_timeout=0 -c idle_session_timeout=0 -c client_min_messages=error'
-exec psql -XAtqw -v ON_ERROR_STOP=1 -h 127.0.0.1 -d postgres -p "$0"
+export PGOPTIONS="-c statement_timeout=0 -c idle_session_timeout=0 -c client_min_messages=error $2"
+exec psql -XAtqw -v ON_ERROR_STOP=1 -h 127.0.0.1 -p "$0" -d "dbname=postgres replication=$1"
 """
+
+#: A question that comes every few seconds must not flood the server's log.
+_QUIET: Final = (
+    "-c log_statement=none -c log_min_duration_statement=-1 -c log_duration=off -c jit=off"
+)
 
 
 class DatabaseLogin(msgspec.Struct, frozen=True):
@@ -55,6 +64,7 @@ class DatabaseContainer(NamedTuple):
     data_folder: str
     targets: frozenset[str]
     shows_ports: bool
+    image_id: str
 
     def finding(self, mounts: Mapping[str, str]) -> DatabaseFinding:
         finding = find_data(self.data_folder, mounts, self.targets)
@@ -65,6 +75,15 @@ class DatabaseContainer(NamedTuple):
     def has_written(self, file: ServerFile) -> bool:
         """Whether this container wrote this ``postmaster.pid``, and not an earlier one."""
         return file.started_at >= self.started_at // SECOND - 1
+
+    async def runs(self, file: ServerFile) -> bool:
+        """Whether the server of a ``postmaster.pid`` is a living process of this container.
+
+        A container's script may go on after its server was killed. Raises OSError.
+        """
+        # A sandbox does not show its processes.
+        sign = f"root/proc/{file.pid}/cwd" if self.shows_ports else "ns/net"
+        return self.has_written(file) and await trio.Path(f"/proc/{self.pid}/{sign}").exists()
 
 
 async def find_container(
@@ -89,6 +108,7 @@ def _parse(details: Json) -> DatabaseContainer | None:
         data_folder=container.pgdata,
         targets=container.mount_paths,
         shows_ports=container.shows_ports,
+        image_id=details.get("Image", ""),
     )
 
 
@@ -110,10 +130,10 @@ class SqlSession:
         try:
             await self._stream.send_all(text.encode())
             async for chunk in self._output:
-                *lines, self._unread = (self._unread + chunk)[-(1 << 16) :].split(b"\n")
+                *lines, self._unread = (self._unread + chunk)[-_MAX_ROW:].split(b"\n")
                 for line in lines:
                     if line.startswith(b"{"):
-                        return msgspec.json.decode(line, type=kind)
+                        return msgspec.json.decode(line.decode(errors="replace"), type=kind)
                     complaints = [*complaints[-3:], line.decode(errors="replace").strip()]
         except (trio.BrokenResourceError, msgspec.DecodeError) as exc:
             complaints.append(str(exc))
@@ -138,12 +158,16 @@ class PostgresServer:
         """
         with suppress(OSError):
             if await trio.to_thread.run_sync(self.folder.ready_server) == self.file:
-                return await trio.Path(f"/proc/{self.container.pid}/ns/net").exists()
+                return await self.container.runs(self.file)
         return False
 
     @asynccontextmanager
-    async def session(self) -> AsyncGenerator[SqlSession]:
-        argv = ("sh", "-c", _PSQL, str(self.file.port))
+    async def session(
+        self, *, is_quiet: bool = False, as_sender: bool = False
+    ) -> AsyncGenerator[SqlSession]:
+        """Log in. ``as_sender`` takes one of the connections that are kept for replication."""
+        replication = "database" if as_sender else "false"
+        argv = ("sh", "-c", _PSQL, str(self.file.port), replication, _QUIET if is_quiet else "")
         exec_id = await self._engine.create_exec(self.container.id, argv, stdin=True)
         async with await self._engine.attach_exec(exec_id) as stream:
             yield SqlSession(stream)
@@ -190,3 +214,19 @@ async def find_server(
     if file is None or not container.has_written(file):
         return None
     return PostgresServer(engine, container, folder, file)
+
+
+async def may_write(
+    engine: Engine, storage: VolumeStorage, service_id: str, folder: DataFolder
+) -> bool:
+    """Whether a data folder's own server runs, or else no container can write to its volume.
+
+    Any other program may be moving or replacing the files, as an upgrade does. Raises
+    SwarmletError or OSError.
+    """
+    volumes = [volume_of(folder.path)]
+    if not await storage.writers(volumes):
+        return True
+    container = await find_container(engine, service_id, volumes)
+    file = await trio.to_thread.run_sync(folder.server_file)
+    return bool(container and file and await container.runs(file))
