@@ -238,6 +238,58 @@ def test_commits_stop_waiting_for_a_copy_once_the_label_or_the_service_is_remove
     assert db.ask_plain_container(db.host, "app_data", "select id from t") == "1"
 
 
+@pytest.mark.release
+def test_mistakes_in_the_settings_are_named_and_all_heals_once_they_are_mended(db):
+    def status():
+        return db.cluster.swarmlet("m1", "status", check=False).stdout
+
+    db.create("--volume-copies=2")
+    db.wait_protected()
+    db.run("sh", "-c", 'echo "work_men = 1" >> "$PGDATA/postgresql.conf"')
+    db.wait_says("unrecognized configuration parameter")
+    db.cluster.bounce_daemon(db.other_host)
+    db.wait_says("the database is unprotected")
+    db.sql("insert into t values (1)")
+    db.cluster.playground.stop_daemon(db.other_host)
+    eventually(lambda: "app_data hang" in status(), "outage", within=database.WITHIN, seen=status)
+    db.run("sh", "-c", 'sed -i /work_men/d "$PGDATA/postgresql.conf"')
+    db.sql("insert into t values (2)")
+    db.cluster.playground.start_daemon(db.other_host)
+    db.wait_protected()
+
+    db.sql("alter role all set synchronous_commit = local")
+    db.wait_says("synchronous_commit is local for all roles")
+    db.sql("alter role all reset all")
+    db.wait_protected()
+    own = "select count(*) from pg_stat_activity where application_name = 'swarmlet'"
+    eventually(lambda: db.sql(own) == "1", "the earlier sessions of swarmlet have ended")
+
+
+@pytest.mark.release
+def test_the_copy_and_the_backups_begin_anew_after_a_task_has_replaced_the_data(db):
+    """As an upgrade by a dump does. The files of the new log have the names of the old ones."""
+    db.create("--volume-copies=2", f"--backup-to={db.backups}", "--backup-secret=backup")
+    db.wait_protected()
+    eventually(lambda: spans(db), "the log is saved", within=database.WITHIN, seen=db.why)
+    replace_once = (
+        "cd $PGDATA; cp postgresql.auto.conf /tmp/; rm -r *; sleep 3;"
+        " initdb -A trust -N -k --wal-segsize=1 && cp /tmp/postgresql.auto.conf . && exec sh /start"
+    )
+    old_task = db.task_id
+    update = ("service", "update", "-d", "--no-resolve-image", "--restart-condition=none")
+    db.cli(*update, f"--args=sh -c '{replace_once}'", "app_db")
+    eventually(lambda: db.wait_running() or db.task_id != old_task, "the new task runs")
+    db.sql("create table t as select 2 as id")
+    eventually(lambda: len(spans(db)) == 2, "the new history is saved", within=database.WITHIN)
+    db.wait_protected()
+    db.cli(*update, "--args=sh /start", "--replicas=0", "app_db")
+    db.cluster.wait_no_containers("app_db")
+    db.cli("volume", "restore", "--yes", "--as=app_old", "app_data")
+    assert db.ask_plain_container(db.host, "app_old", "select id from t") == "2"
+    db.cli("volume", "rm", "--yes", "app_old")
+    assert db.ask_plain_container(db.host, "app_data", "select id from t") == "2"
+
+
 # --- with backups ---------------------------------------------------------------------------------
 
 

@@ -48,6 +48,8 @@ from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
 from swarmlet.model.objects import GroupMember
 from swarmlet.model.volumes import retention
+from swarmlet.model.volumes.postgres_examination import UnfitPeriod
+from swarmlet.model.volumes.postgres_findings import ServerFindings
 from swarmlet.model.volumes.records import VolumeCopy
 from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.manager_role import RoleManager
@@ -311,6 +313,8 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "complete-without-checkpoint": [
         (LogSender, "_catch_up", _without_checkpoint(LogSender._catch_up))
     ],
+    "no-stand-in": [(ServerFindings, "stand_ins", lambda *_: {})],
+    "reset-ends-sessions": [(UnfitPeriod, "covers", lambda *_: False)],
     "old-term-counts": [(databases, "_reported", _in_any_term(databases._reported))],
     "old-order-counts": [(DatabaseGuards, "_is_superseded", lambda *_: False)],
     "stop-loses-copy": [(DatabaseGuard, "_guard", _losing_copies_at_the_end(DatabaseGuard._guard))],

@@ -60,6 +60,8 @@ class Clients:
         if faults != self._faults:
             self._faults, self._faults_changed_at = faults, now
         self._managers = {m for m in machines if m.manager or (m in self._managers and not m.is_up)}
+        if server.rejects_files:
+            self._faults_changed_at = now  # it cannot be told to stop waiting
         if not server.waiting:
             return
         reached = {m for m in machines if m.is_up and network.connects(server.machine, m)}

@@ -119,6 +119,9 @@ class Server:
         engine = self.machine.engine
         with self._life:
             with self._service:
+                if before_start := self._database.before_start:
+                    await before_start(self)
+                    self._read_settings()
                 if not self._open():
                     engine.end(self.container["Id"], 1)
                     return
@@ -169,9 +172,13 @@ class Server:
         text = self.data.read(USERS_SETTINGS) + self.data.read(SETTINGS)
         return re.findall(r"(?m)^(\w+) = '(.*)'$", text)
 
+    @property
+    def rejects_files(self) -> bool:
+        return TYPO in dict(self.lines())
+
     def _read_settings(self) -> None:
-        if TYPO not in (settings := dict(self.lines())):
-            self.settings = settings
+        if not self.rejects_files:
+            self.settings = dict(self.lines())
 
     def reload(self) -> None:
         self._read_settings()
@@ -294,9 +301,8 @@ class Session:
 
     def _examination(self) -> dict:
         server = self._server
-        is_rejected = TYPO in dict(server.lines())
         lines = [
-            {"name": name, "value": value, "is_applied": not is_rejected}
+            {"name": name, "value": value, "is_applied": not server.rejects_files}
             | ({"error": "unrecognized configuration parameter"} if name == TYPO else {})
             for name, value in server.lines()
         ]

@@ -28,6 +28,8 @@ class DatabaseUser:
         self.start_seconds = (0.2, 2.0)
         self.checkpointer_seconds = (0.0, 1.5)
         self.replay_seconds = (0.2, 2.0)
+        #: What a container does with the data folder before it starts its server.
+        self.before_start = None
         #: The time that a receiver takes to write what it has got.
         self.flush_seconds = 0.005
         for machine in world.machines.values():

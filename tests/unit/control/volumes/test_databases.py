@@ -8,7 +8,7 @@ from swarmlet.control.volumes import databases, notes, operations, protection, s
 from swarmlet.control.volumes.settings import has_referee
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import NodeState
-from swarmlet.model.problems import ProblemKind
+from swarmlet.model.problems import ProblemKind, Severity
 from swarmlet.model.specs import Availability, Role
 from swarmlet.model.volumes.databases import DatabaseFinding, DatabaseReport
 from swarmlet.model.volumes.records import OperationKind, OperationPhase, SourceKind
@@ -140,6 +140,36 @@ def test_a_copy_for_which_commits_have_ceased_to_wait_is_not_complete():
     world = protected()
     report(world)
     assert not copy(world).is_complete
+
+
+def test_commits_that_hang_are_an_outage_for_as_long_as_their_server_is_seen_to_run():
+    def outages():
+        listed = result_of(find_problems(world.store, world.now))
+        return [(p.severity, p.reason) for p in listed if p.kind is ProblemKind.COMMITS_HANG]
+
+    world = deployed(volumes_copies="1")
+    hanging = replace(FOUND, hang="no standby", warning="a typo")
+    for _ in range(2):  # the first report is only taken for the data folder
+        report(world, finding=hanging)
+    assert outages() == [(Severity.OUTAGE, "no standby")]
+    report(world, finding=None)
+    assert (outages(), problems(world)) == ([], "a typo")
+    report(world, finding=hanging)
+    lose_primary(world)
+    assert not outages()
+
+
+def test_data_with_another_system_id_begins_a_new_history_without_the_earlier_copy():
+    world = protected()
+    before, series = copy(world), world.group().database.series
+    for system in ("1", "", "1", "2"):
+        assert copy(world).is_complete
+        wait(world, 1)
+        terms = [before.term]
+        report(world, finding=replace(FOUND, system=system), required=terms, complete=terms)
+    assert world.group().database.series != series
+    assert not copy(world).is_complete
+    assert copy(world).snapshot > before.snapshot
 
 
 def test_a_database_copy_still_counts_as_having_all_commits_after_a_new_snapshot():

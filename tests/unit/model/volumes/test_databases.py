@@ -53,6 +53,7 @@ def spec_with(replicas=1, copies="2", **container):
         ({"env": ("PGDATA=/elsewhere",)}, "/elsewhere is in no named"),
         ({"args": ("postgres", "-c", "wal_level=minimal")}, "wal_level is minimal"),
         ({"args": ("postgres", "-c", "wal_keep_size=64MB")}, "wal_keep_size to 64MB"),
+        ({"args": ("postgres", "-c", "wal_keep_size=512kB")}, "wal_keep_size to 512kB"),
         ({"args": ("--synchronous-commit=OFF",)}, "synchronous_commit is OFF"),
         ({"command": ("sh", "-c", "postgres -csynchronous_commit=remote_apply")}, "for ever"),
         ({"args": ("-c", "synchronous_standby_names=")}, "cannot change"),
@@ -105,3 +106,18 @@ def test_a_users_own_synchronous_standbys_are_kept_and_rule_out_synchronous_copi
     assert postgres_settings.obstacle_to_waiting({"synchronous_standby_names": "replica"})
     own = postgres_settings.standby_names([3])
     assert not postgres_settings.obstacle_to_waiting({"synchronous_standby_names": own})
+    shared = "ANY 1 (swarmlet_3, replica)"  # the other one could confirm a commit
+    assert postgres_settings.obstacle_to_waiting({"synchronous_standby_names": shared})
+
+
+def test_swarmlets_line_does_not_count_once_it_was_made_a_comment():
+    text = postgres_settings.with_settings("", [3], keeps_log=False)
+    assert postgres_settings.written_terms(text) == {3}
+    assert not postgres_settings.written_terms(f"#{text}")
+
+
+@pytest.mark.parametrize(
+    ("names", "count"), [("", 0), ("a, b", 1), ("*", 1), ("2 (a, b)", 2), ("any 3(a, b, c)", 3)]
+)
+def test_the_number_of_standbys_that_a_commit_needs_is_read_in_each_form(names, count):
+    assert postgres_settings.standby_count(names) == count

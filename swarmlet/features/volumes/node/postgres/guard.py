@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from swarmlet.engine.client import Engine
 from swarmlet.errors import SwarmletError
@@ -299,22 +300,19 @@ class DatabaseGuard:
         backoff = Backoff(*_RETRY)
         while True:
             try:
-                if error := await self._error_of_place(server):
-                    self._note_examined(error)
-                    await trio.sleep(_PATIENCE)
-                    continue
                 await examiner.run_session()
                 backoff.reset()
             except (SwarmletError, OSError) as exc:
                 self._note_unexamined(server, _reason_of(exc))
             await backoff.wait()
 
-    async def _error_of_place(self, server: PostgresServer) -> DatabaseFinding | None:
-        """The finding that a server's container or its folder rules out the protection."""
-        if (finding := server.container.finding(self.order.mounts)).error:
-            return finding
-        obstacle = await files.in_own_thread(server.folder.obstacle)
-        return DatabaseFinding(self.order.path, obstacle) if obstacle else None
+    async def _error_of_place(self, server: PostgresServer) -> str:
+        """Why a server's container or its folder rules out the protection; "" if neither does."""
+        if error := server.container.finding(self.order.mounts).error:
+            return error
+        with suppress(FileNotFoundError):  # a tablespace has just been dropped
+            return await trio.to_thread.run_sync(server.folder.obstacle)
+        return ""
 
     def _note_unexamined(self, server: PostgresServer, reason: str) -> None:
         now = trio.current_time()
@@ -328,7 +326,7 @@ class DatabaseGuard:
     async def _take(
         self, server: PostgresServer, examination: Examination, session: SqlSession
     ) -> None:
-        self._failing_since = math.inf
+        error = await self._error_of_place(server)
         earlier = self._findings.latest
         periods = postgres_examination.unfit_periods(
             self.unfit_periods, examination, earlier.at if earlier else 0
@@ -344,9 +342,10 @@ class DatabaseGuard:
         if self._findings.ignored and now - self._told_at > _REMIND_AFTER:
             self._loaded = None  # as when the user has mended a file, but has not reloaded
             self._wakeup.set()
-        self._note_examined(
-            self._findings.finding(self.order.path, periods, keeps_log=keeps_log, has_file=has_file)
-        )
+        path = self.order.path
+        finding = self._findings.finding(path, periods, keeps_log=keeps_log, has_file=has_file)
+        self._note_examined(replace(finding, error=error or finding.error))
+        self._failing_since = math.inf
         self._on_change()  # its terms or its setup may be new
         if periods != self.unfit_periods:
             self.unfit_periods = periods
