@@ -3,12 +3,12 @@
 import datetime as dt
 import posixpath
 import re
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from msgspec import UNSET
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.times import to_unix_time
@@ -28,7 +28,9 @@ from swarmlet.model.api.volume_operations import (
 )
 from swarmlet.model.api.volumes import SHOW_VOLUME
 from swarmlet.model.quantities import quote_input
+from swarmlet.model.volumes import unpaused
 from swarmlet.model.volumes.labels import name_in_slot
+from swarmlet.model.volumes.records import Unpaused
 from swarmlet.runtime.clock import SECOND, format_time, utc_now
 
 LATEST: Final = "latest"
@@ -41,6 +43,9 @@ WHICH: Final = (
 #: Timeouts in seconds: for all nodes to answer, and for a node to fetch files before it sends any.
 CALL_TIMEOUT: Final = 180.0
 _FETCH_TIMEOUT: Final = 24 * 3600.0
+
+#: Seconds for which a question waits for the list of backups.
+_PREVIEW_TIMEOUT: Final = 20.0
 
 _ID: Final = re.compile("[0-9a-f]{8,64}")
 _WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
@@ -118,8 +123,28 @@ def backup_note(backup: VolumeBackup) -> str:
         "damaged": backup.damaged,
         f"its {backup.failure} has failed": backup.failure,
         "of a new volume": backup.of_new_volume,
+        unpaused.NOTES.get(backup.unpaused, backup.unpaused): backup.unpaused,
     }
     return ", ".join(note for note in notes if notes[note])
+
+
+def note_unpaused(app: App, volume: str, mark: str) -> None:
+    """Say below a list that the latest backup of a volume was made without a pause, if it was."""
+    if note := unpaused.NOTES.get(mark):
+        app.note_below_list(f"The latest backup of {volume} was {note}.")
+
+
+def describe_for_question(app: App, volume: str, place: RepositoryQuery, ident: str) -> str:
+    """The words for a backup in the question before a restore. They have its mark, if any."""
+    backups: Sequence[VolumeBackup] = ()
+    client = app.client_with_timeout(timeout=_PREVIEW_TIMEOUT)
+    # Without the list, the restore fails for the same reason, or warns itself.
+    with closing(client), suppress(SwarmletError):
+        backups = ask(client, LIST_BACKUPS, replace(place, backup=ident), name=volume).backups
+    named = [backup for backup in backups if backup.id.startswith(ident)]
+    if named and named[-1].unpaused in {Unpaused.CHANGING, Unpaused.ONLY_DUMP}:
+        return "a backup (made without a pause, so a database may not start on it)"
+    return "a backup"
 
 
 def _is_bad(backup: VolumeBackup) -> bool:

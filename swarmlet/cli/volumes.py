@@ -31,7 +31,9 @@ from swarmlet.cli.volume_backups import (
     WHICH,
     backup_id,
     backup_note,
+    describe_for_question,
     moment_to_restore,
+    note_unpaused,
 )
 from swarmlet.cli.volume_services import then_wait_for_services
 from swarmlet.cli.volume_upload import Upload, open_upload, uploaded
@@ -68,6 +70,7 @@ from swarmlet.model.api_routes import Nothing, Request, TypedRoute
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.labels import VOLUME_NAME
+from swarmlet.model.volumes.records import NO_DATA
 from swarmlet.runtime.clock import SECOND, format_time
 from swarmlet.runtime.plain_text import one_line, shown_text
 
@@ -196,6 +199,9 @@ def ls(app: App, wanted: FilterValues) -> None:
     print_table(app, columns, rows, key="Name")
     if app.quiet:
         return
+    for volume in volumes:
+        if volume.protection and volume.protection.backed_up_at:
+            note_unpaused(app, volume.name, volume.protection.unpaused)
     problems = (f"volume {v.name}: {problem.line}" for v in volumes for problem in v.problems)
     for line in dict.fromkeys(problems):
         app.warn(line)
@@ -389,7 +395,7 @@ def verify(app: App, /, volume: str, **options: Unpack[_VerifyOptions]) -> None:
     "repository",
     default="",
     metavar="PLACE",
-    help="A folder, a .tar file, an s3: address, or another volume, such as one set aside.",
+    help="A folder, a .tar file, an s3: address, another volume, or /dev/null for no data.",
 )
 @_SECRET
 @click.option(
@@ -432,10 +438,14 @@ def restore(app: App, /, volume: str, *, yes: bool, **options: Unpack[_RestoreOp
     if request.name and find(app.client, LIST_PROTECTION) is None:
         raise CliError("this manager's release has no --as or --into", advice="upgrade it first")
     source = "a backup"
-    if options["at"]:
+    if options["repository"] == NO_DATA:
+        source = "an empty volume"
+    elif options["at"]:
         until = moment_to_restore(app, volume, options["at"], _place(options))
         request = replace(request, until=until)
         source = app.local_times(format_time(int(until * SECOND)))
+    elif not (yes or options["name"]):
+        source = describe_for_question(app, volume, _place(options), request.backup)
     if options["into"]:
         request = replace(request, replace=True, discard=options["discard"])
         fate = "deleted" if options["discard"] else "set aside"

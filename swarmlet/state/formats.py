@@ -105,6 +105,7 @@ V0_6: Final = FORMATS["0.6"]
 #: The format of swarmlet 0.7. The description of a node names the newest format that it reads.
 #: A volume group knows the processor architecture of its data.
 #: A database's record has its system ID, a warning about its settings, and why its commits hang.
+#: The record of a backup says whether it was made without a pause.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -184,7 +185,9 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     VolumeGap: {"offered_node": V0_6},
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5}
     | {"until": V0_6},
-    volumes.BackupRecord: {"data_at": V0_5, "names": V0_6, "kept": V0_6, "rank": V0_6},
+    volumes.BackupRecord: {"data_at": V0_5, "names": V0_6, "kept": V0_6, "rank": V0_6}
+    | {"unpaused": V0_7},
+    volumes.VolumeSource: {"unpaused": V0_7},
     volumes.OperationResult: {"output": V0_4, "data_at": V0_5}
     | dict.fromkeys(("was_saved", "attempt"), V0_6),
     volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4}

@@ -19,6 +19,7 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError
+from swarmlet.cli.volume_backups import note_unpaused
 from swarmlet.client.system import get_info
 from swarmlet.client.typed import ask, find
 from swarmlet.errors import FailedPrecondition
@@ -353,6 +354,8 @@ def ls(app: App, *, states: bool) -> None:
         return
     for line in _gaps(overview):
         app.warn(line)
+    for volume in overview.volumes:
+        note_unpaused(app, " + ".join(volume.names), volume.unpaused)
     if overview.place:
         recent = "all of 48 hours, a week by hand, and " if overview.keeps_recent else ""
         app.note_below_list(f"Schedule: {overview.schedule}. Keep: {recent}{overview.keep}.")

@@ -6,7 +6,13 @@ from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.access import grants
 from swarmlet.model.specs import stack_of
-from swarmlet.model.volumes.records import CLUSTER_KEY, OperationKind, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import (
+    CLUSTER_KEY,
+    NO_DATA,
+    OperationKind,
+    VolumeGroup,
+    VolumeOperation,
+)
 
 
 def volume_denials(scope: StackScope, path: str, name: str) -> Denials:
@@ -54,7 +60,7 @@ def operation_denials(scope: StackScope, operation: VolumeOperation) -> Denials:
     # keep a deployer from the data of others.
     is_clusters = backup is not None and backup.secret_id == CLUSTER_KEY
     sources = backup.sources.values() if backup and (is_copy or is_clusters) else ()
-    for name in (*operation.names, *sources):
+    for name in (*operation.names, *(source for source in sources if source != NO_DATA)):
         yield from volume_denials(scope, "Volume", name)
     if backup is not None and not is_clusters:
         yield from _place_denials(scope, backup.repository)

@@ -21,6 +21,7 @@ from swarmlet.model.volumes.records import (
     OperationKind,
     OperationPhase,
     OperationResult,
+    Unpaused,
     VolumeGroup,
 )
 from swarmlet.runtime.clock import Instant
@@ -44,6 +45,7 @@ class VolumeCoverage(NamedTuple):
     last_backup: OperationResult | None
     #: For how long its last backup has paused its tasks, in nanoseconds.
     pause: int
+    unpaused: Unpaused | None
     #: The backup that a restore would take is damaged, or gone.
     has_lost_latest: bool
     #: That backup is gone, and nobody misses it any more.
@@ -67,6 +69,7 @@ def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
             is_awaited=awaits_backup(view, group),
             last_backup=group.result(OperationKind.BACKUP),
             pause=group.backup_pause,
+            unpaused=record.unpaused if record else None,
             has_lost_latest=protection.has_lost_latest(view, group),
             is_given_up=_has_given_up_latest(view, group),
             is_unchecked=_is_unchecked(view, group),

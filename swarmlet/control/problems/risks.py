@@ -272,7 +272,7 @@ def _pause_advice(view: StoreView, data: _Data) -> str:
         update = f"swarmlet service update {options} SERVICE"
     return (
         f"keep the volumes of {node_name(view, data.group.primary)} on XFS or btrfs, or let a "
-        f"command write a dump into the volume: {update}"
+        f"command write a dump into the volume, and load that by hand after a loss: {update}"
     )
 
 

@@ -8,17 +8,24 @@ from msgspec.structs import replace
 
 from swarmlet.control.recovery import needs, survivors
 from swarmlet.control.sidecars.status import suits_group
-from swarmlet.control.volumes import grouping, operations, settings
+from swarmlet.control.volumes import dumps, grouping, operations, settings
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.recovery import Recovery, VolumeGap
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes import choice, earlier_volume, labels
+from swarmlet.model.volumes import choice, earlier_volume, labels, unpaused
 from swarmlet.model.volumes.log_pieces import END_OF_LOG
-from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import (
+    BackupSpec,
+    OperationKind,
+    Unpaused,
+    VolumeGroup,
+    VolumeOperation,
+)
 from swarmlet.model.volumes.requests import ListedBackup
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.commands import AnyCommand, PutRecovery, ReplaceVolumeGroups
+from swarmlet.state.lookup import node_name
 from swarmlet.state.stopping import held_services
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import policy_of
@@ -108,6 +115,15 @@ def needed_lists(view: StoreView, groups: Sequence[VolumeGroup]) -> list[BackupS
     return list(places.values())
 
 
+def backup_settings(view: StoreView) -> dict[str, BackupSpec]:
+    """The settings with which each lost volume was backed up."""
+    specs: dict[str, BackupSpec] = {}
+    for group in lost_groups(view):
+        if spec := settings.usual_backup_spec(view, group):
+            specs |= dict.fromkeys(group.names, spec)
+    return specs
+
+
 def origins(view: StoreView, group: VolumeGroup, lists: BackupLists) -> list[VolumeOrigin]:
     """Where each volume of a lost group comes from: the latest backup that has it."""
     try:
@@ -127,10 +143,13 @@ def origins(view: StoreView, group: VolumeGroup, lists: BackupLists) -> list[Vol
         if not names:
             continue
         in_place = (each for other, each in reversed(found) if other == place)
-        last_good = choice.last_good([each for each in in_place if names[0] in each.names])
+        own = [each for each in in_place if names[0] in each.names]
         # A failed backup may be broken, and an earlier one lacks writes. Neither is taken unasked.
-        doubt = _failed_latest(names, backup, last_good)
-        result.append(doubt or _origin_in(view, group, names, place, backup))
+        doubt = _failed_latest(names, backup, choice.last_good(own))
+        origin = doubt or _origin_in(view, group, names, place, backup)
+        if origin.backup:
+            origin = _unless_only_dump(view, origin, dumps.Wanted(group, place, backup, own))
+        result.append(origin)
         remaining = [name for name in remaining if name not in names]
     if remaining:
         result.append(VolumeOrigin(tuple(remaining), gap=_without_backup(group, places)))
@@ -203,6 +222,22 @@ def _origin_in(
     # With its log, it may be newer than a survivor's copy that was made after it.
     data_at = max(backup.data_at, backup.log_until)
     return VolumeOrigin(names, replace(place, backup_id=backup.id, until=END_OF_LOG), data_at)
+
+
+def _unless_only_dump(view: StoreView, origin: VolumeOrigin, wanted: dumps.Wanted) -> VolumeOrigin:
+    """Leave a database to a person if it may not start on its backup's files."""
+    group = wanted.group
+    restored = replace(wanted.backup, names=origin.names)
+    if dumps.verdict_on(view, group, restored) is not Unpaused.ONLY_DUMP:
+        return origin
+    assert view.recovery is not None
+    node = "NODE"
+    if suitable_nodes(view, group):
+        node_id = _choose_node(view, view.recovery, group, list(_present_places(view)))
+        node = node_name(view, node_id)
+    steps = dumps.advice(view, wanted, {name: name for name in origin.names}, node)
+    # It keeps its time, or a survivor's copy would take over although the dump is newer.
+    return origin._replace(backup=None, gap=VolumeGap(unpaused.reason(wanted.backup), steps))
 
 
 def _without_backup(group: VolumeGroup, places: Sequence[BackupSpec]) -> VolumeGap:

@@ -10,7 +10,7 @@ from swarmlet.model.cron import CronSchedule
 from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import format_age, format_duration
-from swarmlet.model.volumes import labels
+from swarmlet.model.volumes import labels, unpaused
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup
@@ -93,6 +93,8 @@ def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
         backup = "dated in the future"
     if is_misdated(group.verified_at, now):
         verified = "at a date in the future"
+    if group.unpaused:
+        backup += f" ({unpaused.NOTES[group.unpaused]})"
     line = f"{copy}, newest backup {backup}, verified {verified}"
     # A volume that was added since would seem to be in that backup.
     if added := [name for name in group.unsaved_names if not is_anchor(name)]:

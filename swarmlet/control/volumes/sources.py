@@ -13,11 +13,12 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import architectures, settings
 from swarmlet.model import capabilities
 from swarmlet.model.quantities import format_bytes
-from swarmlet.model.volumes import choice, earlier_volume
+from swarmlet.model.volumes import choice, earlier_volume, unpaused
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import (
     OperationKind,
     SourceKind,
+    Unpaused,
     VolumeCopy,
     VolumeGroup,
     VolumeSource,
@@ -112,8 +113,12 @@ def with_backups(
     repository: str,
     backups: Sequence[ListedBackup] | None,
     check: RepositoryCheck | None = None,
+    command: str = "",
 ) -> VolumeGroup:
-    """Record what the group's repository lists now. ``backups`` is None if it cannot be read."""
+    """Record what the group's repository lists now.
+
+    ``backups`` is None if it cannot be read. ``command`` is the group's backup command.
+    """
     source = VolumeSource(kind=SourceKind.BACKUP, repository=repository)
     if backups is None:
         source = replace(source, is_unreadable=True)
@@ -122,12 +127,14 @@ def with_backups(
         own = None if group.new_since else earlier_volume.last_unmarked(backups)
         own = own or backups[-1]
         source = replace(source, data_at=own.data_at, backup_id=own.id)
+        source = replace(source, unpaused=unpaused.judge(own, group.names, command))
     elif backups:
         # A restore also needs an ID if the latest is damaged, or was reported as failed.
         whole = [b for b in backups if not (check and check.is_damaged(b.id))] or backups
         good = choice.last_good(choice.with_refuted(whole, [group.failed_id])) or whole[-1]
         ident = "" if good.id == backups[-1].id else good.id
         source = replace(source, data_at=good.data_at, backup_id=ident)
+        source = replace(source, unpaused=unpaused.judge(good, group.names, command))
     others = (other for other in group.found if other.kind is not SourceKind.BACKUP)
     return replace(group, found=(source, *others))
 
@@ -183,6 +190,9 @@ def _backups(view: StoreView, group: VolumeGroup) -> list[VolumeSource]:
         for place, at in times.items()
         if place
     }
+    for record in group.backups:
+        key = repository_key(record.repository)
+        by_key[key] = replace(by_key[key], unpaused=record.unpaused)
     for listed in (source for source in group.found if source.kind is SourceKind.BACKUP):
         key = repository_key(listed.repository)
         recorded = by_key.pop(key, None)
@@ -241,6 +251,10 @@ def title_of(view: StoreView, source: VolumeSource) -> str:
         title = f"the {source.kind} of {time}"
     else:
         title = f"the latest backup, of {time}" if source.data_at else "the latest backup"
+    if source.unpaused is Unpaused.ONLY_DUMP:
+        title = f"the dump in {title}"
+    if source.unpaused in {Unpaused.CHANGING, Unpaused.ONLY_DUMP}:
+        title += ", made without a pause"
     if source.lacks:
         title += f", which lacks volume {source.lacks}"
     if source.is_unreadable:
@@ -255,7 +269,8 @@ def ways_to_data(view: StoreView, group: VolumeGroup) -> str:
         return f"to use the newest data, which is on {node_name(view, group.found_on)}: {command}"
     ways = [
         f"from {title_of(view, source)}{_log_note(group, source)}"
-        f"{_node_note(view, group, source)}: " + command_for(view, group, source)
+        f"{_node_note(view, group, source)}{_dump_note(source)}: "
+        + command_for(view, group, source)
         for source in newest_first(view, group)[:_MAX_ADVISED]
     ]
     return f"to start {'; or '.join(ways)}" if ways else ""
@@ -275,6 +290,10 @@ def _node_note(view: StoreView, group: VolumeGroup, source: VolumeSource) -> str
         return f", but not while its node {' and '.join(reasons)}"
     foreign = architectures.exclusion(view, group, settings.services_of(view, group), node)
     return f", although its node {foreign.reason}" if foreign else ""
+
+
+def _dump_note(source: VolumeSource) -> str:
+    return ", follow the steps that this prints" if source.unpaused is Unpaused.ONLY_DUMP else ""
 
 
 def _log_note(group: VolumeGroup, source: VolumeSource) -> str:

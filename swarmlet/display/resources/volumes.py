@@ -15,6 +15,7 @@ from swarmlet.model.api.volume_operations import LIST_BACKUPS, VolumeBackup, Vol
 from swarmlet.model.api.volumes import LIST_VOLUMES, ListedVolume, VolumeListing, VolumeProtection
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.problems import ProblemKind
+from swarmlet.model.volumes import unpaused
 from swarmlet.runtime.clock import Instant
 
 # --- volumes ------------------------------------------------------------------------------------
@@ -80,7 +81,13 @@ def volume_protection(cluster: ClusterModel, volume: ListedVolume) -> Span:
 
 def volume_note(_: ClusterModel, row: VolumeRow) -> str:
     texts = (problem.line for problem in row.volume.problems)
-    return " · ".join(filter(None, (row.volume.status, *texts)))
+    return " · ".join(filter(None, (row.volume.status, *texts, backup_mark(row.volume))))
+
+
+def backup_mark(volume: ListedVolume) -> str:
+    """Says that a volume's latest backup was made without a pause; "" if it was not."""
+    mark = unpaused.NOTES.get(volume.protection.unpaused) if volume.protection else None
+    return f"the latest backup was {mark}" if mark else ""
 
 
 def _state_cell(cluster: ClusterModel, row: VolumeRow) -> Span:

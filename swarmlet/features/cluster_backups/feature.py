@@ -83,6 +83,7 @@ async def show_backups(call: ApiCall, _: Nothing) -> BackupOverview:
             is_awaited=volume.is_awaited,
             last=_last_backup(volume.last_backup),
             pause=volume.pause,
+            unpaused=volume.unpaused or "",
             is_damaged=volume.has_lost_latest,
             is_given_up=volume.is_given_up,
             is_unchecked=volume.is_unchecked,

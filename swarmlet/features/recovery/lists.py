@@ -9,7 +9,12 @@ from typing import Final
 import msgspec
 import trio
 
-from swarmlet.control.recovery.volumes import BackupLists, RepositoryAccess, access_of
+from swarmlet.control.recovery.volumes import (
+    BackupLists,
+    RepositoryAccess,
+    access_of,
+    backup_settings,
+)
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.node.restores import read_backups
@@ -34,12 +39,13 @@ def temporary_cache() -> Generator[Path]:
 async def read_lists(view: StoreView, places: Iterable[BackupSpec]) -> BackupLists:
     lists: dict[RepositoryAccess, Sequence[ListedBackup] | str] = {}
     limiter = trio.CapacityLimiter(_AT_ONCE)
+    specs = backup_settings(view)
 
     async def read(place: BackupSpec, secret: bytes) -> None:
         try:
             async with limiter:
                 with temporary_cache() as cache:
-                    listed = await read_backups(place.repository, secret, cache, with_logs=True)
+                    listed = await read_backups(place.repository, secret, cache, specs)
                     lists[access_of(place)] = listed
         except READ_FAILURES as exc:
             lists[access_of(place)] = str(exc)

@@ -174,7 +174,7 @@ class DataSearch:
         def change(group: VolumeGroup) -> VolumeGroup:
             if not sources.is_sought(self._view(), group):
                 return group
-            return sources.with_backups(group, spec.repository, backups, check)
+            return sources.with_backups(group, spec.repository, backups, check, spec.command)
 
         await self._change(group.id, change)
 

@@ -73,6 +73,8 @@ class SavedVolumes(ApiBody, frozen=True, kw_only=True):
     last: LastBackup | None = None
     #: For how many nanoseconds its last backup has paused its tasks.
     pause: int = 0
+    #: If it was made without a pause: "unchanged", "changing" or "only-dump". Since 0.7.
+    unpaused: str = ""
     #: Its latest backup cannot be restored; and a user has accepted that.
     is_damaged: bool = False
     is_given_up: bool = False

@@ -79,6 +79,8 @@ class VolumeBackup(ApiBody, frozen=True, kw_only=True):
     #: What has failed with this backup, such as its verification; "" if nothing has.
     failure: str = ""
     damaged: bool = False
+    #: If it was made without a pause: "unchanged", "changing" or "only-dump". Since 0.7.
+    unpaused: str = ""
 
 
 class RestorableSpan(ApiBody, frozen=True):

@@ -26,6 +26,8 @@ class VolumeProtection(ApiBody, frozen=True, kw_only=True):
 
     copied_at: str = ""
     backed_up_at: str = ""
+    #: If that backup was made without a pause: "unchanged", "changing" or "only-dump". Since 0.7.
+    unpaused: str = ""
     verified_at: str = ""
     #: A sentence with the ages of the newest copy, backup and verification.
     at_risk: str = ""

@@ -50,6 +50,9 @@ class OperationPhase(enum.StrEnum):
 #: Stands for the key of the cluster's backups in ``BackupSpec.secret_id``. No secret has this ID.
 CLUSTER_KEY: Final = "cluster backups"
 
+#: Stands for an empty volume as the source of a restore. No volume has this name.
+NO_DATA: Final = "/dev/null"
+
 
 class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The location and settings of a backup. ``command`` runs in a task of ``service_id``.
@@ -87,6 +90,17 @@ class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 MAX_REPOSITORIES: Final = 8
 
 
+class Unpaused(enum.StrEnum):
+    """What the files are worth in a backup that was made without a pause: see :mod:`.unpaused`."""
+
+    #: None changed while they were read, so they are of one instant.
+    UNCHANGED = "unchanged"
+    #: They may have changed, and nothing says that they are a database's.
+    CHANGING = "changing"
+    #: They are a database's, and have changed. No service is started on them unasked.
+    ONLY_DUMP = "only-dump"
+
+
 class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The latest backup of a group in one repository of restic."""
 
@@ -104,6 +118,7 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     kept: tuple[str, ...] = ()
     #: That backup's date in the repository, where each later one gets a later date; 0 if unknown.
     rank: Instant = Instant(0)
+    unpaused: Unpaused | None = None
 
 
 class EarlierBackup(msgspec.Struct, frozen=True, kw_only=True):
@@ -239,6 +254,7 @@ class VolumeSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     #: "" for the latest backup.
     backup_id: str = ""
     is_unreadable: bool = False
+    unpaused: Unpaused | None = None
 
 
 class StaleData(msgspec.Struct, frozen=True):
@@ -395,6 +411,11 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         saved = {name for record in self.backups for name in record.names}
         later = (name for name, since in self.new_since.items() if since > self.backed_up_at)
         return [name for name in later if name not in saved]
+
+    @property
+    def unpaused(self) -> Unpaused | None:
+        """What the latest backup is worth, if it was made without a pause."""
+        return self.backups[-1].unpaused if self.backups else None
 
     def without_backup_record(self, record: BackupRecord) -> "VolumeGroup":
         """The group without its backups in one repository, and without their dates."""

@@ -235,6 +235,15 @@ class BackupFailure(enum.StrEnum):
     VERIFICATION = "verification"
 
 
+class UnpausedRead(msgspec.Struct, frozen=True):
+    """What is known of a backup whose files were read while a task could write to them."""
+
+    #: The volumes in which files have changed meanwhile, or may have.
+    changed: tuple[str, ...]
+    #: Whether a backup command ran before it; None if its release, up to 0.6, did not store that.
+    after_command: bool | None
+
+
 class ListedBackup(msgspec.Struct, frozen=True):
     """A complete backup. ``id`` is empty for a tar file."""
 
@@ -252,6 +261,7 @@ class ListedBackup(msgspec.Struct, frozen=True):
     postdated_to: Instant = Instant(0)
     #: The time up to which a database's saved log follows it; 0 if none does, or it was not read.
     log_until: Instant = Instant(0)
+    unpaused: UnpausedRead | None = None
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -361,6 +361,11 @@ class Restic:
         await self._load_blobs(snapshot["blobs"], await self._index())
         return snapshot
 
+    async def _ls(self, call: Call) -> bytes:
+        """List no file: the model has no times at which they changed."""
+        await self._fetch(call)
+        return b""
+
     async def _dump(self, call: Call) -> bytes:
         return (await self._fetch(call))["files"][call.words[1].lstrip("/")]
 

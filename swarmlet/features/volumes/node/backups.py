@@ -29,7 +29,7 @@ from swarmlet.features.volumes.node.restic import (
     latest_of_each,
 )
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volumes import checks, earlier_volume
+from swarmlet.model.volumes import checks, earlier_volume, unpaused
 from swarmlet.model.volumes.checks import MAX_REMEMBERED, SHORT_ID, Damage, DamagedBackup
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import CLUSTER_KEY, BackupRecord
@@ -124,7 +124,7 @@ class VolumeBackups:
         repository.marks = _marks(request, command, is_of_new_volume=foreign is not None)
         saved, verdict = await self._save_whole(request, repository, earlier)
         # Older backups expire only after this, so a backup that fails never costs a good one.
-        backups = await repository.confirm(saved.id, names, saved.read)
+        backups = await repository.confirm(saved.id, names, saved.read, saved.late_tags)
         since, series_warning = _series_start(request, earlier, last, foreign)
         vanished, expired_before = _vanished_and_expired(
             last, listed, repository.unreadable, request
@@ -149,8 +149,10 @@ class VolumeBackups:
             *ended.warnings,
             _damage_warning(found, verdict),
         )
+        trust = unpaused.judge(backups[-1].listed, names, spec.command)
+        mark = f" ({unpaused.NOTES[trust]})" if trust else ""
         return VolumeReply(
-            message=f"backed up as {ident[:8]} to {spec.repository}",
+            message=f"backed up as {ident[:8]} to {spec.repository}{mark}",
             warnings=tuple(filter(None, warnings)),
             record=BackupRecord(
                 repository=spec.repository,
@@ -160,6 +162,7 @@ class VolumeBackups:
                 names=names,
                 kept=(*vanished, *kept)[-MAX_REMEMBERED:],
                 rank=backups[-1].rank,
+                unpaused=trust,
             ),
             earlier=foreign,
             pause=saved.pause,

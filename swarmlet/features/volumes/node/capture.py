@@ -7,6 +7,8 @@ disk, and saved from there when the tasks run again (docs/design/volumes.md).
 import os
 from collections.abc import (
     AsyncGenerator,
+    Awaitable,
+    Callable,
     Collection,
     Generator,
     Iterable,
@@ -22,13 +24,21 @@ import trio
 
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node import files, tar_tags
 from swarmlet.features.volumes.node.files import FileScan
 from swarmlet.features.volumes.node.postgres.backup_mode import BackupMode, BackupModes
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.postgres.log_repository import backup_tags
 from swarmlet.features.volumes.node.quiesce import WITHOUT_COPY, QuiescedFiles, VolumeQuiescer
-from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository
+from swarmlet.features.volumes.node.restic import (
+    AFTER_COMMAND,
+    INCOMPLETE,
+    STOPPED,
+    UNCHANGED,
+    UNPAUSED,
+    Backup,
+    Repository,
+)
 from swarmlet.features.volumes.node.stage import SavedFile, Stage
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.quantities import format_bytes
@@ -79,6 +89,8 @@ class Captured(NamedTuple):
     read: tuple[int, int] | None = None
     #: For how long tasks were paused, in nanoseconds.
     pause: int = 0
+    #: Further tags, for what was known only after the files had been read.
+    late_tags: tuple[str, ...] = ()
 
 
 class VolumeCapture:
@@ -186,11 +198,13 @@ class VolumeCapture:
         folders = list(volumes.values())
         parent = "" if rereads else await self._trusted_parent(folders, earlier)
         began_at = files.file_clock()
-        before = await _scan_and_flush(volumes)
         if not request.backup.pause:
-            ident = await _save_live(repository, folders, parent, after)
-            return Captured(ident, (began_at, files.file_clock()))
+            save_live = partial(save, parent=parent, own_tags=_unpaused_tags(request))
+            async with self._watching(request, volumes) as late_tags:
+                ident = await _save_live(partial(save_live, "unchecked", folders))
+            return Captured(ident, (began_at, files.file_clock()), late_tags=tuple(late_tags))
 
+        before = await _scan_and_flush(volumes)
         # The first pass runs while tasks do, so the pause covers only what changed since.
         warm_up = await save("warm-up", folders, parent=parent, allowed=[INCOMPLETE])
         read = (began_at, files.file_clock())
@@ -215,6 +229,23 @@ class VolumeCapture:
             ident = await save("unchecked", copies, parent=parent, unread=unread, warm_up=warm_up)
         return Captured(ident, read, pause)
 
+    @asynccontextmanager
+    async def _watching(
+        self, request: BackUpVolumes, volumes: Mapping[str, Path]
+    ) -> AsyncGenerator[list[str]]:
+        """Yield a list that gets the tags for what has not happened to volumes during the block."""
+        if request.backup.command:
+            await trio.sleep(max(files.SETTLE_TIME, 0) / SECOND)  # else its dump counts as changing
+        had_writers = bool(await self._storage.writers(request.names))
+        before = await _scan_and_flush(volumes)
+        tags: list[str] = []
+        yield tags
+        for name, folder in volumes.items():
+            if await _is_unchanged({name: folder}, before):
+                tags.append(f"{UNCHANGED}:{name}")
+        if len(tags) == len(volumes) and not had_writers:
+            tags.append(STOPPED)
+
     async def archive(self, request: BackUpVolumes, tar: TarFile) -> int:
         """Write a tar file. Returns the pause in nanoseconds."""
         place = tar.path.parent
@@ -226,7 +257,7 @@ class VolumeCapture:
                 await self._archive_database(volumes, tar, mode)
                 return 0
         if not request.backup.pause:
-            await tar.write(volumes.values(), [_TAR_CHANGED])
+            await self._archive_live(request, volumes, tar)
             return 0
         async with self._cloned(names, seconds, "archive") as clones:
             if clones:
@@ -260,6 +291,16 @@ class VolumeCapture:
         async with self._quiescer.quiesce(names, seconds, purpose="archive", clone=False) as paused:
             await tar.write(volumes.values(), ())
         return paused.pause
+
+    async def _archive_live(
+        self, request: BackUpVolumes, volumes: Mapping[str, Path], tar: TarFile
+    ) -> None:
+        """Write a tar file without a pause, with the tags that say so."""
+        tags = _unpaused_tags(request)
+        most = [*tags, STOPPED, *(f"{UNCHANGED}:{name}" for name in volumes)]
+        async with self._watching(request, volumes) as late_tags:
+            await tar.write(volumes.values(), [_TAR_CHANGED], tar_tags.option_with_room(most))
+        await trio.to_thread.run_sync(tar_tags.write, tar.path, [*tags, *late_tags])
 
     async def _archive_database(
         self, volumes: Mapping[str, Path], tar: TarFile, mode: BackupMode
@@ -364,14 +405,16 @@ async def _waits_for_copy(volumes: Mapping[str, Path], database: DatabaseAccess 
     return bool(postgres_settings.required_terms(settings))
 
 
-async def _save_live(
-    repository: Repository, folders: Sequence[Path], parent: str, after: Instant
-) -> str:
+def _unpaused_tags(request: BackUpVolumes) -> list[str]:
+    return [UNPAUSED, AFTER_COMMAND] if request.backup.command else [UNPAUSED]
+
+
+async def _save_live(save: Callable[[], Awaitable[str]]) -> str:
     """Back up without a pause, retrying until one pass can read every file that it finds."""
     for _ in range(_LIVE_PASSES - 1):
         with _unless_incomplete():
-            return await repository.save("unchecked", folders, parent=parent, after=after)
-    return await repository.save("unchecked", folders, parent=parent, after=after)
+            return await save()
+    return await save()
 
 
 @contextmanager

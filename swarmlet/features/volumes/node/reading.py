@@ -69,7 +69,8 @@ class BackupReader:
 
     def later_than(self, backup: Backup) -> list[Backup]:
         """The volume's backups after one that was chosen."""
-        return self._backups[self._backups.index(backup) + 1 :]
+        idents = [each.id for each in self._backups]
+        return self._backups[idents.index(backup.id) + 1 :]
 
     def _unknown_latest(self) -> RepositoryDamaged:
         reason = f"the store has altered the file of snapshot {self._repository.unreadable[0][:8]}"
@@ -90,7 +91,7 @@ class BackupReader:
                 for other in self._backups
                 # The backups of another volume with this name are no substitute.
                 if other.is_of_new_volume == backup.is_of_new_volume
-                if other != backup and not other.failure
+                if other.id != backup.id and not other.failure
             }
             try:
                 findings, broken = await damage.find_damaged(
@@ -115,7 +116,7 @@ class BackupReader:
                 damaged = tuple(
                     DamagedBackup(id=b.id[:SHORT_ID], names=b.names, data_at=b.data_at)
                     for b in self._backups
-                    if b == backup or b.id in broken
+                    if b.id in broken
                 )
                 found = replace(found, backups=damaged[-MAX_LISTED:])
             raise RepositoryDamaged(message, found) from exc

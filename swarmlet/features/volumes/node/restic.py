@@ -32,7 +32,7 @@ from swarmlet.model.volumes.backup_secrets import (
     parse_backup_secret,
 )
 from swarmlet.model.volumes.places import flaw_of
-from swarmlet.model.volumes.requests import BackupFailure, ListedBackup
+from swarmlet.model.volumes.requests import BackupFailure, ListedBackup, UnpausedRead
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -47,6 +47,15 @@ BY_HAND: Final = "by-hand"
 
 #: The tag of a backup that was saved although a part of the command before it has failed.
 FAILED_COMMAND: Final = "failed-command"
+
+#: The tags of a backup that was made without a pause, and after a backup command.
+UNPAUSED: Final = "unpaused"
+AFTER_COMMAND: Final = "after-command"
+
+#: What it turns out to be: the kind of tag for each volume in which nothing changed meanwhile, and
+#: the tag for all if no task ran either. Without them, it counts as changed.
+UNCHANGED: Final = "unchanged"
+STOPPED: Final = "stopped"
 
 #: The kinds of notes: a snapshot is a complete backup, or a backup has failed its verification.
 CONFIRMS: Final = "confirms"
@@ -81,6 +90,7 @@ class Snapshot(msgspec.Struct):
     tags: list[str] = []
     #: The identifier before its tags were changed.
     original: str = ""
+    parent: str = ""
 
     def values(self, kind: str) -> list[str]:
         """The values of the snapshot's tags of the form ``kind:value``."""
@@ -137,6 +147,7 @@ class _File(msgspec.Struct):
     gid: int = 0
     mode: int = 0
     mtime: str = ""
+    ctime: str = ""
 
 
 class Backup(NamedTuple):
@@ -155,6 +166,9 @@ class Backup(NamedTuple):
     failure: BackupFailure | None = None
     #: The values of its tags about a database, by their kinds.
     database: tuple[tuple[str, str], ...] = ()
+    unpaused: UnpausedRead | None = None
+    #: It is of an older release, and does not show whether it was made with a pause.
+    may_be_unpaused: bool = False
 
     @property
     def listed(self) -> ListedBackup:
@@ -167,6 +181,7 @@ class Backup(NamedTuple):
             size=self.size,
             cluster_id=self.cluster_id,
             failure=self.failure,
+            unpaused=self.unpaused,
         )
 
     @property
@@ -453,10 +468,14 @@ class Repository:
         return next((s.id for s in self._snapshots if s.id[:8] in named), "")
 
     async def confirm(
-        self, ident: str, names: Iterable[str], read: tuple[int, int] | None
+        self,
+        ident: str,
+        names: Iterable[str],
+        read: tuple[int, int] | None,
+        late_tags: Iterable[str] = (),
     ) -> list[Backup]:
         """Mark a snapshot as a complete backup. Returns all backups, this one last."""
-        tags = [f"volume:{name}" for name in names] + self._lasting_tags
+        tags = [*(f"volume:{name}" for name in names), *self._lasting_tags, *late_tags]
         if read:
             tags.append(f"read:{read[0]}-{read[1]}")
         with suppress(FailedPrecondition):  # another program's lock may forbid it for long
@@ -549,6 +568,15 @@ class Repository:
             if file.type == "file"
         }
 
+    async def changed_volumes(self, backup: Backup) -> tuple[str, ...]:
+        """The volumes of a backup with a file or folder that changed after restic had begun."""
+        changed = set[str]()
+        for file in await self._entries(backup.id):
+            name, _, inner = file.path.removeprefix("/").partition("/")
+            if inner and parse_instant(file.ctime) > backup.data_at:
+                changed.add(name)
+        return tuple(name for name in backup.names if name in changed)
+
     async def _entries(self, ident: str) -> Iterator[_File]:
         lines = (await self.run("ls", "--json", "--no-lock", ident)).splitlines()
         return (msgspec.json.decode(line, type=_File) for line in lines)
@@ -637,6 +665,7 @@ def _as_pattern(path: str) -> str:
 def backups_among(snapshots: Sequence[Snapshot]) -> list[Backup]:
     """The snapshots that are complete backups of volumes, the oldest first."""
     notes = {snapshot.note for snapshot in snapshots}
+    confirmed = {snapshot.id for snapshot in snapshots if snapshot.values("volume")}
     backups = []
     for snapshot in snapshots:
         is_confirmed = f"{CONFIRMS}:{snapshot.id}" in notes
@@ -644,8 +673,30 @@ def backups_among(snapshots: Sequence[Snapshot]) -> list[Backup]:
             backup = _to_backup(snapshot, tuple(names))
             if f"{REFUTES}:{snapshot.id}" in notes:
                 backup = backup._replace(failure=BackupFailure.VERIFICATION)
-            backups.append(backup)
+            backups.append(_with_pause_mark(backup, snapshot, confirmed))
     return sorted(backups, key=lambda backup: backup.rank)
+
+
+def unpaused_read(tags: Collection[str], names: Iterable[str]) -> UnpausedRead | None:
+    """What a backup's tags say of it, if a task could write while its files were read."""
+    if UNPAUSED not in tags or STOPPED in tags:
+        return None
+    changed = tuple(name for name in names if f"{UNCHANGED}:{name}" not in tags)
+    return UnpausedRead(changed, after_command=AFTER_COMMAND in tags)
+
+
+def _with_pause_mark(backup: Backup, snapshot: Snapshot, confirmed: Collection[str]) -> Backup:
+    """Mark a backup that was made without a pause. ``confirmed`` has the IDs of other backups."""
+    if UNPAUSED in snapshot.tags:
+        return backup._replace(unpaused=unpaused_read(snapshot.tags, backup.names))
+    # Older releases have no tag. With a pause, 0.6 began the snapshot after the time of ``read``.
+    if backup.read is None or not backup.read[0] <= backup.data_at < backup.read[1]:
+        return backup
+    # Up to 0.5 it began within that time, but with a first pass as its parent. That is gone by
+    # now, and cannot be told from a backup that has expired.
+    if snapshot.parent and snapshot.parent not in confirmed:
+        return backup._replace(may_be_unpaused=True)
+    return backup._replace(unpaused=UnpausedRead(backup.names, after_command=None))
 
 
 def latest_of_each(names: Collection[str], backups: Sequence[Backup], since: int) -> set[str]:

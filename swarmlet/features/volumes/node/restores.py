@@ -8,17 +8,18 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition, NotFound
-from swarmlet.features.volumes.messages import VerifyBackup
-from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.messages import RequestRefused, VerifyBackup
+from swarmlet.features.volumes.node import files, older_backups, tar_tags
 from swarmlet.features.volumes.node.capture import TAR
 from swarmlet.features.volumes.node.postgres.moments import LogRestore, read_spans, with_log_ends
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
 from swarmlet.features.volumes.node.reading import BackupReader, explaining_lost_key
-from swarmlet.features.volumes.node.restic import Repository
+from swarmlet.features.volumes.node.restic import Repository, unpaused_read
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volumes import choice
+from swarmlet.features.volumes.node.uploads import make_like
+from swarmlet.model.volumes import choice, unpaused
 from swarmlet.model.volumes.labels import is_archive
-from swarmlet.model.volumes.records import BackupRecord
+from swarmlet.model.volumes.records import NO_DATA, BackupRecord, BackupSpec, Unpaused
 from swarmlet.model.volumes.requests import FetchVolumes, ListBackups, ListedBackup, VolumeReply
 from swarmlet.runtime.clock import Instant
 
@@ -54,12 +55,15 @@ class VolumeRestores:
         cache = await self._storage.restic_cache()
         location = request.backup.repository
         with explaining_lost_key(request.backup):
-            if is_archive(location) or not request.with_spans:
-                listed = await read_backups(location, request.secret, cache)
+            if is_archive(location):
+                listed = [await _describe_archive(location)]
                 return VolumeReply(backups=tuple(b for b in listed if request.name in b.names))
             repository = Repository(location, request.secret, cache)
             own = [backup for backup in await repository.backups() if request.name in backup.names]
-        reply = VolumeReply(backups=tuple(backup.listed for backup in own))
+        marked = await older_backups.with_marks(repository, own, request.backup)
+        reply = VolumeReply(backups=tuple(backup.listed for backup in marked))
+        if not request.with_spans:
+            return reply
         try:
             return replace(reply, spans=tuple(await read_spans(repository, own)))
         except FailedPrecondition as exc:  # the backups can be restored without their log
@@ -91,7 +95,11 @@ class VolumeRestores:
             postdated_to=backup.postdated_to,
             replayed_to=replayed_to,
             warnings=tuple(warnings),
-            record=BackupRecord(repository=request.backup.repository, backup_id=backup.id),
+            record=BackupRecord(
+                repository=request.backup.repository,
+                backup_id=backup.id,
+                unpaused=unpaused.judge(backup, backup.names, request.backup.command),
+            ),
         )
 
     async def verify(self, request: VerifyBackup) -> VolumeReply:
@@ -107,13 +115,16 @@ class VolumeRestores:
     async def _unpack(self, request: FetchVolumes, work: Path) -> _Unpacked:
         spec = request.backup
         sources = [spec.sources.get(name, name) for name in request.names]
+        if NO_DATA in sources:
+            return _Unpacked(await self._make_empty(request.names[0], work), ["it is empty"])
         if not spec.repository:
             return _Unpacked(await self._copy_volumes(list(spec.sources.values()), work), [])
         if is_archive(spec.repository):
             backup = await _describe_archive(spec.repository)
+            doubts = _require_usable_files(request, backup)
             async with files.keeping_reserve(work):
                 await files.run(*TAR, "--extract", f"--file={spec.repository}", cwd=work)
-            return _Unpacked(backup, [])
+            return _Unpacked(backup, doubts)
         repository = await self._repository(request)
         reader = BackupReader(repository, sources[0], self._storage.work_folder)
         log = LogRestore(self._storage, self._runner, repository, request)
@@ -122,12 +133,22 @@ class VolumeRestores:
             chosen = await reader.choose(
                 ident, for_restore=request.installs, refuted=request.refuted
             )
+        if request.installs:
+            chosen = await older_backups.with_changes(repository, chosen, spec)
+        warnings = _require_usable_files(request, chosen.listed)
         async with reader.explaining(chosen):
-            warnings = await repository.restore(chosen, sources, work)
+            warnings += await repository.restore(chosen, sources, work)
         if chosen.failure and request.installs:
             warnings.insert(0, choice.failure_warning(chosen.listed))
         recovered = await log.bring_forward(chosen, reader.later_than(chosen), work)
         return _Unpacked(chosen.listed, [*recovered.warnings, *warnings], recovered.replayed_to)
+
+    async def _make_empty(self, name: str, work: Path) -> ListedBackup:
+        """Make an empty volume in the work folder, as if it were an unpacked backup."""
+        present = await self._storage.find(name)
+        await trio.Path(work, name).mkdir()
+        await trio.to_thread.run_sync(make_like, work / name / "_data", present)
+        return ListedBackup("", Instant(files.file_clock()), (name,))
 
     async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:
         """Copy local volumes into the work folder, as if they were an unpacked backup."""
@@ -142,24 +163,48 @@ class VolumeRestores:
         return ListedBackup("", Instant(min(modified_at, files.file_clock())), tuple(names))
 
 
+def _require_usable_files(request: FetchVolumes, backup: ListedBackup) -> list[str]:
+    """Refuse to give a service files that it may not start on. Returns warnings.
+
+    The manager refuses first, and with the steps, unless it could not list the backups in time.
+    """
+    spec = request.backup
+    if not request.installs or spec.sources:  # for another name, the manager always lists them
+        return []
+    verdict = unpaused.judge(backup, request.names, spec.command)
+    if verdict is Unpaused.ONLY_DUMP:
+        raise RequestRefused(
+            f"{unpaused.reason(backup)}; repeat the command for the steps that load it, or fetch "
+            f"it with swarmlet cp --backup {backup.id[:8] or 'latest'}"
+        )
+    return [unpaused.NOTES[verdict]] if verdict is Unpaused.CHANGING else []
+
+
 async def read_backups(
-    location: str, secret: bytes, cache: Path, *, with_logs: bool = False
+    location: str, secret: bytes, cache: Path, specs: Mapping[str, BackupSpec]
 ) -> list[ListedBackup]:
-    """The complete backups of all volumes in a repository or a tar file, the oldest first."""
+    """The complete backups of all volumes in a repository or a tar file, the oldest first.
+
+    ``specs`` has the settings of each volume whose latest backup is to be restored.
+    """
     if is_archive(location):
         return [await _describe_archive(location)]
     repository = Repository(location, secret, cache)
-    backups = await repository.backups()
-    if with_logs:
-        return await with_log_ends(repository, backups)
-    return [backup.listed for backup in backups]
+    backups = {backup.id: backup for backup in await repository.backups()}
+    latest = {name: backup.id for backup in backups.values() for name in backup.names}
+    wanted = {latest[name]: spec for name, spec in specs.items() if name in latest}
+    for ident, spec in wanted.items():
+        backups[ident] = await older_backups.with_changes(repository, backups[ident], spec)
+    return await with_log_ends(repository, list(backups.values()))
 
 
 async def _describe_archive(path: str) -> ListedBackup:
     output = await files.run("tar", "--list", f"--file={path}", "--exclude=*/_data/?*")
     entries = (line.removeprefix("./") for line in output.decode(errors="replace").splitlines())
     names = tuple(entry.removesuffix("/_data/") for entry in entries if entry.endswith("/_data/"))
-    return ListedBackup("", Instant((await trio.Path(path).stat()).st_mtime_ns), names)
+    data_at = Instant((await trio.Path(path).stat()).st_mtime_ns)
+    tags = await trio.to_thread.run_sync(tar_tags.read, Path(path))
+    return ListedBackup("", data_at, names, unpaused=unpaused_read(tags, names))
 
 
 async def _unpacked_folders(request: FetchVolumes, work: Path) -> dict[str, Path]:
@@ -168,7 +213,7 @@ async def _unpacked_folders(request: FetchVolumes, work: Path) -> dict[str, Path
     folders = dict[str, Path]()
     for name in request.names:
         source = request.backup.sources.get(name, name)
-        path = root / source / "_data"
+        path = root / (name if source == NO_DATA else source) / "_data"
         if await path.resolve() == path and await path.is_dir():  # a link would lead out of it
             folders[name] = Path(path)
         elif not folders:

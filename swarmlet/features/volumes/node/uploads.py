@@ -41,7 +41,7 @@ async def take_upload(storage: VolumeStorage, request: TakeUpload, stream: Archi
     present = await storage.find(request.name)
     async with storage.work_folder() as work:
         top = Path(await trio.Path(work).resolve(), "top")
-        await files.in_own_thread(lambda: _make_like(top, present))
+        await files.in_own_thread(lambda: make_like(top, present))
         began_at = (await trio.Path(top).stat()).st_mtime_ns
         async with files.keeping_reserve(work):
             await _extract(stream, top)
@@ -59,7 +59,7 @@ async def take_upload(storage: VolumeStorage, request: TakeUpload, stream: Archi
     await stream.send(UploadReport(tuple(volumes), tuple(warnings)))
 
 
-def _make_like(folder: Path, present: Path | None) -> None:
+def make_like(folder: Path, present: Path | None) -> None:
     """Create a folder with the owner and mode of the ``present`` volume, if there is one.
 
     They apply if the archive has no entry for its top folder.
@@ -149,7 +149,7 @@ def _find_volumes(
         )
     # The empty folder of a disk that is not mounted would start a database anew.
     if not _entries(folders[request.name]):
-        raise InvalidInput("the upload is empty", advice="volume rm empties a volume")
+        raise InvalidInput("the upload is empty", advice="--from /dev/null empties a volume")
     return folders, warnings
 
 

@@ -356,6 +356,7 @@ def _protection_report(
     return VolumeProtection(
         copied_at=_time_if_any(copies[0].data_at) if copies else "",
         backed_up_at=_time_if_any(group.backed_up_at),
+        unpaused=group.unpaused or "",
         verified_at=_time_if_any(group.verified_at),
         at_risk=protection.writes_at_risk(group, now),
         problems=tuple(ProtectionProblem(problem.message, problem.advice) for problem in problems),

@@ -1,7 +1,7 @@
 """``/swarmlet/volumes/{name}/…``: moves, backups, restores and verifications."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -20,6 +20,7 @@ from swarmlet.control.access.ownership import Owners
 from swarmlet.control.planned_work import risk_warnings
 from swarmlet.control.volumes import (
     checks,
+    dumps,
     grouping,
     notes,
     operations,
@@ -28,7 +29,7 @@ from swarmlet.control.volumes import (
     user_requests,
 )
 from swarmlet.control.volumes.node_requests import secret_of
-from swarmlet.control.volumes.sources import newer_than_backups
+from swarmlet.control.volumes.sources import newer_than_backups, restoring_node
 from swarmlet.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -58,12 +59,14 @@ from swarmlet.model.api.volume_operations import (
 )
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.quantities import quote_input
-from swarmlet.model.volumes import choice, labels, places
+from swarmlet.model.volumes import choice, labels, places, unpaused
 from swarmlet.model.volumes.checks import Damage
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
+    NO_DATA,
     BackupSpec,
     OperationKind,
+    Unpaused,
     VolumeGroup,
     VolumeOperation,
 )
@@ -371,6 +374,7 @@ async def list_backups(call: ApiCall, query: RepositoryQuery) -> VolumeBackupLis
             verified_at=verified_at if listed.id == group.verified_id else "",
             failure=listed.failure or "",
             damaged=check.is_damaged(listed.id),
+            unpaused=dumps.verdict_on(call.backend.view(), group, listed) or "",
         )
         for listed in choice.with_refuted(backups, [group.failed_id])
     ]
@@ -476,17 +480,65 @@ def _likely_mistake(view: StoreView, repository: str) -> str:
     return _flaw_of(repository)
 
 
-async def _volumes_in_backup(
+async def _wanted_backup(
     call: ApiCall, group: VolumeGroup, backup: BackupSpec, body: VolumeBackupRequest, seconds: float
-) -> tuple[str, ...]:
-    """The volumes in the backup that is to be restored; none if there is no such backup."""
+) -> dumps.Wanted | None:
+    """The backup that is to be restored; None if there is no such backup."""
     node_id = _reading_node(call, group, body)
     backups = (await _read_backups(call, node_id, call.params["name"], backup, seconds)).backups
-    chosen = [b.names for b in backups if not b.id or b.id.startswith(backup.backup_id)]
+    listed = choice.with_refuted(backups, [group.failed_id])
+    chosen = [b for b in listed if not b.id or b.id.startswith(backup.backup_id)]
     if not chosen:
-        return ()
+        return None
     # Anybody may have written the backup, and these names become paths.
-    return tuple(name for name in chosen[-1] if re.fullmatch(labels.VOLUME_NAME, name))
+    names = tuple(name for name in chosen[-1].names if re.fullmatch(labels.VOLUME_NAME, name))
+    return dumps.Wanted(group, backup, replace(chosen[-1], names=names), listed)
+
+
+def _judge_files(
+    call: ApiCall, wanted: dumps.Wanted, body: VolumeBackupRequest, targets: dict[str, str]
+) -> list[str]:
+    """Refuse to start a database on files that changed while they were read. Returns warnings.
+
+    ``targets`` has the volume that gets the data, for each volume of the backup that is restored.
+    """
+    view = call.backend.view()
+    if body.until:
+        return []  # it takes only a backup that a database's log follows
+    verdict = dumps.verdict_on(
+        view, wanted.group, replace(wanted.backup, names=tuple(targets)), targets
+    )
+    # A copy that nothing mounts is the way to the dump, and to the files for who insists on them.
+    is_mere_copy = bool(body.name) and not body.replace and not _is_mounted(view, targets.values())
+    if verdict is not Unpaused.ONLY_DUMP or is_mere_copy:
+        return list(filter(None, [unpaused.warning(wanted.backup, verdict)]))
+    if not body.backup:
+        choice.require_clear_latest(wanted.listed)  # else the steps would load a doubtful dump
+    reasons = (unpaused.reason(wanted.backup), choice.failure_warning(wanted.backup))
+    raise FailedPrecondition(
+        "; ".join(filter(None, reasons)),
+        advice=dumps.advice(view, wanted, targets, _node_for_steps(call, body, targets)),
+    )
+
+
+def _is_mounted(view: StoreView, names: Collection[str]) -> bool:
+    """Whether a service mounts one of these volumes, even one that is stopped."""
+    specs = (service.spec.task_template.container for service in view.services())
+    is_named = any(mount.source in names for spec in specs for mount in spec.mounts)
+    return is_named or any(task.is_active for task in tasks_of(view, *names))
+
+
+def _node_for_steps(call: ApiCall, body: VolumeBackupRequest, targets: dict[str, str]) -> str:
+    """The node that the steps of a restore must name; "" if the volumes stay on theirs."""
+    view = call.backend.view()
+    name = body.name or call.params["name"]
+    group = view.volumes.get(name) or VolumeGroup(names=tuple(targets.values()))
+    if body.node:
+        return find_node(view, body.node).hostname
+    if not settings.is_lost(view, group.primary):
+        return ""
+    node_id = restoring_node(view, group)
+    return node_name(view, node_id) if node_id else "NODE"
 
 
 async def restore_volume(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRequest:
@@ -500,6 +552,8 @@ async def restore_volume(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRe
         raise InvalidInput("Replace needs a Name, and Discard needs Replace")
     stored = view.volumes.get(name) or VolumeGroup(names=(name,))
     node_id = body.node and find_node(view, body.node).id
+    if body.repository == NO_DATA:
+        return await _restore_empty(call, body, node_id)
     if re.fullmatch(labels.VOLUME_NAME, body.repository) and not body.name:
         if body.until:
             raise InvalidInput(f"volume {body.repository} has no log, so it has no earlier moments")
@@ -511,20 +565,51 @@ async def restore_volume(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRe
         return await _restore_into(call, stored, body, node_id)
     if body.name:
         return await _restore_as(call, stored, body, node_id)
-    saved: tuple[str, ...] = ()
+    wanted = None
     if view.supports(capabilities.FURTHER_RESTORES):
         with suppress(SwarmletError):  # the restore fails for the same reason, or names the rest
             backup = _backup_spec(view, stored, body)
-            saved = await _volumes_in_backup(call, stored, backup, body, _PREVIEW_TIMEOUT)
+            wanted = await _wanted_backup(call, stored, backup, body, _PREVIEW_TIMEOUT)
+    saved = wanted.backup.names if wanted else ()
+
+    def names_to_restore() -> tuple[str, ...]:
+        # In a deployer's view, another stack's volume would look vacant, and be asked for too.
+        return (name, *user_requests.restorable_with(call.unfiltered.view(), set(saved) - {name}))
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
-        # In a deployer's view, another stack's volume would look vacant, and be asked for too.
-        names = (name, *user_requests.restorable_with(call.unfiltered.view(), set(saved) - {name}))
-        backup = _restore_spec(call, group, body)
-        return user_requests.restore(view, group, _restore_operation(node_id, names, backup, ident))
+        op = _restore_operation(
+            node_id, names_to_restore(), _restore_spec(call, group, body), ident
+        )
+        return user_requests.restore(view, group, op)
 
+    warnings = []
+    if wanted:
+        targets = {each: each for each in (*names_to_restore(), *stored.names) if each in saved}
+        warnings = _judge_files(call, wanted, body, targets)
     # A volume that was removed is known only by its backups.
-    return await _submit(call, name, change, creates=bool(body.repository or saved))
+    accepted = await _submit(call, name, change, creates=bool(body.repository or saved))
+    return replace(accepted, warnings=(*warnings, *accepted.warnings))
+
+
+async def _restore_empty(call: ApiCall, body: VolumeBackupRequest, node_id: str) -> AcceptedRequest:
+    """Set a volume's data aside, and start its tasks on an empty one, as for loading a dump."""
+    if body.name or body.backup or body.until:
+        raise InvalidInput(
+            f"{NO_DATA} has no backups: it only empties the volume",
+            advice="leave out --as, --into, --backup and --at",
+        )
+    name = await volume_name(call)
+    _require_upgraded(call.backend.view(), "a restore from a volume")
+    backup = BackupSpec(repository="", sources={name: NO_DATA})
+
+    def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
+        _require_together(view, group, node_id or group.primary)
+        return user_requests.restore(
+            view, group, _restore_operation(node_id, [name], backup, ident)
+        )
+
+    # A volume that was removed, or whose service is yet to be deployed, needs its node too.
+    return await _submit(call, name, change, creates=bool(node_id))
 
 
 def _restore_operation(
@@ -547,13 +632,13 @@ async def _restore_as(
     name = call.params["name"]
     _require_upgraded(view, "volume restore --as")
     backup = _restore_spec(call, source, body)
-    saved = await _require_backup(call, source, backup, body)
-    sources = {body.name: name} | {f"{body.name}-{n}": n for n in saved if n != name}
+    wanted = await _require_backup(call, source, backup, body)
+    sources = {body.name: name} | {f"{body.name}-{n}": n for n in wanted.backup.names if n != name}
     way = f"choose another name; to replace its data: swarmlet volume restore --into {body.name}"
     for new in sources:
         await _require_vacant(call, new, advice=f"{way} {name}")
     target = node_id or _reading_node(call, source, body)
-    return await _submit_renamed(call, body.name, target, replace(backup, sources=sources))
+    return await _submit_renamed(call, body, wanted, target, replace(backup, sources=sources))
 
 
 async def _restore_into(
@@ -565,30 +650,30 @@ async def _restore_into(
     await volume_name(call, body.name)
     _require_upgraded(call.backend.view(), "volume restore --into")
     backup = _restore_spec(call, source, body)
-    saved = await _require_backup(call, source, backup, body)
+    wanted = await _require_backup(call, source, backup, body)
     group = call.backend.view().volumes.get(body.name) or await _locate(call, body.name)
-    sources = refresh.sources_into(group, body.name, source, name, saved)
+    sources = refresh.sources_into(group, body.name, source, name, wanted.backup.names)
     for original in sources.values():  # the backup may be of a time when they were shared
         _require_allowed(call, original)
     for new in sorted(sources.keys() - group.names):
         await _require_vacant(call, new, advice="remove it, or choose another name")
     target = node_id or _receiving_node(call, group, _reading_node(call, source, body))
     backup = replace(backup, sources=sources, discards=body.discard)
-    return await _submit_renamed(call, body.name, target, backup)
+    return await _submit_renamed(call, body, wanted, target, backup)
 
 
 async def _require_backup(
     call: ApiCall, source: VolumeGroup, backup: BackupSpec, body: VolumeBackupRequest
-) -> tuple[str, ...]:
-    """The volumes in the backup that is to be restored. Raises NotFound if there is none."""
+) -> dumps.Wanted:
+    """The backup that is to be restored. Raises NotFound if there is none."""
     name = call.params["name"]
-    saved = await _volumes_in_backup(call, source, backup, body, _LIST_TIMEOUT)
-    if not saved:
+    wanted = await _wanted_backup(call, source, backup, body, _LIST_TIMEOUT)
+    if wanted is None:
         raise NotFound(
             f"there is no such backup of volume {name}",
             advice=f"swarmlet volume backups {name} lists them",
         )
-    return saved
+    return wanted
 
 
 def _require_valid_name(name: str) -> None:
@@ -608,13 +693,17 @@ async def _require_vacant(call: ApiCall, name: str, *, advice: str) -> None:
 
 
 async def _submit_renamed(
-    call: ApiCall, name: str, target: str, backup: BackupSpec
+    call: ApiCall, body: VolumeBackupRequest, wanted: dumps.Wanted, target: str, backup: BackupSpec
 ) -> AcceptedRequest:
+    targets = {original: new for new, original in backup.sources.items()}
+    warnings = _judge_files(call, wanted, body, targets)
+
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
         op = _restore_operation(target, list(backup.sources), backup, ident)
         return user_requests.restore(view, group, op)
 
-    return await _submit(call, name, change, creates=True)
+    accepted = await _submit(call, body.name, change, creates=True)
+    return replace(accepted, warnings=(*warnings, *accepted.warnings))
 
 
 def _receiving_node(call: ApiCall, group: VolumeGroup, preferred: str) -> str:
@@ -643,7 +732,12 @@ async def plan_upload(call: ApiCall, node: str) -> tuple[VolumeGroup, str]:
         node_id = _receiving_node(call, group, call.backend.local_state().node_id)
     operation = _restore_operation(node_id, [name], BackupSpec(repository=""), "")
     user_requests.restore(view, group, operation)
-    # The whole group would follow the upload, and its other volumes would start empty there.
+    _require_together(view, group, node_id)
+    return group, node_id
+
+
+def _require_together(view: StoreView, group: VolumeGroup, node_id: str) -> None:
+    """Refuse to fill one volume on another node, where the rest of its group would start empty."""
     if (
         len(group.names) > 1
         and node_id != group.primary
@@ -653,7 +747,6 @@ async def plan_upload(call: ApiCall, node: str) -> tuple[VolumeGroup, str]:
             f"{group.title} is on node {node_name(view, group.primary)}, and stays together",
             advice="leave out --node; swarmlet volume move changes the node afterwards",
         )
-    return group, node_id
 
 
 async def _restore_from_volume(

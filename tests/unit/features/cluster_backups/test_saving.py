@@ -105,7 +105,7 @@ class Cluster:
             if name in self.folders:
                 location = location.replace(self.place, self.folders[name])
             try:
-                await read_backups(location, request.secret, self.root / "cache")
+                await read_backups(location, request.secret, self.root / "cache", {})
             except FailedPrecondition as exc:
                 return error_reply(exc)
             return VolumeReply()
