@@ -29,6 +29,8 @@ class DatabaseAccess(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     runtime: str = ""
     #: For a failover: refuse it unless the replay reaches the end of the received log.
     must_be_complete: bool = False
+    #: See :attr:`DatabaseReport.extension_settings`.
+    extension_settings: dict[str, str] = {}
 
 
 class LogReceiver(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,6 +113,8 @@ class DatabaseReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     has_gone_back: bool = False
     #: A digest of the server's image, version and settings; "" until the server is examined.
     setup: str = ""
+    #: The server's settings that load extensions, whose records the log may have.
+    extension_settings: dict[str, str] = {}
 
 
 def volume_of(path: str) -> str:

@@ -18,12 +18,13 @@ HISTORY: Final = re.compile(r"[0-9A-F]{8}\.history")
 PARTIAL: Final = ".partial"
 
 #: The header of each page: its position in the log, and the bytes left of an earlier record.
-_PAGE_HEADER: Final = struct.Struct("=8xQI4x")
+PAGE_HEADER: Final = struct.Struct("=8xQI4x")
 
 #: A segment's first page goes on with the database's ID, and the sizes of segments and pages.
 FIRST_HEADER: Final = struct.Struct("=8xQ8xQII")
 
-_ALIGNMENT: Final = 8
+#: Each record begins at a multiple of this.
+ALIGNMENT: Final = 8
 _PAGE_SIZES: Final = frozenset(1 << bits for bits in range(10, 17))
 
 
@@ -31,6 +32,7 @@ class SegmentHeader(NamedTuple):
     #: The ID that ``initdb`` has given to the database.
     system: int
     position: int
+    size: int
     page_size: int
 
 
@@ -61,7 +63,7 @@ def header_of(segment: str, data: bytes) -> SegmentHeader | None:
     expected = (int(segment[8:16], 16) << 32) + int(segment[16:], 16) * size
     if position != expected or page_size not in _PAGE_SIZES:
         return None
-    return SegmentHeader(system, position, page_size)
+    return SegmentHeader(system, position, size, page_size)
 
 
 def end_of(segment: str, data: bytes) -> SegmentEnd:
@@ -73,14 +75,14 @@ def end_of(segment: str, data: bytes) -> SegmentEnd:
     if header is None:
         return SegmentEnd(0, 0)
     length = 0
-    for offset in reversed(range(0, len(data) - _PAGE_HEADER.size, header.page_size)):
-        position, continued = _PAGE_HEADER.unpack_from(data, offset)
+    for offset in reversed(range(0, len(data) - PAGE_HEADER.size, header.page_size)):
+        position, continued = PAGE_HEADER.unpack_from(data, offset)
         if position != header.position + offset:
             continue
         page = data[offset : offset + header.page_size].rstrip(b"\0")
         length = length or offset + len(page)
-        first_record = _PAGE_HEADER.size if offset else FIRST_HEADER.size
-        first_record += -(-continued // _ALIGNMENT) * _ALIGNMENT
+        first_record = PAGE_HEADER.size if offset else FIRST_HEADER.size
+        first_record += -(-continued // ALIGNMENT) * ALIGNMENT
         if first_record < len(page):
             # A record that ends with the page before has its end at this page's start.
             return SegmentEnd(length, position + first_record if continued else position)

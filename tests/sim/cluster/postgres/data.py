@@ -1,4 +1,4 @@
-"""A data folder: the rows as of the last checkpoint, and a log with PostgreSQL's page headers.
+"""A data folder: the rows as of the last checkpoint, and a log with PostgreSQL's headers.
 
 A record is a word and perhaps a number, such as ``commit 17``. A file of the log grows with each
 record, since a scan of the real disk could miss a change that keeps the size.
@@ -7,6 +7,8 @@ record, since a scan of the real disk could miss a change that keeps the size.
 import json
 import struct
 from pathlib import Path
+
+from swarmlet.model.volumes import wal, wal_records
 
 #: The bytes of a record, which a page's header takes too; of a page; and of a segment.
 RECORD = 128
@@ -19,7 +21,8 @@ SETTINGS = "postgresql.auto.conf"
 
 _CONTROL = "global/pg_control"
 _ROWS = "base/rows"
-_HEADER = struct.Struct("=8xQ8xQII")
+_HEADER = struct.Struct("=8xQI4xQII")
+_RECORD_HEADER = struct.Struct("=I16xI")
 
 
 class Damaged(Exception):
@@ -40,6 +43,12 @@ def format_position(position: int) -> str:
 
 def _next_segment(position: int) -> int:
     return position + -position % SEGMENT
+
+
+def _as_record(text: str) -> bytes:
+    data = text.encode().ljust(RECORD - _RECORD_HEADER.size)
+    checksum = wal_records.checksum_of(_RECORD_HEADER.pack(RECORD, 0) + data)
+    return _RECORD_HEADER.pack(RECORD, checksum) + data
 
 
 class Data:
@@ -85,10 +94,12 @@ class Data:
 
     def append(self, record: str) -> int:
         """Write a record to the log, and return the position of its end."""
-        data = record.encode().ljust(RECORD)
+        data = _as_record(record)
         if not self.end % PAGE:
             first = (0, 0, 0) if self.end % SEGMENT else (self.system, SEGMENT, PAGE)
-            data = _HEADER.pack(self.end, *first).ljust(RECORD, b"\0") + data
+            # The header's padding passes for the rest of an earlier record.
+            padding = RECORD - (wal.PAGE_HEADER if self.end % SEGMENT else wal.FIRST_HEADER).size
+            data = _HEADER.pack(self.end, padding, *first).ljust(RECORD, b"\0") + data
         if record == "switch":
             data = data.ljust(_next_segment(self.end + len(data)) - self.end, b"\0")
         path = self.folder / LOG / segment_name(self.timeline, self.end)
@@ -129,7 +140,8 @@ class Data:
     def _records(self, archive: Path | None):
         while True:
             start = self.end + (0 if self.end % PAGE else RECORD)
-            record = self.segment(start, archive)[start % SEGMENT :][:RECORD].decode().strip()
+            data = self.segment(start, archive)[start % SEGMENT :][:RECORD]
+            record = data[_RECORD_HEADER.size :].decode().strip()
             if not record:
                 return
             self.end = _next_segment(start + RECORD) if record == "switch" else start + RECORD

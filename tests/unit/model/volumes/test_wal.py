@@ -9,7 +9,7 @@ START = 3 * SIZE
 
 
 def test_a_segment_that_postgres_has_only_recycled_counts_as_unwritten():
-    assert wal.header_of(NAME, segment(3)) == (SYSTEM, START, PAGE)
+    assert wal.header_of(NAME, segment(3)) == (SYSTEM, START, SIZE, PAGE)
     for data in (segment(1), bytes(SIZE), b""):
         assert wal.header_of(NAME, data) is None
         assert wal.end_of(NAME, data) == (0, 0)

@@ -191,7 +191,7 @@ class LogRestore:
     ) -> None:
         name = replay.container_name(f"{self._request.attempt}-{self._request.names[0]}")
         run = replay.Replay(self._runner, database, folder, work, name)
-        moment = replay.Moment(self._until, log.pieces[-1].first) if self.has_moment else None
+        moment = self._until if self.has_moment else None
         async with files.keeping_reserve(work):
             shortfall = await run.run(log.folder, moment)
         if shortfall:

@@ -1,5 +1,6 @@
 """Runs PostgreSQL's programs from a service's image, in containers that reach only their mounts."""
 
+import re
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ from swarmlet.model.volumes.requests import PROGRAM_LABEL
 _REMOVAL_TIMEOUT: Final = 60.0
 
 _LAST_BYTES: Final = slice(-4000, None)
+_ERROR: Final = re.compile("FATAL|PANIC|error:")
 
 
 class Program(NamedTuple):
@@ -46,7 +48,7 @@ class ProgramEnd(NamedTuple):
         Without an error it is the last line, and without any output the exit status.
         """
         lines = self.output.strip().splitlines()
-        errors = [n for n, line in enumerate(lines) if "FATAL" in line or "error:" in line]
+        errors = [n for n, line in enumerate(lines) if _ERROR.search(line)]
         words = " ".join(lines[min(errors, default=-1) :]).split()
         return " ".join(words)[:300] or f"it has ended with status {self.status}"
 

@@ -1,17 +1,17 @@
 """Replays a log onto a data folder, with the PostgreSQL of the service's image.
 
 PostgreSQL takes the first missing or damaged record for the end of the log, and succeeds. So the
-position at which it has stopped is compared with the last one that the files have.
+position at which it has stopped is compared with that of the last record in the files.
 """
 
-import datetime as dt
 import os
 import posixpath
 import re
 import shutil
+import stat
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
@@ -19,7 +19,8 @@ from swarmlet.features.volumes.node.postgres.folder import LOG, DataFolder, Dire
 from swarmlet.features.volumes.node.postgres.programs import Program, ProgramEnd, ProgramRunner
 from swarmlet.model.volumes import postgres_settings, wal
 from swarmlet.model.volumes.databases import DatabaseAccess
-from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.model.volumes.wal_records import LogEnd, RecordReader
+from swarmlet.runtime.clock import Instant
 
 #: Without a server, so that nothing connects and no extension starts its jobs. With another value
 #: of ``track_commit_timestamp``, PostgreSQL would delete the times that it has kept.
@@ -28,55 +29,28 @@ tracks=$(pg_controldata | sed -n 's/^track_commit_timestamp setting: *//p')
 exec postgres --single -c track_commit_timestamp="$tracks" "$@" template1 </dev/null
 """
 
-#: PostgreSQL stops before the first commit after a moment. But DROP DATABASE destroys before it
-#: commits. So if the log has one, this prints where to stop instead: after the last commit before
-#: the moment. It takes the moment, a timeline, and the positions between which to look.
-_FIND_DROP: Final = r"""
-moment=$1 timeline=$2 start=$3 end=$4
-dump() { pg_waldump -p /swarmlet/log -t "$timeline" -s "$start" -e "$end" "$@" 2>/dev/null; }
-[ -n "$(dump -r Database | sed -n '/desc: DROP /p')" ] || exit 0
-dump -n 1 | sed -n 's/.* lsn: \([^,]*\),.*/before \1/p'
-commit='s/.* lsn: \([^,]*\),.*desc: COMMIT[^-]* \([0-9]*-[^U]*\) UTC.*/\1 \2/p'
-dump -r Transaction | sed -n "$commit" | {
-  while read -r position time && ! [ "$time" \> "$moment" ]; do last=$position; done
-  [ -z "${last-}" ] || echo "after $last"
-}
-"""
-
-#: The service's own settings may name files that are not there, or ask for all of the memory.
+#: The only settings of a replay. The service's own may end it early, as the ``recovery_target``
+#: that another tool has left behind; they may name files that are not there, or take all memory.
 _SETTINGS: Final = {
-    "config_file": "/dev/null",
     "lc_messages": "C",
     "shared_buffers": "128MB",
     "huge_pages": "off",
-    "shared_preload_libraries": "",
-    "session_preload_libraries": "",
     "hot_standby": "off",
     "max_prepared_transactions": "1000",
     "wal_keep_size": f"{postgres_settings.KEPT_LOG}MB",
     "restore_command": "test -e /swarmlet/log/%f && cp /swarmlet/log/%f %p",
-    "recovery_end_command": "",
     "recovery_target_action": "promote",
     "recovery_target_timeline": "latest",
 }
 
-#: PostgreSQL knows that it has reached a moment only if a later commit follows.
-_NO_LATER_COMMIT: Final = "recovery ended before configured recovery target was reached"
-
-
-class _LogEnd(NamedTuple):
-    timeline: str
-    #: All records before this position are whole.
-    position: int
-    #: The position up to which the files are written.
-    written: int
-
-
-class Moment(NamedTuple):
-    """The time at which a replay stops, and a log segment that was begun before that time."""
-
-    at: Instant
-    segment: str
+#: The lines of a settings file that can decide whether its log is readable. An extension may write
+#: records that only its library understands, and the names of its own settings have a dot.
+_READING_LINE: Final = re.compile(
+    r"(?im)^[ \t]*(?:shared_preload_libraries|dynamic_library_path|allow_in_place_tablespaces"
+    r"|\w+\.[\w.]+)[ \t=].*$"
+)
+_SETTINGS_FILES: Final = ("postgresql.conf", postgres_settings.FILE)
+_SETTINGS_PATH: Final = "/swarmlet/settings"
 
 
 def container_name(volume: str) -> str:
@@ -103,13 +77,18 @@ class Replay:
         self._folder = folder
         self._work = work
 
-    async def run(self, log: Path, moment: Moment | None = None) -> str:
-        """Replay the segments in ``log``, and begin a new timeline.
+    async def run(self, log: Path, moment: Instant | None = None) -> str:
+        """Replay the segments in ``log``, all or up to a moment, and begin a new timeline.
 
         Returns why the replay has ended too early; "" if it has not.
         """
         end = await files.in_own_thread(partial(self._prepare, log))
-        if moment and await self._recover(await self._target(moment, end)):
+        stop = await files.in_own_thread(partial(self._stop_for, moment)) if moment else 0
+        if stop:  # PostgreSQL fails if it does not get there
+            position = wal.format_position(stop)
+            await self._recover(
+                {"recovery_target_lsn": position, "recovery_target_inclusive": "no"}
+            )
             return ""
         await self._recover({})
         reached = await files.in_own_thread(partial(self._end_of, end.timeline))
@@ -120,49 +99,68 @@ class Replay:
             f"{wal.format_position(reached)}, before {wal.format_position(end.position)}"
         )
 
-    async def _target(self, moment: Moment, end: _LogEnd) -> dict[str, str]:
-        """The settings with which PostgreSQL stops at a moment."""
-        seconds, rest = divmod(moment.at, SECOND)
-        time = dt.datetime.fromtimestamp(seconds, dt.UTC).replace(microsecond=rest // 1000)
-        text = f"{time:%Y-%m-%d %H:%M:%S.%f}"
-        start = await files.in_own_thread(partial(self._start_of, moment.segment, end.timeline))
-        if start is not None:
-            positions = map(wal.format_position, (start, end.written))
-            ended = await self._run(_FIND_DROP, [text, str(int(end.timeline, 16)), *positions])
-            for side, position in re.findall(r"(?m)^(before|after) (\w+/\w+)$", ended.output)[-1:]:
-                is_inclusive = "on" if side == "after" else "off"
-                return {"recovery_target_lsn": position, "recovery_target_inclusive": is_inclusive}
-        return {"recovery_target_time": f"{text}+00"}
+    def _stop_for(self, moment: Instant) -> int:
+        with opened(self._work / "log") as log, self._folder.opened(LOG) as own:
+            # The files are consistent only with the log that was saved together with them.
+            earliest = RecordReader(own.written_segments(), own.read).end().position
+            saved = log.written_segments()
+            reader = RecordReader(
+                own.written_segments() | saved,
+                lambda name: log.read(name) if name in saved else own.read(name),
+            )
+            return reader.stop_for(moment, earliest)
 
-    async def _recover(self, target: dict[str, str]) -> bool:
-        """Run PostgreSQL. False if the log has no commit after the target."""
-        settings = [f"--{key}={value}" for key, value in (_SETTINGS | target).items()]
-        end = await self._run(_SCRIPT, settings)
-        if end.status and not ("recovery_target_time" in target and _NO_LATER_COMMIT in end.output):
-            raise FailedPrecondition(f"the database's log cannot be replayed: {end.complaint}")
-        return not end.status
+    async def _recover(self, target: dict[str, str]) -> None:
+        """Run PostgreSQL, with the database's extensions only if it fails without them.
 
-    async def _run(self, script: str, arguments: list[str]) -> ProgramEnd:
+        Few extensions have records of their own, and many do not load outside of their service.
+        """
+        ended = await self._run(target, "")
+        if ended.status and (reading := await files.in_own_thread(self._reading_settings)):
+            ended = await self._run(target, reading)
+        if ended.status:
+            raise FailedPrecondition(f"the database's log cannot be replayed: {ended.complaint}")
+
+    def _reading_settings(self) -> str:
+        """The user's settings that load extensions, as the text of a settings file."""
+        with self._folder.opened() as folder:
+            texts = [folder.read_text(name) for name in _SETTINGS_FILES if _is_file(folder, name)]
+        # Last, so that they count: the files are older, and lack the command's and mounted ones.
+        for name, value in self._database.extension_settings.items():
+            quoted = value.replace("\\", "\\\\").replace("'", "''")
+            texts.append(f"{name} = '{quoted}'")
+        return "".join(f"{line}\n" for text in texts for line in _READING_LINE.findall(text))
+
+    async def _run(self, target: dict[str, str], settings_text: str) -> ProgramEnd:
         data = posixpath.join("/swarmlet/data", self._folder.inner)
+        readable = {"/swarmlet/log": self._work / "log", "/etc/passwd": self._work / "passwd"}
+        readable |= await files.in_own_thread(partial(self._settings_mounts, data, settings_text))
+        settings = _SETTINGS | target | {"config_file": _SETTINGS_PATH}
         program = Program(
             name=self._name,
-            script=script,
-            arguments=arguments,
+            script=_SCRIPT,
+            arguments=[f"--{key}={value}" for key, value in settings.items()],
             variables={"PGDATA": data, "LC_ALL": "C", "TZ": "UTC"},
             writable={"/swarmlet/data": self._folder.top},
-            readable={"/swarmlet/log": self._work / "log", "/etc/passwd": self._work / "passwd"},
+            readable=readable,
             owner=await files.in_own_thread(self._folder.owner),
         )
         return await self._runner.run(self._database, program)
 
-    def _start_of(self, segment: str, timeline: str) -> int | None:
-        """The log position of the first prepared segment from ``segment`` and ``timeline`` on."""
-        with opened(self._work / "log") as log:
-            segments = log.written_segments()
-        later = (name for name in segments if name >= max(segment, timeline))
-        return next((segments[name].position for name in later), None)
+    def _settings_mounts(self, data: str, text: str) -> dict[str, Path]:
+        """Write the replay's file of settings, and return the mounts that make it the only one."""
+        file = self._work / "settings"
+        file.write_text(text, errors="surrogateescape")
+        file.chmod(0o644)
+        mounts = {_SETTINGS_PATH: file}
+        with self._folder.opened() as folder:
+            # PostgreSQL reads this file whatever it is told. A mount hides it, and leaves nothing
+            # to put back after a crash.
+            if _is_file(folder, postgres_settings.FILE):
+                mounts[posixpath.join(data, postgres_settings.FILE)] = file
+        return mounts
 
-    def _prepare(self, source: Path) -> _LogEnd:
+    def _prepare(self, source: Path) -> LogEnd:
         uid, gid = self._folder.owner()
         # PostgreSQL wants a name for its user, which a service's ``user`` may not have.
         passwd = self._work / "passwd"
@@ -185,13 +183,17 @@ class Replay:
                     os.link(name, link, src_dir_fd=log.descriptor, follow_symlinks=False)
                     os.chown(link, uid, gid, follow_symlinks=False)
             os.chown(target, uid, gid)
-            return _end_of_log(log)
+            return RecordReader(log.written_segments(), log.read).end()
 
     def _end_of(self, timeline: str) -> int:
         """The position at which the replay has left a timeline."""
         newest = wal.timeline_of(self._folder.last_segment().name)
         with self._folder.opened(LOG) as log:
             return wal.branch_point(log.read_text(f"{newest}.history"), timeline)
+
+
+def _is_file(folder: Directory, name: str) -> bool:
+    return name in folder.names() and stat.S_ISREG(folder.status(name).st_mode)
 
 
 def _useful_segments(log: Directory, own: Directory) -> list[str]:
@@ -209,16 +211,3 @@ def _useful_segments(log: Directory, own: Directory) -> list[str]:
                 continue
         useful.append(name)
     return useful
-
-
-def _end_of_log(log: Directory) -> _LogEnd:
-    """The position that a replay must reach. One record can fill several segments."""
-    for name, header in reversed(log.written_segments().items()):
-        segment = name.removesuffix(wal.PARTIAL)
-        end = wal.end_of(segment, log.read(name))
-        if end.position:
-            # The last record may end with zeros, which look unwritten.
-            pages = -(-end.length // header.page_size)
-            written = header.position + pages * header.page_size
-            return _LogEnd(wal.timeline_of(segment), end.position, written)
-    return _LogEnd("0", 0, 0)
