@@ -117,3 +117,4 @@ STAGED_ENCRYPTION: Final = Capability("0.6", "cannot go through the stages itsel
 
 DATA_ARCHITECTURES: Final = Capability("0.7", "cannot store which architecture wrote a volume")
 DATABASE_FINDINGS: Final = Capability("0.7", "cannot store that a database's commits hang")
+TRIAL_REPLAYS: Final = Capability("0.7", "does not try whether a database's log can be replayed")

@@ -106,6 +106,7 @@ V0_6: Final = FORMATS["0.6"]
 #: A volume group knows the processor architecture of its data.
 #: A database's record has its system ID, a warning about its settings, and why its commits hang.
 #: The record of a backup says whether it was made without a pause.
+#: A database knows its setup, and the results of trial replays onto its copies and backups.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -191,8 +192,11 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     volumes.OperationResult: {"output": V0_4, "data_at": V0_5}
     | dict.fromkeys(("was_saved", "attempt"), V0_6),
     volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4}
-    | dict.fromkeys(("term", "is_complete", "may_take_over"), V0_6),
-    volumes.DatabaseRecord: dict.fromkeys(("warning", "hang", "system"), V0_7),
+    | dict.fromkeys(("term", "is_complete", "may_take_over"), V0_6)
+    | {"trial": V0_7},
+    volumes.DatabaseRecord: dict.fromkeys(
+        ("warning", "hang", "system", "setup", "setup_since", "extension_settings", "trial"), V0_7
+    ),
     volumes.StaleData: {"is_superseded": V0_6},
     volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3, "has_all_commits": V0_6},
     volumes.VolumeGroup: dict.fromkeys(

@@ -89,6 +89,9 @@ class VolumeWorld(World):
         self.damage = None
         self.backup_requests = []
         self.orders = []
+        #: The requests for trial replays, and what nodes answer to them.
+        self.trials = []
+        self.trial_reply = rpc.VolumeReply()
 
     def group(self, name="data"):
         return self.store.volumes.get(name)
@@ -207,6 +210,9 @@ class VolumeWorld(World):
                     reply = disk.stamp(request)
                 case rpc.CleanVolumes():
                     self._clean(disk, request)
+                case rpc.TryCopy() | rpc.FetchVolumes(is_trial=True):
+                    self.trials.append(request)
+                    reply = self.trial_reply
                 case rpc.FetchVolumes():
                     reply = self._fetch(disk, request)
                 case rpc.CheckRepository():

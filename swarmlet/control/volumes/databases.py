@@ -70,7 +70,8 @@ def without_terms(group: VolumeGroup) -> VolumeGroup:
 
     Each then needs a new snapshot before it receives the log or counts as complete.
     """
-    return replace(group, copies=tuple(_in_term(copy, 0) for copy in group.copies))
+    copies = (replace(_in_term(copy, 0), trial=None) for copy in group.copies)
+    return replace(group, copies=tuple(copies))
 
 
 def as_new_history(group: VolumeGroup, number: int) -> VolumeGroup:
@@ -81,7 +82,12 @@ def as_new_history(group: VolumeGroup, number: int) -> VolumeGroup:
     old = group.database
     if old is None:
         return group
-    record = DatabaseRecord(series=_series(number), service_id=old.service_id, path=old.path)
+    record = DatabaseRecord(
+        series=_series(number),
+        service_id=old.service_id,
+        path=old.path,
+        extension_settings=old.extension_settings,  # an earlier history may be restored next
+    )
     return replace(without_terms(group), database=record)
 
 
@@ -91,6 +97,7 @@ def with_new_snapshot(
     """Give a database's fresh copy the number (term) of the log stream that it receives."""
     if access(view, group) is None:
         return copy
+    copy = replace(copy, trial=previous and previous.trial)
     if previous and previous.term:
         kept = _in_term(copy, previous.term, may_take_over=previous.may_take_over)
         return replace(kept, is_complete=previous.is_complete)
@@ -274,6 +281,7 @@ def after_report(
     group = _with_observations(view, group, finding)
     if finding:
         group = _with_finding(group, finding)
+    group = _with_setup(view, group, report)
     return _with_log_report(view, _with_receivers_report(view, group, sent, report), report)
 
 
@@ -295,6 +303,25 @@ def _with_observations(
     system = finding.system or record.system
     record = replace(record, warning=finding.warning, hang=finding.hang, system=system)
     return replace(group, database=record)
+
+
+def _with_setup(view: StoreView, group: VolumeGroup, report: DatabaseReport) -> VolumeGroup:
+    """Record a database's image and settings. What was tried with other ones no longer counts."""
+    record = group.database
+    assert record is not None
+    if report.setup in {"", record.setup} or not view.supports(capabilities.TRIAL_REPLAYS):
+        return group
+    record = replace(
+        record,
+        setup=report.setup,
+        setup_since=view.index if record.setup else 0,
+        extension_settings=report.extension_settings,
+        trial=None,
+    )
+    if group.background and group.background.kind is OperationKind.REPLAY:
+        group = replace(group, background=None)
+    copies = tuple(replace(copy, trial=None) for copy in group.copies)
+    return replace(group, database=record, copies=copies)
 
 
 def event_of(view: StoreView, before: VolumeGroup, after: VolumeGroup) -> str:

@@ -72,7 +72,7 @@ def source_groups(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> l
 
 def replaying_service(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> Service | None:
     """The service whose image an operation's target needs to receive or replay a database's log."""
-    if op.kind in {Kind.COPY, Kind.FAILOVER}:
+    if op.kind in {Kind.COPY, Kind.FAILOVER, Kind.REPLAY}:
         return databases.service_of(view, group)
     if op.kind not in {Kind.RESTORE, Kind.VERIFY} or op.phase is not Phase.PREPARE:
         return None
@@ -86,14 +86,22 @@ def replaying_service(view: StoreView, group: VolumeGroup, op: VolumeOperation) 
 
 
 def _database(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> DatabaseAccess | None:
-    if op.kind in {Kind.RESTORE, Kind.VERIFY}:  # the backup says where its database is
-        return DatabaseAccess() if replaying_service(view, group, op) else None
+    if op.kind in {Kind.RESTORE, Kind.VERIFY} and replaying_service(view, group, op):
+        return _for_replay(*source_groups(view, group, op), group)
+    if op.kind is Kind.REPLAY:
+        return replace(_for_replay(group), must_be_complete=True)
     if op.kind is Kind.FAILOVER and (group.database or op.has_all_commits):
-        return DatabaseAccess(must_be_complete=op.has_all_commits)  # the copy knows the rest
+        return replace(_for_replay(group), must_be_complete=op.has_all_commits)
     access = databases.access(view, group) if op.kind in {Kind.COPY, Kind.BACKUP} else None
     if access and op.backup and not op.backup.pause:
         return replace(access, is_live=True)  # no other service's files need a pause either
     return access
+
+
+def _for_replay(*groups: VolumeGroup) -> DatabaseAccess:
+    """What a replay needs of the first group with a database. The copy or backup knows the rest."""
+    records = (group.database for group in groups if group.database)
+    return DatabaseAccess(extension_settings=next((r.extension_settings for r in records), {}))
 
 
 def secret_of(view: StoreView, backup: BackupSpec) -> bytes:
@@ -143,6 +151,8 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
             keep=keep,
             is_superseded=stale.is_superseded,
         )
+    if op.backup is None and op.kind is Kind.REPLAY:
+        return rpc.TryCopy(names=names, attempt=attempt, snapshot=op.snapshot)
     if op.backup is None:
         return rpc.ProtectVolumes(names=names, attempt=attempt)
     if op.kind is Kind.BACKUP:
@@ -161,6 +171,7 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
         backup=op.backup,
         secret=secret,
         installs=installs,
+        is_trial=op.kind is Kind.REPLAY,
         refuted=tuple(sorted({original.failed_id for original in originals} - {""})),
     )
 

@@ -12,6 +12,7 @@ from swarmlet.control.volumes import (
     left_data,
     own_places,
     protection,
+    trial_replays,
 )
 from swarmlet.control.volumes.settings import has_other_data, is_lost, nearest_miss
 from swarmlet.model import capabilities
@@ -64,6 +65,7 @@ _PREPARATIONS: Final = {
     OperationKind.FAILOVER: "pulling images",
     OperationKind.VERIFY: "restoring the backup",
     OperationKind.CHECK: "reading the repository",
+    OperationKind.REPLAY: "trying it on files that are then discarded",
 }
 
 
@@ -205,6 +207,7 @@ def service_times(view: StoreView, service: Service) -> Iterator[tuple[str, Inst
     for group in _groups_of(view, service):
         dated = (*group.copies, *group.backups, *group.found, group.earlier_backup)
         instants = [group.backed_up_at, *(each.data_at for each in dated if each)]
+        instants += trial_replays.times(group)
         for result in group.outcomes:
             instants += (result.at, result.data_at)
         if group.awaited_since:
@@ -260,6 +263,7 @@ def _database_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
         yield "copies and backups pause the tasks, because another service has a volume of its own"
     for copy in (copy for copy in group.copies if copy.is_complete):
         yield f"commits wait for the copy on node {node_name(view, copy.node_id)}"
+    yield from trial_replays.lines(view, group)
 
 
 def _database_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import checks, databases
+from swarmlet.control.volumes import checks, databases, trial_replays
 from swarmlet.control.volumes.failover import lacking_volumes
 from swarmlet.control.volumes.settings import (
     is_backed_up_to,
@@ -177,6 +177,9 @@ def conclude(
     """The command that advances, completes or fails an operation after a node's reply."""
     if op.kind is Kind.CHECK:
         return write(without_operation(group, op))  # its result is the repository's: :mod:`.checks`
+    if op.kind is Kind.REPLAY:
+        group, event = trial_replays.after_reply(view, without_operation(group, op), op, reply, now)
+        return write(group, event, warning=True)
     if reply.error:
         return _conclude_failure(view, group, op, reply, now)
     if op.phase is Phase.INSTALL:
@@ -599,8 +602,8 @@ def fail(
     output: str = "",
 ) -> ReplaceVolumeGroups:
     """Record a volume operation's failure. One in the install phase is kept for a retry."""
-    if op.kind is Kind.CHECK:
-        return write(without_operation(group, op))  # its node is down; another group may run it
+    if op.kind in {Kind.CHECK, Kind.REPLAY}:
+        return write(without_operation(group, op))  # its node is down; it is made up later
     if op.phase is Phase.PREPARE and not _tests_protection(view, group, op):
         return refuse(view, group, op, reason, now)
     return _record_failure(view, group, op, reason, now, output=output)

@@ -17,6 +17,7 @@ from swarmlet.control.volumes import (
     operations,
     protection,
     settings,
+    trial_replays,
 )
 from swarmlet.control.volumes.operations import without_operation, write
 from swarmlet.control.volumes.settings import is_lost, is_ready
@@ -168,6 +169,9 @@ def _has_queued_request(view: StoreView, repository: str, kind: Kind | None = No
 
 
 def _is_scheduled(op: VolumeOperation) -> bool:
+    """Whether an operation is routine work on a repository."""
+    if op.kind is Kind.REPLAY:
+        return op.backup is not None
     return op.kind in {Kind.BACKUP, Kind.VERIFY, Kind.CHECK} and not op.request_id
 
 
@@ -476,6 +480,9 @@ class _Planner:
             return is_lost(self._view, group.primary)  # a primary that is back has more writes
         if op.kind is Kind.VERIFY:
             return bool(labels.VERIFY.read(self._labels)) and not self._holds_up_user(op)
+        if op.kind is Kind.REPLAY:
+            is_wanted = trial_replays.is_still_wanted(self._view, group, op)
+            return is_wanted and not self._holds_up_user(op)
         if op.kind is Kind.CHECK:
             # Nobody waits for it, and it can take an hour. It is made up afterwards.
             is_moving = op.target != group.primary and self._can_check(group.primary)
@@ -559,7 +566,7 @@ class _Planner:
         return None
 
     def _suits_background(self, op: VolumeOperation) -> bool:
-        if op.kind in {Kind.VERIFY, Kind.CHECK}:
+        if op.kind in {Kind.VERIFY, Kind.CHECK, Kind.REPLAY}:
             return True
         return op.kind in {Kind.BACKUP, Kind.RESTORE} and self._has_stamps(op.target)
 
@@ -750,6 +757,7 @@ class _Planner:
             yield self._due_copy()
         yield self._due_cleanup()
         yield self._due_backup()
+        yield from self._due_trial_replays()
         yield self._due_verification()
         yield self._due_check()
         # Last, because a copy can be due all the time, and would starve the others.
@@ -932,6 +940,14 @@ class _Planner:
             return False
         return self._has_passed(last.at, SAVED_RETRY)
 
+    def _due_trial_replays(self) -> Iterator[VolumeOperation]:
+        for op, since, pause in trial_replays.planned(self._view, self._group):
+            if not knows(self._inputs.format_of(op.target), capabilities.TRIAL_REPLAYS):
+                continue
+            if trial_replays.is_still_wanted(self._view, self._group, op):
+                if self._has_passed(since, pause):
+                    yield op
+
     def _due_check(self) -> VolumeOperation | None:
         """The check of the repository with the group's backups, if one is due."""
         view = self._view
@@ -1001,6 +1017,7 @@ class _Planner:
             or copy.snapshot < group.idle_since
             or self._has_passed(copy.data_at, self._every)
             or self._needs_snapshot_for_log(copy)
+            or trial_replays.needs_snapshot(group, copy)
         )
 
     def _needs_snapshot_for_log(self, copy: VolumeCopy) -> bool:

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.control.volumes import checks, databases, failover, settings, sources
+from swarmlet.control.volumes import checks, databases, failover, settings, sources, trial_replays
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import capabilities
 from swarmlet.model.cron import CronSchedule
@@ -81,7 +81,7 @@ def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
         copy = "no copy"
     elif failover.has_all_writes(group, newest):
         copy = "a copy has all writes"
-    elif any(each.is_complete for each in group.copies):
+    elif any(each.is_complete and not each.replay_error for each in group.copies):
         copy = "a copy has all commits"
     else:
         copy = f"newest copy {format_age(now - newest.data_at)} old"
@@ -174,6 +174,11 @@ def _database_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iter
         yield Problem(record.warning)
     if record.log_error:
         yield Problem(f"the database's log does not reach its backups: {record.log_error}")
+    if error := trial_replays.backup_error(view, group):
+        yield Problem(
+            f"a restore would not work, because a trial replay has failed: {error}",
+            "" if group.owed_since else f"to try a new backup: swarmlet volume backup {group.id}",
+        )
     if group.is_latest(record.unreached_backup):
         yield Problem(
             "the database's log does not follow its latest backup, as after a restore or a gap, so "

@@ -22,7 +22,7 @@ from swarmlet.control.volumes import (
     sources,
 )
 from swarmlet.control.volumes.settings import is_backed_up_to, is_lost, is_ready
-from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import SHIP_LOG, PrefetchImages, VerifyBackup, error_reply
@@ -73,7 +73,7 @@ _MAX_MESSAGE: Final = 1000
 _MAX_WARNINGS: Final = 5
 
 _NEED_IMAGES: Final = frozenset({OperationKind.MOVE, OperationKind.FAILOVER})
-_REPLAY_LOG: Final = frozenset({OperationKind.RESTORE, OperationKind.VERIFY})
+_REPLAY_LOG: Final = frozenset({OperationKind.RESTORE, OperationKind.VERIFY, OperationKind.REPLAY})
 
 #: Timeout in seconds for a database's node to save its last commits before a restore.
 _SHIP_TIMEOUT: Final = 60.0
@@ -325,6 +325,8 @@ class VolumeController(LeaderTask):
                 error = exc.message[:_MAX_MESSAGE]
                 output = exc.why[:_MAX_MESSAGE]
                 reply = replace(error_reply(exc), error=error, output=output)
+                if attempt.operation.kind is OperationKind.REPLAY and isinstance(exc, Unavailable):
+                    reply = replace(reply, refused=True)  # a broken call says nothing of the log
                 log.warning("volume-operation-failed", volume=ident, reason=reply.error)
             warnings = tuple(text[:_MAX_MESSAGE] for text in reply.warnings[:_MAX_WARNINGS])
             attempt.reply = replace(reply, message=reply.message[:_MAX_MESSAGE], warnings=warnings)

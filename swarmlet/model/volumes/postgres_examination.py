@@ -127,6 +127,14 @@ class Examination(msgspec.Struct, frozen=True, kw_only=True):
         # Too short to tell which password a setting contains.
         return hashlib.sha256(msgspec.json.encode(parts, order="sorted")).hexdigest()[:8]
 
+    @property
+    def extension_settings(self) -> dict[str, str]:
+        """The values in effect without which the server's log may be unreadable."""
+        in_effect = self._of_server()
+        return {
+            name: in_effect[name] for name in postgres_settings.FOR_READING if name in in_effect
+        }
+
     # --- what rules out the protection ----------------------------------------------------------
 
     @property

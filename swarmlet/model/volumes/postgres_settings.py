@@ -22,6 +22,14 @@ _OWN_LINE: Final = re.compile(
     r"|synchronous_standby_names = 'FIRST \d+ \(swarmlet_[^\n]*)$\n?"
 )
 
+#: These can decide whether a log is readable. An extension may write records that only its library
+#: understands.
+FOR_READING: Final = (
+    "shared_preload_libraries",
+    "dynamic_library_path",
+    "allow_in_place_tablespaces",
+)
+
 FIXED_STANDBYS: Final = "its command sets synchronous_standby_names, which swarmlet cannot change"
 
 #: The values of ``synchronous_commit`` with which a commit waits for no standby.

@@ -26,6 +26,9 @@ class OperationKind(enum.StrEnum):
     VERIFY = "verify"
     #: Checks the repository of the group's backups, for all groups that use it. Since format 10.
     CHECK = "check"
+    #: Tries the replay of a database's log onto a copy, or with a ``backup`` onto that. Since
+    #: format 11.
+    REPLAY = "replay"
     #: Stamps the volumes on the primary node, and excludes them from prunes.
     PROTECT = "protect"
     #: Removes or sets aside the data that a node no longer needs.
@@ -170,7 +173,7 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     @property
     def only_reads(self) -> bool:
         """Whether the operation leaves its repository as it is."""
-        return self.kind in {OperationKind.RESTORE, OperationKind.VERIFY}
+        return self.kind in {OperationKind.RESTORE, OperationKind.VERIFY, OperationKind.REPLAY}
 
     @property
     def blocks_tasks(self) -> bool:
@@ -198,6 +201,25 @@ class OperationResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     attempt: int = 0
 
 
+class TrialReplay(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the trials have shown of replaying a database's log onto a copy, or onto backups."""
+
+    tried_at: Instant = Instant(0)
+    #: The last pass and the passes in a row; 0 after a failure.
+    passed_at: Instant = Instant(0)
+    passes: int = 0
+    #: The trials in a row that have failed, or could not be run.
+    retries: int = 0
+    #: Why the replay fails, and the index of the log at which that trial began.
+    error: str = ""
+    attempt: int = 0
+    #: Why the last trial could not be run.
+    obstacle: str = ""
+    #: For backups: the :func:`repository_key`, and the backup of the last trial.
+    repository: str = ""
+    backup_id: str = ""
+
+
 class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
     """A complete snapshot that is on the disk of another node."""
 
@@ -217,11 +239,17 @@ class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
     #: In this term, only the managers can end that wait. Otherwise the database's node ends it
     #: when the copy is silent, since the managers may be lost with the copy's node.
     may_take_over: bool = False
+    trial: TrialReplay | None = None
 
     @property
     def has_all_commits(self) -> bool:
         """Whether this copy certainly has every commit that the database has acknowledged."""
         return self.is_complete and self.may_take_over
+
+    @property
+    def replay_error(self) -> str:
+        """Why the last trial replay onto this copy has failed; "" if none has."""
+        return self.trial.error if self.trial else ""
 
     @property
     def obstacle(self) -> str:
@@ -230,6 +258,8 @@ class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
             return f"container {self.writer} writes to a volume of this name on its node; stop it"
         if self.image_error:
             return f"its node cannot get the image: {self.image_error}"
+        if self.replay_error:
+            return f"a trial replay has failed: {self.replay_error}"
         return ""
 
 
@@ -290,6 +320,13 @@ class DatabaseRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     warning: str = ""
     hang: str = ""
     system: str = ""
+    #: See :attr:`.DatabaseReport.setup`; and the index of the log at which it last changed.
+    setup: str = ""
+    setup_since: int = 0
+    #: See :attr:`.DatabaseReport.extension_settings`.
+    extension_settings: dict[str, str] = {}
+    #: The trial replays onto its backups.
+    trial: TrialReplay | None = None
 
 
 class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

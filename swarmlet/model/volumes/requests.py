@@ -178,6 +178,8 @@ class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
     installs: bool = True
     #: The backups that have failed a verification, whether or not the repository says so.
     refuted: tuple[str, ...] = ()
+    #: Only try to replay the database's log onto it, and keep nothing. Since 0.7.
+    is_trial: bool = False
 
 
 class TryVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -185,6 +187,12 @@ class TryVolumes(FencedRequest, frozen=True, kw_only=True):
 
     snapshot: int
     command: str
+
+
+class TryCopy(FencedRequest, frozen=True, kw_only=True):
+    """Try to replay a database's received log onto a duplicate of its snapshot. Since 0.7."""
+
+    snapshot: int
 
 
 VolumeRequest = (
@@ -199,6 +207,7 @@ VolumeRequest = (
     | BackUpVolumes
     | CheckRepository
     | FetchVolumes
+    | TryCopy
 )
 
 

@@ -321,21 +321,24 @@ async def free_space(folder: Path) -> int:
     return (await trio.to_thread.run_sync(shutil.disk_usage, folder)).free
 
 
+class NoRoom(FailedPrecondition):
+    """Work was ended before it could fill a disk."""
+
+
 @asynccontextmanager
-async def keeping_reserve(folder: Path) -> AsyncGenerator[None]:
-    """Cancel the block with FailedPrecondition if a folder's disk has less than RESERVE free."""
-    failure = FailedPrecondition(
-        f"it would leave less than {format_bytes(RESERVE)} free in {folder}"
-    )
+async def keeping_reserve(folder: Path, at_least: int = 0) -> AsyncGenerator[None]:
+    """Cancel the block with NoRoom if a disk has less than RESERVE or ``at_least`` free."""
+    reserve = max(RESERVE, at_least)
+    failure = NoRoom(f"it would leave less than {format_bytes(reserve)} free in {folder}")
     scope = trio.CancelScope()
 
     async def watch() -> None:
         with suppress(OSError):  # the body reports it
-            while await free_space(folder) >= RESERVE:  # noqa: ASYNC110 - the kernel has no event
+            while await free_space(folder) >= reserve:  # noqa: ASYNC110 - the kernel has no event
                 await trio.sleep(_SPACE_CHECK)
             scope.cancel()
 
-    if await free_space(folder) < RESERVE:
+    if await free_space(folder) < reserve:
         raise failure
     async with in_background(watch):
         with scope:

@@ -102,6 +102,10 @@ class VolumeRestores:
             ),
         )
 
+    async def replay_into(self, request: FetchVolumes, work: Path) -> Instant:
+        """Unpack a backup into a folder. Returns up to when its log was replayed; 0 for none."""
+        return (await self._unpack(request, work)).replayed_to
+
     async def verify(self, request: VerifyBackup) -> VolumeReply:
         """Verify a fetched backup by starting the service on it."""
         trial = request.trial

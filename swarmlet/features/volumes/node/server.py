@@ -42,6 +42,7 @@ from swarmlet.features.volumes.node.postgres.backup_mode import BackupModes
 from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
 from swarmlet.features.volumes.node.postgres.receiver import LogReceivers
+from swarmlet.features.volumes.node.postgres.trials import TrialReplays
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restores import VolumeRestores
 from swarmlet.features.volumes.node.storage import VolumeStorage
@@ -89,6 +90,7 @@ class VolumeServer(NodePart):
         self._restores = VolumeRestores(self._storage, self._programs, verifier.run)
         self._guards = DatabaseGuards(context, self._storage)
         self._logs = LogReceivers(self._storage, self._programs)
+        self._trials = TrialReplays(self._storage, self._logs, self._restores)
         self._locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._running: dict[trio.CancelScope, Sequence[str]] = {}
         self._transfers = trio.CapacityLimiter(PARALLEL)
@@ -248,6 +250,8 @@ class VolumeServer(NodePart):
         match request:
             case VerifyBackup():
                 return await self._restores.verify(request)
+            case rpc.TryCopy():
+                return await self._trials.try_copy(request)
             case rpc.FetchVolumes():
                 return await self._fetch(request)
             case rpc.CheckRepository():
@@ -265,6 +269,8 @@ class VolumeServer(NodePart):
                 return await self._install_or_remove(request)
 
     async def _fetch(self, request: rpc.FetchVolumes) -> VolumeReply:
+        if request.is_trial:
+            return await self._trials.try_backup(request)
         slots = self._restore_slots if request.installs else self._verification_slots
         # A copy of a local volume needs no restic, and must not wait for a silent repository.
         async with slots if request.backup.repository else nullcontext():

@@ -136,12 +136,15 @@ class DatabaseGuard:
         failures = {term: setbacks.lasting for term, setbacks in self._setbacks.items()}
         required = self._required
         setup = ""
+        extension_settings = {}
         if self._server and (examination := self._findings.latest):
             required &= examination.awaited_terms  # a line in a file makes no commit wait
             setup = examination.setup(self._server.container.image_id)
+            extension_settings = examination.extension_settings
         return DatabaseReport(
             finding=self._finding,
             setup=setup,
+            extension_settings=extension_settings,
             required=required,
             complete=frozenset(self._complete & required - self._lost),
             lost=frozenset(self._lost & terms),

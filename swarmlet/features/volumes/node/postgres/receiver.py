@@ -17,10 +17,10 @@ import msgspec
 import trio
 
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError
-from swarmlet.features.volumes.messages import StreamLog, error_reply
+from swarmlet.features.volumes.messages import RequestRefused, StreamLog, error_reply
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.postgres import replay
-from swarmlet.features.volumes.node.postgres.folder import DataFolder, opened
+from swarmlet.features.volumes.node.postgres.folder import DataFolder, Directory, opened
 from swarmlet.features.volumes.node.postgres.programs import (
     Program,
     ProgramRunner,
@@ -31,7 +31,7 @@ from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes import wal
 from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
 from swarmlet.model.volumes.postgres_settings import receiver_name
-from swarmlet.model.volumes.requests import InstallVolumes, VolumeReply
+from swarmlet.model.volumes.requests import InstallVolumes, TryCopy, VolumeReply
 from swarmlet.rpc import bulk
 from swarmlet.rpc.channel import Channel, stream_errors
 from swarmlet.rpc.listener import RemoteNode
@@ -45,6 +45,8 @@ _FENCED_FILE: Final = "fenced.json"
 #: Seconds between checks of the free space, and for a receiver to say why it has ended.
 _SPACE_CHECK: Final = 1.0
 _LAST_WORDS: Final = 2.0
+
+_LOG_IS_LOST: Final = "the node has lost the log that it had received"
 
 _SCRIPT: Final = """\
 IFS= read -r PGPASSWORD; export PGPASSWORD
@@ -261,19 +263,44 @@ class LogReceivers:
             await files.flush(claimed)
         if not await trio.Path(claimed).exists():
             if database.must_be_complete:
-                raise FailedPrecondition("the node has lost the log that it had received")
+                raise FailedPrecondition(_LOG_IS_LOST)
             await files.in_own_thread(snapshot.folder.make_ordinary)
             return VolumeReply()
+        return await self._replay_onto(snapshot, claimed, database, replay.container_name(volume))
+
+    async def _replay_onto(
+        self, snapshot: _Snapshot, log: Path, database: DatabaseAccess, container: str
+    ) -> VolumeReply:
         access = database if database.image else snapshot.source.database
         async with self._storage.work_folder() as work:
-            name = replay.container_name(volume)
-            run = replay.Replay(self._runner, access, snapshot.folder, work, name)
-            shortfall = await run.run(claimed)
+            run = replay.Replay(self._runner, access, snapshot.folder, work, container)
+            shortfall = await run.run(log)
         if shortfall and database.must_be_complete:
             raise FailedPrecondition(f"the copy lacks commits: {shortfall}")
         if shortfall:
             return VolumeReply(warnings=(f"the copy lacks commits: {shortfall}",))
-        return VolumeReply(replayed_to=await last_write(claimed))
+        return VolumeReply(replayed_to=await last_write(log))
+
+    async def replay_duplicate(self, request: TryCopy, work: Path) -> None:
+        """Do a failover's replay on duplicates in ``work``, while the copy goes on receiving."""
+        volume = request.names[0]
+        snapshot = await self._snapshot(volume, request.snapshot, _SOURCE_FILE)
+        if snapshot is None:
+            raise RequestRefused("a newer snapshot has replaced the copy's")
+        home = await self._storage.log_folder(volume)
+        if not await self._is_log_of(snapshot, home):
+            raise FailedPrecondition(_LOG_IS_LOST)
+        # Links first, which are quick: newer snapshots may replace this one and its log meanwhile.
+        await files.in_own_thread(partial(_duplicate_log, home / "log", work / "log"))
+        await files.run("cp", "--archive", "--link", snapshot.folder.top, work / "linked")
+        if await self._snapshot(volume, request.snapshot, _SOURCE_FILE) is None:
+            raise RequestRefused("a newer snapshot has replaced the copy's")
+        await files.run("cp", "--archive", "--reflink=auto", work / "linked", work / "data")
+        duplicate = snapshot._replace(folder=DataFolder(work / "data", snapshot.folder.path))
+        container = replay.container_name(f"{request.attempt}-{volume}")
+        await self._replay_onto(
+            duplicate, work / "log", request.database or DatabaseAccess(), container
+        )
 
     async def after_install(self, names: Collection[str], number: int) -> None:
         """Remove the logs of volumes whose snapshots have become the data."""
@@ -314,6 +341,25 @@ def _prepare_log(snapshot: _Snapshot, home: Path) -> tuple[int, int]:
 
 def _segment_files(names: Collection[str]) -> list[str]:
     return [name for name in names if wal.SEGMENT.fullmatch(name.removesuffix(wal.PARTIAL))]
+
+
+def _duplicate_log(source: Path, target: Path) -> None:
+    """Give a new folder the log that has been received so far, without a half-written end."""
+    target.mkdir()
+    with opened(source) as log:
+        for name in log.names():
+            with suppress(FileNotFoundError):  # it was pruned, or is whole now and comes too late
+                if name.endswith(wal.PARTIAL):
+                    (target / name).write_bytes(_written_part(log, name))
+                else:
+                    os.link(name, target / name, src_dir_fd=log.descriptor, follow_symlinks=False)
+
+
+def _written_part(log: Directory, name: str) -> bytes:
+    length = wal.end_of(name.removesuffix(wal.PARTIAL), log.read(name)).length
+    # A second time: the first read may have met a page before its end, and then the next page.
+    data = log.read(name)
+    return data[:length].ljust(len(data), b"\0")
 
 
 def _remove_older_segments(snapshots: Collection[DataFolder], home: Path) -> None:

@@ -43,12 +43,9 @@ _SETTINGS: Final = {
     "recovery_target_timeline": "latest",
 }
 
-#: The lines of a settings file that can decide whether its log is readable. An extension may write
-#: records that only its library understands, and the names of its own settings have a dot.
-_READING_LINE: Final = re.compile(
-    r"(?im)^[ \t]*(?:shared_preload_libraries|dynamic_library_path|allow_in_place_tablespaces"
-    r"|\w+\.[\w.]+)[ \t=].*$"
-)
+#: The lines of a settings file that load or configure extensions, whose own names have a dot.
+_READING_NAMES: Final = "|".join((*postgres_settings.FOR_READING, r"\w+\.[\w.]+"))
+_READING_LINE: Final = re.compile(rf"(?im)^[ \t]*(?:{_READING_NAMES})[ \t=].*$")
 _SETTINGS_FILES: Final = ("postgresql.conf", postgres_settings.FILE)
 _SETTINGS_PATH: Final = "/swarmlet/settings"
 
