@@ -142,8 +142,11 @@ def ids(db):
 @pytest.mark.usefixtures("default_timers")
 def test_a_power_cut_loses_no_commit_and_the_old_machine_returns_as_the_copy(db):
     db.create("--volume-copies=2", "--volume-copy-every=5s")
+    # As pgBackRest leaves it behind. A running server ignores it.
+    db.sql("alter system set recovery_target_time = '2020-01-01 00:00:00+00'")
     for _ in range(2):  # the second time, onto the machine that has returned
         db.wait_protected()
+        db.wait_says(f"a trial replay onto the copy on node {db.other_host} has passed")
         lost = db.host
         with db.writes():
             eventually(lambda: len(db.acknowledged()) > 150, "copies are made beside the writes")
@@ -295,6 +298,7 @@ def test_the_copy_and_the_backups_begin_anew_after_a_task_has_replaced_the_data(
 
 def test_a_database_is_restored_to_any_second_even_one_before_an_earlier_restore(db):
     with_backups(db)
+    db.wait_says("a trial replay onto a backup has passed")
     db.sql("create database shop", "insert into t values (1)")
     first = db.moment()
     db.sql("insert into t values (2)", "select pg_switch_wal()")

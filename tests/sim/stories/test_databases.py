@@ -5,6 +5,7 @@ from contextlib import contextmanager, suppress
 from unittest import mock
 
 import trio
+from swarmlet.control.volumes import trial_replays
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.leader import VolumeController
 from swarmlet.features.volumes.node.postgres.guard import DatabaseGuard
@@ -290,6 +291,32 @@ async def test_a_copy_with_a_gap_in_its_log_does_not_take_over(world, n2, n3):
         return result and result.failures >= 2
 
     await world.until(has_failed_twice)
+    n2.power_on()
+
+
+@story(**THREE, reaches=("replay tried",))
+async def test_a_trial_replay_finds_a_gap_and_a_new_snapshot_mends_it(world, n2, n3):
+    with mock.patch.object(trial_replays, "planned", return_value=()):
+        database = await start(world, n2, n3)
+        await commit(world, 35)
+        sorted(received_log(n3).iterdir())[-2].unlink()
+    await world.admin.edit_node(n2.node_id, Labels={"wakes": "the planner"})
+    await world.until(lambda: "has a gap" in database.group.copies[0].replay_error)
+    await world.expect(34, "no replay passes", database.is_tried, 120.0)
+    n2.power_off()
+    await expect_failover(world, n3)
+    n2.power_on()
+
+
+@story(**THREE)
+async def test_a_copy_takes_over_with_all_commits_in_the_middle_of_its_trial_replay(world, n2, n3):
+    database = await create(world, n2, n3)
+    database.replay_seconds = (20, 20)
+    await world.until(lambda: database.group and database.group.background)
+    await commit(world)
+    database.replay_seconds = (1, 1)
+    n2.power_off()
+    await expect_failover(world, n3)
     n2.power_on()
 
 

@@ -224,7 +224,10 @@ async def _replay(program: Program) -> None:
     data.recover(program.readable["/swarmlet/log"])
     await _step(here().world.rng.uniform(*here().world.database.replay_seconds))
     data.begin_timeline(program.readable["/swarmlet/log"])
-    here().world.note(here(), "log replayed", timeline=data.timeline)
+    is_trial = ".work" in data.folder.parts
+    here().world.note(
+        here(), "replay tried" if is_trial else "log replayed", timeline=data.timeline
+    )
     await _step(0.1)
 
 

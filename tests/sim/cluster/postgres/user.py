@@ -16,6 +16,9 @@ LABEL = "swarmlet.volumes.database"
 PROTECTED_WITHIN = 240.0
 ORDINARY_WITHIN = 30.0
 
+#: Seconds within which a trial replay is repeated after faults have spoilt two.
+TRIED_WITHIN = 900.0
+
 
 class DatabaseUser:
     def __init__(self, world) -> None:
@@ -163,6 +166,11 @@ class DatabaseUser:
         awaited = {self.clients.receivers.get(name) for name in server.awaited}
         return awaited == set(self.complete_copies()) and len(awaited) == wanted - 1
 
+    def is_tried(self) -> bool:
+        """Whether each complete copy has passed a trial replay."""
+        copies = [copy for copy in self.group.copies if copy.is_complete] if self.group else []
+        return all(copy.trial and copy.trial.passed_at for copy in copies)
+
     async def _insist(self) -> None:
         with trio.move_on_after(PROTECTED_WITHIN):
             while not await self.deploy():  # noqa: ASYNC110
@@ -178,6 +186,7 @@ class DatabaseUser:
         await self.expect_commits(PROTECTED_WITHIN)
         if LABEL in self.spec["Labels"]:
             await self._expect("no copy is complete", self.is_protected, PROTECTED_WITHIN)
+            await self._expect("no replay passes", self.is_tried, TRIED_WITHIN)
             await self.expect_commits(PROTECTED_WITHIN)
             await self.remove_label()
         await self._expect("a receiver is left", self._is_ordinary, ORDINARY_WITHIN)
