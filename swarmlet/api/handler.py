@@ -4,7 +4,8 @@ A read waits until the replica has every acknowledged write (ReadIndex, Raft §6
 leader holds a lease. If that cannot be confirmed, a read is marked stale and a write is refused.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+import re
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final, TypeVar, TypeVarTuple
 from urllib.parse import parse_qsl
 
@@ -59,6 +60,9 @@ _TRUE: Final = frozenset({"1", "t", "true"})
 _FALSE: Final = frozenset({"", "0", "f", "false"})
 
 
+_NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]+")
+
+
 class ApiResponse(msgspec.Struct, frozen=True):
     """A handler's response. ``body`` is encoded as JSON, unless it is bytes or None (no body).
 
@@ -77,6 +81,18 @@ class ApiResponse(msgspec.Struct, frozen=True):
         if isinstance(self.body, bytes):
             return self.body
         return msgspec.json.encode(self.body) + b"\n"
+
+
+def header_value(text: str) -> bytes:
+    return _NOT_PRINTABLE.sub(" ", text).replace('"', "'").encode()
+
+
+def warning_headers(warnings: Iterable[str]) -> RawHeaders:
+    """Warnings for a response that has no body in Docker's API. swarmlet's clients print them."""
+    text = header_value(". Also, ".join(filter(None, warnings)))
+    if not text:
+        return []
+    return [(b"Swarmlet-Error", text), (b"Warning", b'299 swarmlet "%s"' % text)]
 
 
 class ApiCall(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,10 +1,9 @@
 """The daemon's API: version negotiation, routing, errors, and forwarding to the engine."""
 
 import os
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 from urllib.parse import unquote
 
 import msgspec
@@ -32,6 +31,7 @@ from swarmlet.api.handler import (
     ApiCall,
     ApiResponse,
     error_response,
+    header_value,
     parse_query,
     stale_reason,
 )
@@ -58,7 +58,6 @@ from swarmlet.model.access.roles import LOCAL_ADMIN, Caller, Permission
 from swarmlet.obs.audit_log import AuditLog
 
 #: Header values that HTTP cannot carry.
-_NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]+")
 
 
 class Api:
@@ -271,13 +270,13 @@ class Api:
             return response
         if error := self._backend.local_state().error or expiry_warning(call):
             response = replace(
-                response, headers=[*response.headers, (b"Swarmlet-Error", _header(error))]
+                response, headers=[*response.headers, (b"Swarmlet-Error", header_value(error))]
             )
         stale_reasons = [stale_reason(self._backend), *call.stale_reasons]
         reason = next(filter(None, stale_reasons), None)
         if reason is None:
             return response
-        text = _header(reason.message)
+        text = header_value(reason.message)
         stale = [
             (b"Swarmlet-Stale", text),
             (b"Swarmlet-Stale-Code", reason.code.encode()),
@@ -305,10 +304,6 @@ class Api:
 
 def _target(version: ApiVersion, path: bytes, query: bytes) -> bytes:
     return b"/v" + format_version(version).encode() + path + (b"?" + query if query else b"")
-
-
-def _header(text: str) -> bytes:
-    return _NOT_PRINTABLE.sub(" ", text).replace('"', "'").encode()
 
 
 @contextmanager

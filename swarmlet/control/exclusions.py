@@ -1,14 +1,18 @@
-"""Says why a node does not suit a service, and with which command it would.
-
-:func:`.sidecars.status.suits_group` decides that; this module only names the causes.
-"""
+"""Says why the scheduler gives a node no task of a service, and with which command it would."""
 
 import shlex
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from swarmlet.control.access.confinement import bars
-from swarmlet.control.filters import has_runtime, matches_platform, would_run_wrongly
+from swarmlet.control.filters import (
+    can_encrypt,
+    has_runtime,
+    lacks_plugins,
+    matches_platform,
+    would_run_wrongly,
+)
+from swarmlet.control.network_policies.records import is_guarded
 from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.constraints import node_matches, parse_constraint
 from swarmlet.model.objects import Node, NodeState, Service
@@ -53,6 +57,20 @@ def of_service(view: StoreView, service: Service, node: Node) -> Iterator[Exclus
         yield Exclusion("is a manager, where a deployer's tasks need an admin's grant", (grant,))
     for member in (service, *map(version_to_start, sidecars_of(view, service))):
         yield from _of_spec(member.spec, node)
+    if node.is_older and (sidecars_of(view, service) or is_guarded(view, service)):
+        yield _too_old(service.spec)
+    if not can_encrypt(node) and _has_encrypted_network(view, service.spec):
+        yield Exclusion(f"cannot encrypt the networks of service {service.spec.name}")
+
+
+def is_only_barred(view: StoreView, service: Service, node: Node) -> bool:
+    """Whether a service would suit a node if its stack had the grant for managers."""
+    return bars(view, service, node) and len(list(of_service(view, service, node))) == 1
+
+
+def _has_encrypted_network(view: StoreView, spec: ServiceSpec) -> bool:
+    networks = (view.network(attachment.target) for attachment in spec.effective_networks)
+    return any(network.spec.encrypted for network in networks if network)
 
 
 def _of_spec(spec: ServiceSpec, node: Node) -> Iterator[Exclusion]:
@@ -63,10 +81,16 @@ def _of_spec(spec: ServiceSpec, node: Node) -> Iterator[Exclusion]:
             yield Exclusion(reason, tuple(_ways_to_meet(constraint, spec, node)))
     if not matches_platform(template.effective_placement.platforms, node):
         yield Exclusion(f"has a platform for which service {spec.name} has no image")
+    if lacks_plugins(template, node):
+        yield Exclusion(f"lacks a volume or log driver of service {spec.name}")
     if not has_runtime(template.container.runtime, node):
         yield Exclusion(f"lacks the runtime {template.container.runtime} of service {spec.name}")
     elif would_run_wrongly(template, node):
-        yield Exclusion(f"runs a release of swarmlet that is too old for service {spec.name}")
+        yield _too_old(spec)
+
+
+def _too_old(spec: ServiceSpec) -> Exclusion:
+    return Exclusion(f"runs a release of swarmlet that is too old for service {spec.name}")
 
 
 def _ways_to_meet(constraint: str, spec: ServiceSpec, node: Node) -> Iterator[str]:

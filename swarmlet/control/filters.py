@@ -12,11 +12,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.control.access.confinement import needs_workers
+from swarmlet.control.access.confinement import is_manager, needs_workers
 from swarmlet.control.nodeset import NodeInfo, host_ports
 from swarmlet.control.placement.preferences import NO_AFFINITIES, Affinities
 from swarmlet.model.access import viewer_socket
-from swarmlet.model.access.grants import WORKERS_ONLY
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.hooks import hook_labels
 from swarmlet.model.objects import Node, Task
@@ -47,6 +46,7 @@ class FilterReason(enum.IntEnum):
     ARCHIVES = 13
     OPTIONAL_READINESS = 14
     HOOKS = 15
+    CONFINEMENT = 16
 
 
 #: The filters that reject a node because of the tasks that run there.
@@ -80,6 +80,7 @@ _WORDS: Final = {
     FilterReason.ARCHIVES: "swarmlet is too old to unpack a secret or config{on}",
     FilterReason.OPTIONAL_READINESS: "swarmlet is too old for Compose's health checks{on}",
     FilterReason.HOOKS: "swarmlet is too old for post_start and pre_stop{on}",
+    FilterReason.CONFINEMENT: "a deployer's tasks need the grant --managers{on}",
 }
 
 
@@ -99,6 +100,8 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     has_archives: bool = False
     is_ready_optional: bool = False
     has_hooks: bool = False
+    #: A deployer has written the service, and its stack has no grant for the managers.
+    avoids_managers: bool = False
     #: What the task's sidecars require of a node, apart from resources and constraints.
     sidecars: "tuple[TaskRequirements, ...]" = ()
 
@@ -129,10 +132,9 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         """What a new task needs of a node, with its sidecars' needs and a deployer's limits."""
         service = view.service(task.service_id)
         sidecars = sidecars_of(view, service)
-        is_free = not task.main_task and WORKERS_ONLY not in self.constraints
+        is_free = not task.main_task and not self.avoids_managers
         if is_free and needs_workers(view, service):
-            limited = replace(self, constraints=(*self.constraints, WORKERS_ONLY))
-            return limited.with_sidecars(view, task)
+            return replace(self, avoids_managers=True).with_sidecars(view, task)
         if not sidecars:
             return self
         specs = (version_to_start(sidecar).spec.template for sidecar in sidecars)
@@ -162,6 +164,8 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.PLUGIN
         if self.constraints and not node_matches(self.constraints, node):
             return FilterReason.CONSTRAINT
+        if self.avoids_managers and is_manager(node):
+            return FilterReason.CONFINEMENT
         if self.platforms and not matches_platform(self.platforms, node):
             return FilterReason.PLATFORM
         if not has_runtime(self.runtime, node):
@@ -172,7 +176,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.OPTIONAL_READINESS
         if self.has_hooks and not _runs_hooks(node):
             return FilterReason.HOOKS
-        if self.encrypted and not _can_encrypt(node):
+        if self.encrypted and not can_encrypt(node):
             return FilterReason.ENCRYPTION
         is_current = node.description and node.description.network_version
         reason = None if is_current else self._failed_by_older_node()
@@ -290,9 +294,13 @@ def is_eligible(spec: TaskSpec, node: Node) -> bool:
     )
 
 
-def _can_encrypt(node: Node) -> bool:
+def can_encrypt(node: Node) -> bool:
     tunnel = node.description.tunnel if node.description else None
     return tunnel is not None and tunnel.usable
+
+
+def lacks_plugins(spec: TaskSpec, node: Node) -> bool:
+    return not _has_plugins(_needed_plugins(spec), node)
 
 
 def _needed_plugins(spec: TaskSpec) -> tuple[tuple[str, str], ...]:

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from swarmlet.control import lost_nodes, restart, updater
+from swarmlet.control.access.confinement import is_manager
 from swarmlet.control.failure_texts import without_docker_prefix
 from swarmlet.control.filters import FilterReason, TaskRequirements
 from swarmlet.control.nodeset import NodeInfo, load_of
@@ -20,6 +21,7 @@ from swarmlet.control.schedules.timing import is_scheduled_job
 from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable
+from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.generic_resources import count_by_kind
@@ -29,7 +31,7 @@ from swarmlet.model.quantities import format_bytes
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.specs import Resources
+from swarmlet.model.specs import Resources, stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
 from swarmlet.state.sidecars import main_of, sidecars_of
@@ -591,6 +593,19 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
     matching = [node for node in candidates if node_matches(needs.constraints, node)]
     usable = [node for node in matching if node.schedulable]
     rules = " and ".join(needs.constraints)
+    lines: list[str] = []
+    if len(usable) < len(available):
+        lines.append(f"only {len(usable)} of {len(available)} nodes meet {rules}")
+
+    service = view.service(task.service_id)
+    barred = [node for node in usable if needs.avoids_managers and is_manager(node)]
+    if service and barred:
+        names = name_some(sorted(node.display_name for node in barred))
+        grant = command_to_allow_managers(stack_of(service.spec))
+        lines.append(f"a deployer's tasks run on no manager ({names}); to allow it: {grant}")
+        usable = [node for node in usable if node not in barred]
+        if not usable:
+            return tuple(lines)
 
     if not usable:
         # "No node meets" would make the user change a constraint that is right.
@@ -599,9 +614,6 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
             return (f"each node that meets {rules} is down, drained or paused: {names}",)
         return tuple(_unmet_constraints(needs.constraints, available))
 
-    lines: list[str] = []
-    if len(usable) < len(available):
-        lines.append(f"only {len(usable)} of {len(available)} nodes meet {rules}")
     if needs.reservations == Resources():
         return tuple(lines)
 

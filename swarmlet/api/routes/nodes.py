@@ -5,7 +5,8 @@ from msgspec.structs import replace
 from swarmlet.api import streaming
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.api.core import filters, json_stream, shapes
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited, warning_headers
+from swarmlet.api.routes import failovers
 from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.model.api.docker.nodes import ApiConnectivity, ApiNode, ApiNodeSpec, UnreachedNode
@@ -66,12 +67,15 @@ async def _write(call: ApiCall, version: int, spec: NodeSpec) -> ApiResponse:
     view = await fresh_view(call)
     node = find_node(view, call.params["id"])
     require_unedited(view, node, version)
+    after = failovers.preview(call)
+    after.change_node(replace(node, spec=spec))
+    lost = failovers.warnings(call, after)
     if spec != node.spec:
         await call.backend.update_node(node.id, node.version, spec)
     # An unchanged spec waits too, so that repeating a command shows whether the change is complete.
     if spec.role is not node.spec.role or spec == node.spec:
         await call.backend.wait_role(node.id, spec.role)
-    return ApiResponse()
+    return ApiResponse(headers=warning_headers(lost))
 
 
 def _spec_of(requested: ApiNodeSpec) -> NodeSpec:
@@ -107,5 +111,8 @@ async def transfer_leadership(call: ApiCall, _: Nothing) -> Nothing:
 async def remove_node(call: ApiCall) -> ApiResponse:
     """``DELETE /nodes/{id}``."""
     node = find_node(await fresh_view(call), call.params["id"])
+    after = failovers.preview(call)
+    after.remove_node(node.id)
+    lost = failovers.warnings(call, after)
     await retry_on_conflict(lambda: call.backend.remove_node(node.id, force=call.flag("force")))
-    return ApiResponse()
+    return ApiResponse(headers=warning_headers(lost))

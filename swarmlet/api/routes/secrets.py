@@ -19,7 +19,7 @@ from swarmlet.api import streaming
 from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, messages, shapes
 from swarmlet.api.core.bodies import convert
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, warning_headers
 from swarmlet.api.https import require_unused_by_acme
 from swarmlet.control.volumes import protection
 from swarmlet.errors import InvalidInput, OutOfSequence
@@ -108,14 +108,12 @@ class FileObjectRoutes(Generic[_F]):
     async def remove(self, call: ApiCall) -> ApiResponse:
         """Remove a secret or config, unless it is in use. Backups that need it cause a warning."""
         stored = self.find(view := await fresh_view(call), call.params["id"])
-        warning = b""
+        warning = ""
         if isinstance(stored, Secret):
-            warning = protection.secret_removal_warning(view, stored).encode()
+            warning = protection.secret_removal_warning(view, stored)
         require_unneeded(view, stored)
         await call.backend.propose(self.delete(stored.id))
-        # Docker's API has no body here. swarmlet's clients print the first header.
-        headers = [(b"Swarmlet-Error", warning), (b"Warning", b'299 swarmlet "%s"' % warning)]
-        return ApiResponse(status=204, headers=headers if warning else [])
+        return ApiResponse(status=204, headers=warning_headers([warning]))
 
 
 def require_unneeded(view: StoreView, stored: Secret | Config) -> None:

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from swarmlet.api import streaming
 from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, service_status, shapes
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routes import admission, service_history
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, warning_headers
+from swarmlet.api.routes import admission, failovers, service_history
 from swarmlet.control import fallback, service_notes
 from swarmlet.control.images import logins
 from swarmlet.control.running_jobs import runs_already
@@ -30,7 +30,7 @@ from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.notices import WriteReply
+from swarmlet.model.notices import WriteReply, texts_of
 from swarmlet.model.objects import Author, JobStatus, Service
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
@@ -164,8 +164,9 @@ async def create_service(call: ApiCall) -> ApiResponse:
         command = _as_stopped_job(call, command)
     if call.query.get("start") == "false":
         command = _as_stopped_service(call, command)
+    lost = failovers.of_services(call, {service.spec.name: service.spec})
     await retry_on_conflict(lambda: policy.put_service(call, command))
-    warnings = await admission.warnings(call, admitted, None)
+    warnings = [*await admission.warnings(call, admitted, None), *lost]
     return ApiResponse(WriteReply(service.id).with_notices(warnings), 201)
 
 
@@ -228,6 +229,7 @@ async def _write(
         )
     if (auth := call.registry_auth) and logins.is_same_registry(requested, admitted.spec):
         changed = logins.with_login(changed, auth)
+    lost = failovers.of_services(call, {service.spec.name: changed.spec})
     await policy.put_service(
         call,
         PutService(
@@ -239,7 +241,7 @@ async def _write(
             keeps_execution=not rollback and runs_already(view, service, changed.spec),
         ),
     )
-    warnings = await admission.warnings(call, admitted, service)
+    warnings = [*await admission.warnings(call, admitted, service), *lost]
     return ApiResponse(WriteReply(warnings=None).with_notices(warnings))
 
 
@@ -314,10 +316,11 @@ async def remove_service(call: ApiCall) -> ApiResponse:
     service = find_service(await fresh_view(call), call.params["id"])
     author = await service_history.identify_author(call)
     policy.require_changeable(call, service)
+    lost = texts_of(failovers.of_services(call, {service.spec.name: None}))
     await call.backend.propose(
         DeleteService(id=service.id, author=author, deployment=_deployment(call))
     )
-    return ApiResponse()
+    return ApiResponse(headers=warning_headers(lost))
 
 
 def _deployment(call: ApiCall) -> str:

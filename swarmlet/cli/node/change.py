@@ -341,7 +341,7 @@ def _drain_obstacle(name: str, drain: _Drain, *, patient: bool) -> DidNotConverg
             f"and run swarmlet node rm {name}",
         )
     if drain.lacks_targets and not patient:
-        advice = "change the constraints, or add --force"
+        advice = "make another node suit those tasks, or add --force"
         return DidNotConverge(drain.volumes[0].message, advice=advice)
     return None
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarmlet.control import failure_texts, fallback, host_shutdown, planned_work, restart, updater
 from swarmlet.control.budgets import BROKEN_AFTER, Gate, budget_of
 from swarmlet.control.evictions import slot_name
+from swarmlet.control.exclusions import is_only_barred
 from swarmlet.control.health import (
     ServiceHealth,
     SlotProblem,
@@ -26,6 +27,7 @@ from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.volumes.protection import takeover_note
 from swarmlet.control.volumes.takers import first_taker
+from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.defaults import LONG_RUN, progress_timeout, restart_policy
 from swarmlet.model.node_faults import DELAY_TASKS
 from swarmlet.model.objects import (
@@ -457,6 +459,10 @@ def _no_node(view: StoreView, service: Service, health: ServiceHealth) -> Cluste
     names = name_some([node.display_name for node in nodes.values()])
     needs = "constraints and runtime" if service.spec.template.container.runtime else "constraints"
     reason = f"its nodes are down or drained: {names}" if names else f"no node meets its {needs}"
+    if any(is_only_barred(view, service, node) for node in view.nodes()):
+        grant = command_to_allow_managers(stack_of(service.spec))
+        reason = reason if names else "no worker suits it"
+        reason += f"; a deployer's tasks run on no manager without {grant}"
     return replace(
         service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason),
         headline=f"{service.spec.name} is down: it runs on no node",

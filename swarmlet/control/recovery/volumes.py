@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.recovery import needs, survivors
 from swarmlet.control.sidecars.status import suits_group
-from swarmlet.control.volumes import dumps, grouping, operations, settings
+from swarmlet.control.volumes import architectures, dumps, grouping, operations, settings
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.recovery import Recovery, VolumeGap
@@ -382,6 +382,8 @@ def _choose_node(
         return (
             # One task mounts both, and would find no node if they were apart.
             not any(set(other.owners) & set(group.owners) for other in there),
+            # If no new machine has the data's architecture, the restore warns of the other one.
+            architectures.differ(group.architecture, architectures.of_node(node)),
             node.id == failing,  # its disk may be too small, or lack the repository's folder
             not settings.has_room(view, group, node),
             node.hostname != hostname,

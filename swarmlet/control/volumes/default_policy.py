@@ -333,6 +333,14 @@ def gathering_nodes(view: StoreView, group: VolumeGroup) -> set[str]:
     return set()
 
 
+def gathering_target(view: StoreView, group: VolumeGroup) -> str:
+    """The best of the :func:`gathering_nodes`; "" if the group stays."""
+    nodes = gathering_nodes(view, group)
+    if not nodes:
+        return ""
+    return settings.choose_target(view, group, OperationKind.MOVE, nodes.__contains__)
+
+
 def _other_places(view: StoreView, group: VolumeGroup, tasks: list[Task]) -> list[VolumeGroup]:
     """The volume groups on other nodes that these tasks also need before they can be placed."""
     waiting = (task for task in tasks if task.is_active and not task.is_placed)

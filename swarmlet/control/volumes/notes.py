@@ -6,6 +6,7 @@ from typing import Final
 
 from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import (
+    architectures,
     databases,
     default_policy,
     failover,
@@ -90,10 +91,21 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
     yield from map(SpecNotice, _database_warnings(view, spec))
     if spec.task_template.container.mounts:
         yield from map(SpecNotice, _writer_warnings(view, spec))
+        yield from map(SpecNotice, _architecture_warnings(view, spec))
     yield from map(SpecNotice, second_user_warnings(view, spec))
     yield from map(SpecNotice, left_data.warnings(view, spec))
     if not volumes.is_default_on(view) and not _is_managed_by_other(view, spec):
         yield from map(SpecNotice, start_first_warnings(spec))
+
+
+def _architecture_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    """Warn if a service has to leave the architecture of its data, which follows or stays."""
+    service = view.service_by_name(spec.name)
+    for group in _groups_of(view, service)[:MAX_GROUPS] if service else ():
+        yield from map(str, protection.architecture_problems(view, group))
+        target = view.node(default_policy.gathering_target(view, group))
+        if warning := architectures.change_warning(architectures.of_data(view, group), target):
+            yield f"{group.title} moves: {warning}"
 
 
 def _loses_default_move(view: StoreView, spec: ServiceSpec) -> bool:

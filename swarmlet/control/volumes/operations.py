@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import checks, databases, trial_replays
+from swarmlet.control.volumes import architectures, checks, databases, trial_replays
 from swarmlet.control.volumes.failover import lacking_volumes
 from swarmlet.control.volumes.settings import (
     is_backed_up_to,
@@ -498,6 +498,9 @@ def _promotion_message(
     if missing := ", ".join(name for name in group.names if name not in op.names):
         effect = "stays as it is" if op.target == group.primary else "starts empty"
         parts.append(f"volume {missing} was not in that data, and {effect}")
+    if op.kind is not Kind.RESTORE:  # its warnings have the architecture of its backup
+        written_on = architectures.of_data(view, group)
+        parts.append(architectures.change_warning(written_on, view.node(op.target)))
     parts += op.warnings
     if reply.message:
         parts.append(f"{reply.message} there")

@@ -153,10 +153,27 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     # The default has promised no failover or restore, so there a writer matters only for a drain.
     if not group.by_default or volumes.moves_with_drain(view, group):
         yield from writing_services(view, group.names, group.primary, *copy_nodes)
+    yield from architecture_problems(view, group)
     yield from _database_problems(view, group, wanted_copies)
     yield from _copy_problems(view, group, wanted_copies)
     yield from _failed_operations(view, group)
     yield from _warnings_of_tasks(view, group)
+
+
+def architecture_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
+    """The problem of tasks that wait, because only nodes of another architecture suit them."""
+    primary = view.node(group.primary)
+    if primary is None or not settings.service_exclusions(view, group, primary):
+        return
+    suitable = [node for node in view.nodes() if not settings.task_exclusions(view, group, node)]
+    if not suitable or any(settings.is_usable(view, group, node.id) for node in suitable):
+        return
+    node = min(suitable, key=lambda node: node.hostname)
+    (foreign,) = settings.all_exclusions(view, group, node)
+    yield Problem(
+        f"its tasks cannot run on {primary.hostname}, and node {node.hostname} {foreign.reason}",
+        f"to take the data there anyway: swarmlet volume move {group.id} {node.hostname}",
+    )
 
 
 def _database_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator[Problem]:

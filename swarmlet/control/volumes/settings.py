@@ -13,7 +13,6 @@ from swarmlet.control.exclusions import Exclusion
 from swarmlet.control.filters import TaskRequirements, explain, is_eligible
 from swarmlet.control.nodeset import host_ports, load_of
 from swarmlet.control.placement.preferences import PolicyIndex
-from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.volumes import architectures, left_data, own_places
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model.autoscaling import is_asleep
@@ -272,7 +271,7 @@ def choose_target(
         and can_receive(view, group, node)
         and not (group.by_default and has_other_data(view, group, node.id))
         # Tasks follow their data, so they would stay pending on a node that they may not use.
-        and all(suits_group(view, service, node) for service in services)
+        and not any(any(exclusions.of_service(view, service, node)) for service in services)
         and not architectures.exclusion(view, group, services, node)
     )
     nodes = list(islice(suitable, _COPY_TRIALS if is_copy else None))

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarmlet.api.access import ownership, policy
 from swarmlet.api.access.permissions import require_permission
 from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routes import failovers
 from swarmlet.api.routing import OPERATE, routes, typed_reply, typed_route
 from swarmlet.control.access import confinement, grant_changes, quota, verdict
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE
@@ -72,16 +73,21 @@ async def change_grants(call: ApiCall, body: GrantChange) -> ChangedGrants:
     """Change the grants of a stack: first remove some, then add others."""
     stack = call.params["name"]
 
-    async def write() -> None:
+    async def write() -> list[str]:
         view = await fresh_view(call)
         old = own_grants(view, stack)
         removed = old.values if body.remove_all else body.remove
         values = grant_changes.changed_values(view, stack, body.add, removed)
-        if values != old.values:
-            await call.backend.propose(PutGrants(stack=stack, values=values, expect=old.version))
+        if values == old.values:
+            return []
+        after = failovers.preview(call)
+        after.change_grants(stack, values)
+        lost = failovers.warnings(call, after)
+        await call.backend.propose(PutGrants(stack=stack, values=values, expect=old.version))
+        return lost
 
-    await retry_on_conflict(write)
-    return ChangedGrants(warnings=tuple(grant_changes.warnings(call.backend.view(), stack)))
+    lost = await retry_on_conflict(write)
+    return ChangedGrants(warnings=(*grant_changes.warnings(call.backend.view(), stack), *lost))
 
 
 async def check_stack(call: ApiCall) -> StackCheck:

@@ -270,8 +270,9 @@ async def remove_node(call: ApiCall) -> ApiResponse:
     """``DELETE /nodes/{id}``: the core route, but a forced removal first copies images away."""
     node = lookup.find_node(await fresh_view(call), call.params["id"])
     warnings = await _hand_over(call, node) if call.flag("force") else []
-    await nodes.remove_node(replace(call, params={"id": node.id}))  # its name may change meanwhile
-    return ApiResponse(WriteReply(warnings=warnings) if warnings else None)
+    by_id = replace(call, params={"id": node.id})  # its name may change meanwhile
+    response = await nodes.remove_node(by_id)
+    return replace(response, body=WriteReply(warnings=warnings) if warnings else None)
 
 
 async def _hand_over(call: ApiCall, node: Node) -> list[str]:

@@ -10,7 +10,7 @@ from swarmlet.api.access import policy
 from swarmlet.api.core import shapes
 from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routes import admission, service_history
+from swarmlet.api.routes import admission, failovers, service_history
 from swarmlet.api.routing import routes, typed_reply, typed_route
 from swarmlet.control.access.verdict import judge_stored
 from swarmlet.control.https.route_notes import earlier_passwords, write_warnings
@@ -323,7 +323,7 @@ async def _admit(call: ApiCall, steps: Sequence[Step]) -> tuple[list[str], list[
             warnings += texts_of(admitted.warnings)
         except (FailedPrecondition, InvalidInput, NotAllowed) as exc:
             refusals.append(f"{step.name}: {exc.message}" + (exc.advice and f" ({exc.advice})"))
-    return refusals, warnings
+    return refusals, warnings + texts_of(failovers.of_services(call, planned))
 
 
 def _require_possible(

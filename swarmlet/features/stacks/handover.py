@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmlet.api.access import policy
 from swarmlet.api.core import bodies
 from swarmlet.api.handler import ApiCall
-from swarmlet.api.routes import admission, service_history
+from swarmlet.api.routes import admission, failovers, service_history
 from swarmlet.control import updater
 from swarmlet.control.access import client_rights
 from swarmlet.control.sidecars.admission import Planned
@@ -55,15 +55,18 @@ async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
         SpecNotice(f"{job} is left out, since its deployment has failed; deploy again to run it")
         for job in sorted(left_out)
     ]
+    written = planned | dict.fromkeys(request.obsolete)
     for asked in request.steps:
         admitted = _admit_step(call, request, asked)
         if spec := planned.get(asked.service):
             spec, notices = await _admit_spec(call, asked, spec, planned)
             admitted = replace(admitted, writes=True, spec=msgspec.msgpack.encode(spec))
             warnings += notices
+            written[asked.service] = spec
         steps.append(admitted)
     for name in request.obsolete:
         policy.require_changeable(call, _member(call, name))
+    warnings += failovers.of_services(call, written)
     plan = Plan(
         id=call.params["id"],
         kind=request.kind,

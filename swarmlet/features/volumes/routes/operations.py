@@ -19,9 +19,11 @@ from swarmlet.control.access.denials import StackScope
 from swarmlet.control.access.ownership import Owners
 from swarmlet.control.planned_work import risk_warnings
 from swarmlet.control.volumes import (
+    architectures,
     checks,
     dumps,
     grouping,
+    lost_failovers,
     notes,
     operations,
     refresh,
@@ -148,7 +150,19 @@ async def _submit(
         warnings += risk_warnings(backend.view(), tasks_of(backend.view(), *group.names))
     if op and op.kind is OperationKind.RESTORE and op.backup and not op.backup.sources:
         warnings += filter(None, [newer_than_backups(backend.view(), group)])
+    if op and op.kind in {OperationKind.MOVE, OperationKind.RESTORE}:
+        warnings += filter(None, [_lost_failover(call, group, op.target)])
+    if op and op.kind in {OperationKind.MOVE, OperationKind.FAILOVER}:
+        # A restore learns the architecture of its data from the backup.
+        written_on = architectures.of_data(backend.view(), group)
+        target = backend.view().node(op.target)
+        warnings += filter(None, [architectures.change_warning(written_on, target)])
     return AcceptedRequest(id=ident if op else "", warnings=tuple(warnings))
+
+
+def _lost_failover(call: ApiCall, group: VolumeGroup, target: str) -> str:
+    view = call.unfiltered.view()
+    return lost_failovers.move_warning(view, group, target, call.caller, call.backend.now())
 
 
 def _require_allowed(
