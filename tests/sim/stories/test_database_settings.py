@@ -45,6 +45,7 @@ async def test_commits_go_on_when_a_database_with_a_typo_loses_its_receiver(worl
     await trio.sleep(FAILOVER)
     assert not database.complete_copies()
     assert not await problems(world, "commits-hang")
+    assert "swarmlet_" not in server.data.read(SETTINGS)
     server.data.write(USERS_SETTINGS, "")  # without a reload
     await world.until(database.is_protected)
     assert not await problems(world, "volume-unprotected")
@@ -87,6 +88,14 @@ async def test_commits_that_hang_for_a_cause_that_the_files_do_not_show_are_an_o
 
 
 # Settings with which commits do not wait.
+
+
+@story(**THREE)
+async def test_a_copy_is_not_complete_if_its_name_is_in_the_file_but_not_in_effect(world, n2, n3):
+    database = await start(world, n2, n3)
+    with mock.patch.object(PostgresServer, "reload", mock.AsyncMock()):
+        del database.clients.server.settings["synchronous_standby_names"]
+        await world.until(lambda: not database.complete_copies(), 5.0)
 
 
 @story(**THREE, breaks={"reset-ends-sessions": 31})
@@ -170,8 +179,12 @@ async def test_the_wait_stays_in_the_file_while_a_container_works_there_without_
     await database.crash()  # this leaves a postmaster.pid that says "ready"
     await trio.sleep(3.0)
     await world.until(lambda: database.servers)
+    database.spec["Labels"]["swarmlet.volumes.copies"] = "1"
+    await database.deploy()
+    await world.until(lambda: not database.group.copies)
+    await trio.sleep(5.0)
     await database.remove_label()
-    await trio.sleep(10.0)
+    await trio.sleep(5.0)
     assert f"swarmlet_{term}" in before
     assert folder.read(SETTINGS) == before
     may_go_on.set()
