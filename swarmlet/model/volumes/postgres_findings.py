@@ -60,7 +60,7 @@ class ServerFindings:
         return self._ignoring.longest >= _TAKES_WITHIN
 
     @property
-    def is_deaf(self) -> bool:
+    def _is_deaf(self) -> bool:
         """Whether the server cannot be told for which receivers it is to wait."""
         if self.latest and self.latest.rejection:
             return True
@@ -96,7 +96,7 @@ class ServerFindings:
         A deaf server would wait for that name for ever. The leader has ended its term, so no copy
         counts on the commits that are acknowledged under it.
         """
-        if self.latest is None or not self.is_deaf:
+        if self.latest is None or not self._is_deaf:
             return {}
         awaited = self.latest.awaited_terms
         unawaited = sorted(set(terms) - awaited)

@@ -8,6 +8,7 @@ from swarmlet.features.volumes.node.postgres.server import PostgresServer
 
 from tests.sim.cluster.postgres.data import SEGMENT, SETTINGS
 from tests.sim.cluster.postgres.server import TYPO, USERS_SETTINGS
+from tests.sim.cluster.postgres.user import VOLUME
 from tests.sim.cluster.story import story
 from tests.sim.stories.test_databases import FAILOVER, THREE, commit, expect_failover, start
 
@@ -45,7 +46,6 @@ async def test_commits_go_on_when_a_database_with_a_typo_loses_its_receiver(worl
     await trio.sleep(FAILOVER)
     assert not database.complete_copies()
     assert not await problems(world, "commits-hang")
-    assert "swarmlet_" not in server.data.read(SETTINGS)
     server.data.write(USERS_SETTINGS, "")  # without a reload
     await world.until(database.is_protected)
     assert not await problems(world, "volume-unprotected")
@@ -116,6 +116,24 @@ async def test_a_copy_is_not_complete_while_a_session_keeps_a_setting_that_was_r
 
 
 @story(**THREE)
+async def test_such_sessions_are_remembered_from_before_the_database_had_a_copy(world, n2):
+    database = world.database
+    n2.engine.create_volume(VOLUME, {})
+    await database.create(1)
+    await commit(world, 20)
+    server = database.clients.server
+    server.has_hasty_database = True
+    server.hasty_sessions.append(trio.current_time())
+    await trio.sleep(5.0)
+    server.has_hasty_database = False
+    server.machine.kill()
+    database.spec["Labels"]["swarmlet.volumes.copies"] = "2"
+    await database.deploy()
+    await until_listed(world, "volume-unprotected", "sessions that began")
+    server.hasty_sessions.clear()
+
+
+@story(**THREE)
 async def test_a_database_that_refuses_the_password_no_longer_counts_as_protected(world, n2, n3):
     database = await start(world, n2, n3)
     server = database.clients.server
@@ -179,9 +197,8 @@ async def test_the_wait_stays_in_the_file_while_a_container_works_there_without_
     await database.crash()  # this leaves a postmaster.pid that says "ready"
     await trio.sleep(3.0)
     await world.until(lambda: database.servers)
-    database.spec["Labels"]["swarmlet.volumes.copies"] = "1"
-    await database.deploy()
-    await world.until(lambda: not database.group.copies)
+    await world.admin.edit_node(n2.node_id, Role="manager")  # this ends the copy's term
+    await world.until(lambda: database.group.copies[0].term != term)
     await trio.sleep(5.0)
     await database.remove_label()
     await trio.sleep(5.0)

@@ -396,18 +396,12 @@ class DatabaseGuard:
     async def _require(self, server: PostgresServer, term: int) -> None:
         self._setbacks.pop(term, None)
         while True:
-            if self._may_require(term):
+            finding = self._finding
+            if finding and not (finding.error or finding.obstacle):
                 await self._write_settings(server.folder, term)
                 if term in (self._required or ()):
                     return
             await trio.sleep(_TICK)
-
-    def _may_require(self, term: int) -> bool:
-        finding = self._finding
-        if finding is None or finding.error or finding.obstacle:
-            return False
-        # A deaf server would begin to wait at some later reload, when the receiver may be gone.
-        return term in (self._required or ()) or not self._findings.is_deaf
 
     def _note_complete(self, term: int) -> None:
         self._complete.add(term)
