@@ -88,6 +88,7 @@ BENCHES = (
     ),  # it makes hosts on each file system
     Bench("recovery", _late("recovery", "measure"), 3, "namespace"),
     Bench("backup-checks", _late("backup_checks", "measure"), 1, "nothing"),
+    Bench("log-cost", _late("log_cost", "measure"), 1, "nothing"),
     Bench("way-in", _late("way_in", "measure"), 3, "namespace"),
     Bench("small-hosts", footprint.small_hosts, 1, "namespace"),
     Bench("idle-disk", footprint.idle_disk, 1),

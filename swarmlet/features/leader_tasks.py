@@ -22,6 +22,7 @@ from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]:
     saver = StateSaver(leader, node)
     puller = PlanPuller(leader, node)
+    databases = DatabaseController(leader, node)
     return [
         Autoscaler(leader, node),
         CertificateLeader(leader, node),
@@ -37,6 +38,6 @@ def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]
         plan_loop(leader, puller.results),
         puller,
         StackCleaner(leader, node),
-        VolumeController(leader, node, saver.permit_backup),
-        DatabaseController(leader, node),
+        VolumeController(leader, node, saver.permit_backup, databases.heard_logs),
+        databases,
     ]

@@ -118,3 +118,5 @@ STAGED_ENCRYPTION: Final = Capability("0.6", "cannot go through the stages itsel
 DATA_ARCHITECTURES: Final = Capability("0.7", "cannot store which architecture wrote a volume")
 DATABASE_FINDINGS: Final = Capability("0.7", "cannot store that a database's commits hang")
 TRIAL_REPLAYS: Final = Capability("0.7", "does not try whether a database's log can be replayed")
+LOG_ADDITIONS: Final = Capability("0.7", "would restore a database without its latest commits")
+SAVED_LOG_TIMES: Final = Capability("0.7", "cannot store up to when a database's log is saved")

@@ -196,7 +196,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     | {"trial": V0_7},
     volumes.DatabaseRecord: dict.fromkeys(
         ("warning", "hang", "system", "setup", "setup_since", "extension_settings", "trial"), V0_7
-    ),
+    )
+    | {"saved_until": V0_7},
     volumes.StaleData: {"is_superseded": V0_6},
     volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3, "has_all_commits": V0_6},
     volumes.VolumeGroup: dict.fromkeys(

@@ -106,6 +106,12 @@ def time_until_check(check: RepositoryCheck, now: Instant) -> int:
     return remaining(check.scheduled_at, PERIOD, now)
 
 
+def check_for(view: StoreView, group: VolumeGroup, repository: str) -> RepositoryCheck:
+    """What checks have found in one of a group's repositories."""
+    record = group.backup_record(repository)
+    return check_of(view, repository, record.repository_id if record else "")
+
+
 def nodes_with_access(view: StoreView, check: RepositoryCheck, backup: BackupSpec) -> list[str]:
     """The ready nodes that are known to reach a repository, and that have its password anyway."""
     nodes = [group.primary for group, _ in users_of(view, check)]

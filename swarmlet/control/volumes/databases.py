@@ -251,6 +251,7 @@ def _log_place(view: StoreView, group: VolumeGroup, secret: bytes, now: Instant)
         secret=secret,
         backup_id=record.backup_id,
         lost_hosts=checks.lost_hosts(view, now),
+        takes_additions=not any(node.lacks(capabilities.LOG_ADDITIONS) for node in view.nodes()),
     )
 
 

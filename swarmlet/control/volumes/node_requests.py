@@ -93,6 +93,8 @@ def _database(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> Datab
     if op.kind is Kind.FAILOVER and (group.database or op.has_all_commits):
         return replace(_for_replay(group), must_be_complete=op.has_all_commits)
     access = databases.access(view, group) if op.kind in {Kind.COPY, Kind.BACKUP} else None
+    if access and op.backup:
+        access = replace(access, reference=_last_image(view, group, access.service_id))
     if access and op.backup and not op.backup.pause:
         return replace(access, is_live=True)  # no other service's files need a pause either
     return access
@@ -102,6 +104,16 @@ def _for_replay(*groups: VolumeGroup) -> DatabaseAccess:
     """What a replay needs of the first group with a database. The copy or backup knows the rest."""
     records = (group.database for group in groups if group.database)
     return DatabaseAccess(extension_settings=next((r.extension_settings for r in records), {}))
+
+
+def _last_image(view: StoreView, group: VolumeGroup, service_id: str) -> str:
+    """The image of a service's last task that has run on a group's volumes; "" if none has.
+
+    The service itself may already name a newer one, which could not read the data.
+    """
+    tasks = (task for task in tasks_of(view, *group.names) if task.service_id == service_id)
+    ran = [task for task in tasks if task.running_at]
+    return max(ran, key=lambda task: task.running_at).spec.container.image if ran else ""
 
 
 def secret_of(view: StoreView, backup: BackupSpec) -> bytes:
@@ -164,7 +176,8 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
         return rpc.TryVolumes(names=names, attempt=attempt, snapshot=op.snapshot, command=command)
     secret = secret_of(view, op.backup)
     installs = op.kind is Kind.RESTORE
-    originals = filter(None, map(view.volumes.get, op.backup.sources.values() or names))
+    originals = list(filter(None, map(view.volumes.get, op.backup.sources.values() or names)))
+    known = (checks.check_for(view, original, op.backup.repository) for original in originals)
     return rpc.FetchVolumes(
         names=names,
         attempt=attempt,
@@ -173,14 +186,14 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
         installs=installs,
         is_trial=op.kind is Kind.REPLAY,
         refuted=tuple(sorted({original.failed_id for original in originals} - {""})),
+        damaged=tuple(sorted({ident for check in known for ident in check.damaged_ids})),
     )
 
 
 def _check_request(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, backup: BackupSpec
 ) -> rpc.CheckRepository:
-    record = group.backup_record(backup.repository)
-    check = check_of(view, backup.repository, record.repository_id if record else "")
+    check = checks.check_for(view, group, backup.repository)
     return rpc.CheckRepository(
         names=op.names,
         attempt=op.attempt,

@@ -13,6 +13,7 @@ from swarmlet.control.volumes import (
     left_data,
     own_places,
     protection,
+    saved_log,
     trial_replays,
 )
 from swarmlet.control.volumes.settings import has_other_data, is_lost, nearest_miss
@@ -30,6 +31,7 @@ from swarmlet.model.volumes.default_policy import (
     start_first_warnings,
     written_sources,
 )
+from swarmlet.model.volumes.log_pieces import END_OF_LOG
 from swarmlet.model.volumes.records import (
     OperationKind,
     OperationPhase,
@@ -222,6 +224,8 @@ def service_times(view: StoreView, service: Service) -> Iterator[tuple[str, Inst
         instants += trial_replays.times(group)
         for result in group.outcomes:
             instants += (result.at, result.data_at)
+        if group.database and group.database.saved_until != END_OF_LOG:
+            instants.append(group.database.saved_until)
         if group.awaited_since:
             instants.append(Instant(group.awaited_since + failover.wait_of(view, group)))
         yield from ((format_time(instant), instant) for instant in instants)
@@ -236,6 +240,7 @@ def risk_lines(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[st
     """How old the copies and backups of a volume group are."""
     if group.primary:
         yield protection.writes_at_risk(group, now)
+    yield from saved_log.lines(view, group, now)
     yield from map(str, protection.overdue(view, group, now))
 
 
@@ -394,7 +399,11 @@ def _copy_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     for copy in protection.complete_copies(group):
         node = node_name(view, copy.node_id)
         state = " (down)" if is_lost(view, copy.node_id) else ""
-        yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"
+        time = format_time(copy.data_at)
+        if copy.is_complete:
+            yield f"copy on node {node}{state} with the files of {time}, and all commits since"
+        else:
+            yield f"copy on node {node}{state} with the data of {time}"
         # The other obstacles are problems.
         for obstacle in failover.judge(view, group, copy, copy.data_at).obstacles:
             if obstacle.cause in failover.LIMITS_OF_MANAGERS:

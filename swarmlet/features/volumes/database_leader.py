@@ -5,7 +5,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.control.volumes import databases, operations
+from swarmlet.control.volumes import databases, operations, saved_log
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
@@ -42,6 +42,7 @@ class DatabaseController(LeaderTask):
         self._has_new = Wakeup()
         #: By group: the scope of its present call or pause, which a change of the group ends.
         self._waits: dict[str, trio.CancelScope] = {}
+        self.heard_logs: dict[str, saved_log.HeardLog] = {}
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
         for name in change.volumes:
@@ -72,7 +73,26 @@ class DatabaseController(LeaderTask):
             with trio.CancelScope() as self._waits[ident]:
                 answer = await self._ask(ident, known)
             known = await self._conclude(ident, *answer) if answer else None
+            await self._note_saved_log(ident, answer)
         del self._waits[ident]
+        self.heard_logs.pop(ident, None)
+
+    async def _note_saved_log(
+        self, ident: str, answer: tuple[str, DatabaseOrder, DatabaseReport] | None
+    ) -> None:
+        """Remember up to when a database's log is saved, and store it if it stands still."""
+        view = self._replica.view
+        group = self._group(view, ident)
+        if group is None:
+            return
+        now = self._now()
+        own = answer[1:] if answer and answer[0] == group.primary else None
+        heard = saved_log.after_report(self.heard_logs.get(ident), group, own, now)
+        self.heard_logs[ident] = heard
+        updated = saved_log.with_saved_until(view, group, heard, now)
+        if updated != group:
+            with suppress(SwarmletError):  # the next round tries again
+                await self._proposer.propose(operations.write(updated))
 
     async def _ask(
         self, ident: str, known: DatabaseReport | None

@@ -19,20 +19,23 @@ from swarmlet.control.volumes import (
     operations,
     planner,
     protection,
+    saved_log,
     sources,
 )
+from swarmlet.control.volumes.saved_log import HeardLog
 from swarmlet.control.volumes.settings import is_backed_up_to, is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext
+from swarmlet.features.volumes import database_calls
 from swarmlet.features.volumes.client import VolumeClient
-from swarmlet.features.volumes.messages import SHIP_LOG, PrefetchImages, VerifyBackup, error_reply
+from swarmlet.features.volumes.messages import PrefetchImages, VerifyBackup, error_reply
 from swarmlet.features.volumes.searches import DataSearch
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model import capabilities
 from swarmlet.model.objects import Service
 from swarmlet.model.since import is_too_old
-from swarmlet.model.volumes.databases import volume_of
+from swarmlet.model.volumes.databases import DatabaseAccess
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupSpec,
@@ -42,7 +45,13 @@ from swarmlet.model.volumes.records import (
     VolumeGroup,
     VolumeOperation,
 )
-from swarmlet.model.volumes.requests import FencedRequest, ListVolumes, TryVolumes, VolumeReply
+from swarmlet.model.volumes.requests import (
+    FencedRequest,
+    FetchVolumes,
+    ListVolumes,
+    TryVolumes,
+    VolumeReply,
+)
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime import log
@@ -92,6 +101,7 @@ class VolumeController(LeaderTask):
     """Commits what :mod:`swarmlet.control.volumes.planner` decides, and calls the nodes.
 
     ``permit_backup`` gets a repository, and raises SwarmletError if no backup may go there.
+    ``heard_logs`` has what this leader knows of the databases' saved logs, by group.
     """
 
     def __init__(
@@ -99,7 +109,9 @@ class VolumeController(LeaderTask):
         leader: LeaderContext,
         node: FeatureContext,
         permit_backup: Callable[[str], Awaitable[None]],
+        heard_logs: Mapping[str, HeardLog],
     ) -> None:
+        self._heard_logs = heard_logs
         self._permit_backup = permit_backup
         self._replica = leader.replica
         self._proposer = leader.proposer
@@ -141,7 +153,7 @@ class VolumeController(LeaderTask):
 
     def metrics(self) -> Iterator[MetricSample]:
         """The age of copies and backups, and failure counts."""
-        return volume_metrics(self._replica.view, self._now())
+        return volume_metrics(self._replica.view, self._now(), self._heard_logs)
 
     def _mark_dirty(self, names: Iterable[str]) -> None:
         self._dirty.update(names)
@@ -353,27 +365,33 @@ class VolumeController(LeaderTask):
             images = _prefetch_request(view, group, in_use=op.kind is OperationKind.MOVE)
             await self._client.call(op.target, images, addrs)
         if op.phase is OperationPhase.PREPARE and op.kind in _REPLAY_LOG:
-            await self._ship_log(view, group, op)
+            for source in node_requests.source_groups(view, group, op):
+                await database_calls.ship_log(view, self._nodes, source, _SHIP_TIMEOUT)
         for node_id, planned in calls:
             request = planned
             if node_id == op.target:
-                request = await self._with_image(view, group, op, planned, addrs)
+                request = await self._with_image(view, group, op, planned)
+            if isinstance(request, FetchVolumes):
+                return await self._fetch(view, group, op, request)
             message: FencedRequest | VerifyBackup = request
             if isinstance(request, TryVolumes):
                 message = _verify_request(view, group, op, request)
             reply = await self._client.call(node_id, message, addrs)
         return reply
 
-    async def _ship_log(self, view: StoreView, group: VolumeGroup, op: VolumeOperation) -> None:
-        """Ask the source databases of a restore to save their latest log first.
+    async def _fetch(
+        self, view: StoreView, group: VolumeGroup, op: VolumeOperation, request: FetchVolumes
+    ) -> VolumeReply:
+        pull = partial(self._pull_image, view, op.target)
+        request = await database_calls.with_opener(view, group, request, pull)
+        service = node_requests.replaying_service(view, group, op)
+        call = partial(self._client.call, op.target)
+        return await database_calls.fetch(request, service, pull, call)
 
-        If that fails, the restore says how far the log goes.
-        """
-        for source in node_requests.source_groups(view, group, op):
-            if source.database and is_ready(view, source.primary):
-                with trio.move_on_after(_SHIP_TIMEOUT), suppress(SwarmletError):
-                    volume = volume_of(source.database.path)
-                    await self._nodes.call(source.primary, SHIP_LOG, volume)
+    async def _pull_image(self, view: StoreView, node_id: str, service: Service) -> DatabaseAccess:
+        task = _assignment_like(view, service, 1, node_id)
+        reply = await self._client.call(node_id, PrefetchImages((task,), names_image=True))
+        return DatabaseAccess(image=reply.image, runtime=task.spec.container.runtime)
 
     async def _with_image(
         self,
@@ -381,7 +399,6 @@ class VolumeController(LeaderTask):
         group: VolumeGroup,
         op: VolumeOperation,
         request: FencedRequest,
-        addrs: Mapping[str, str],
     ) -> FencedRequest:
         """Have the target node pull the database's image, and put that image into the request.
 
@@ -390,15 +407,13 @@ class VolumeController(LeaderTask):
         service = node_requests.replaying_service(view, group, op)
         if request.database is None or service is None:
             return request
-        task = _assignment_like(view, service, 1, op.target)
-        prefetch = PrefetchImages((task,), names_image=True)
         try:
-            image = (await self._client.call(op.target, prefetch, addrs)).image
+            pulled = await self._pull_image(view, op.target, service)
         except FailedPrecondition:
             if op.kind in _REPLAY_LOG:
                 raise
             return request  # a copy protects the data all the same, and its check reports this
-        database = replace(request.database, image=image, runtime=task.spec.container.runtime)
+        database = replace(request.database, image=pulled.image, runtime=pulled.runtime)
         return replace(request, database=database)
 
     async def _check_place(self, ident: str, backup: BackupSpec) -> None:
@@ -519,7 +534,8 @@ VOLUME_VERIFIED_TIME: Final = Metric(
 )
 VOLUME_AT_RISK: Final = Metric(
     "swarmlet_volume_at_risk_seconds",
-    "Time of writes that the newest copy or backup lacks; +Inf without one (leader only).",
+    "Time of writes that the newest copy or backup lacks; +Inf without one. A database's saved log "
+    "counts as part of its backup (leader only).",
     ("volume", "protection"),
 )
 VOLUME_PROBLEMS: Final = Metric(
@@ -532,13 +548,17 @@ VOLUME_FAILURES: Final = Metric(
 )
 
 
-def volume_metrics(view: StoreView, now: Instant) -> Iterator[MetricSample]:
+def volume_metrics(
+    view: StoreView, now: Instant, heard_logs: Mapping[str, HeardLog]
+) -> Iterator[MetricSample]:
     for group in view.volumes.ordered():
-        for metric, value, labels, _ in _group_metrics(view, group, now):
+        for metric, value, labels, _ in _group_metrics(view, group, heard_logs.get(group.id), now):
             yield from (MetricSample(metric, value, (name, *labels)) for name in group.names)
 
 
-def _group_metrics(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[MetricSample]:
+def _group_metrics(
+    view: StoreView, group: VolumeGroup, heard: HeardLog | None, now: Instant
+) -> Iterator[MetricSample]:
     times = {node_name(view, copy.node_id): copy.data_at for copy in group.copies}
     for node, data_at in times.items():
         yield MetricSample(VOLUME_COPY_TIME, data_at / SECOND, (node,))
@@ -550,9 +570,10 @@ def _group_metrics(view: StoreView, group: VolumeGroup, now: Instant) -> Iterato
         yield MetricSample(VOLUME_FAILURES, result.failures, (result.kind,))
     if group.primary:
         copies = protection.complete_copies(group)
+        saved_at = max(group.backed_up_at, saved_log.restorable_until(view, group, heard, now))
         ages = {
             "copy": failover.lacking_time(group, copies[0], now) if copies else math.inf,
-            "backup": now - group.backed_up_at if group.backed_up_at else math.inf,
+            "backup": now - saved_at if saved_at else math.inf,
         }
         for kind, age in ages.items():
             yield MetricSample(VOLUME_AT_RISK, abs(age) / SECOND, (kind,))

@@ -76,6 +76,14 @@ class RequestRefused(FailedPrecondition):
     """A node has refused a request itself. That does not mean that any data is damaged."""
 
 
+class ImageNeeded(RequestRefused):
+    """A database's log needs another image than its service has: ``image``, unless that is ""."""
+
+    def __init__(self, message: str, image: str) -> None:
+        super().__init__(message)
+        self.image = image
+
+
 class RepositoryDamaged(FailedPrecondition):
     """A backup could not be made or read, and its repository has turned out to be damaged."""
 
@@ -119,12 +127,15 @@ def error_reply(exc: Exception) -> VolumeReply:
         output=output,
         outdated=isinstance(exc, VolumeOutdated),
         refused=isinstance(exc, RequestRefused),
+        needed_image=exc.image if isinstance(exc, ImageNeeded) else "",
         damage=exc.damage if isinstance(exc, RepositoryDamaged) else None,
     )
 
 
 def require_success(reply: VolumeReply) -> VolumeReply:
     """Return a reply, or raise its error as FailedPrecondition."""
+    if reply.needed_image:
+        raise ImageNeeded(reply.error, reply.needed_image)
     if reply.refused:
         raise RequestRefused(reply.error)
     if reply.error and reply.damage:

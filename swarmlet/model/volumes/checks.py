@@ -77,10 +77,14 @@ class RepositoryCheck(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     def altered(self) -> tuple[str, ...]:
         return self.damage.altered if self.damage else ()
 
+    @property
+    def damaged_ids(self) -> tuple[str, ...]:
+        """The short IDs of the backups that the known damage affects."""
+        return tuple(backup.id for backup in self.damage.backups) if self.damage else ()
+
     def is_damaged(self, backup_id: str) -> bool:
         """Whether the known damage affects a backup."""
-        damaged = self.damage.backups if self.damage else ()
-        return any(backup.id == backup_id[:SHORT_ID] for backup in damaged)
+        return backup_id[:SHORT_ID] in self.damaged_ids
 
     def is_lost(self, backup_id: str) -> bool:
         """Whether a backup is damaged, or has vanished and was accepted as lost."""

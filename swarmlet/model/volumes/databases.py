@@ -27,6 +27,8 @@ class DatabaseAccess(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     #: The ID of the service's image on the node that gets the request, and its runtime.
     image: str = ""
     runtime: str = ""
+    #: For a backup: the image that has last run the database, as its service names it. Since 0.7.
+    reference: str = ""
     #: For a failover: refuse it unless the replay reaches the end of the received log.
     must_be_complete: bool = False
     #: See :attr:`DatabaseReport.extension_settings`.
@@ -53,6 +55,8 @@ class LogPlace(msgspec.Struct, frozen=True, kw_only=True):
     backup_id: str
     #: See :attr:`.BackUpVolumes.lost_hosts`.
     lost_hosts: dict[str, Instant] = {}
+    #: Each node can restore pieces with additions. Since 0.7.
+    takes_additions: bool = False
 
 
 class DatabaseOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -111,6 +115,8 @@ class DatabaseReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     unreached_backup: str = ""
     #: The database is behind the log that was saved of it, as on a disk from a snapshot.
     has_gone_back: bool = False
+    #: The latest backup and the saved log have all commits before this time; 0 if that is unknown.
+    saved_until: Instant = Instant(0)
     #: A digest of the server's image, version and settings; "" until the server is examined.
     setup: str = ""
     #: The server's settings that load extensions, whose records the log may have.

@@ -15,9 +15,17 @@ from swarmlet.runtime.clock import SECOND, Instant, format_time
 #: As the moment of a restore: as late as the log goes.
 END_OF_LOG: Final = Instant(2**63 - 1)
 
-#: So long, the log stays although its backup has expired, if an earlier backup leads to it.
-#: Otherwise a second backup on one day would cost the moments before it.
-_RECENT: Final = 7 * 86_400 * SECOND
+#: A log counts as being saved while the saved part lacks no more than this.
+OVERDUE: Final = 90 * SECOND
+
+_DAY: Final = 86_400 * SECOND
+
+#: With the default retention, each second of this past time can be restored.
+PROMISED: Final = 7 * _DAY
+
+#: So long, the log stays although its backup has expired, if an earlier backup leads to it. The
+#: backup from which the promised time begins can be a day older than that time.
+RECENT: Final = PROMISED + 2 * _DAY
 
 #: So long, a piece stays although a later one has replaced it: a restore may be reading it.
 _IN_USE: Final = 600 * SECOND
@@ -31,6 +39,8 @@ class LogBase(NamedTuple):
     series: str
     #: The last segment that the backup has itself.
     segment: str
+    #: No failure or damage of it is known.
+    is_good: bool = True
 
 
 class LogPiece(NamedTuple):
@@ -50,6 +60,10 @@ class LogPiece(NamedTuple):
     backup_id: str = ""
     #: Of ``last`` as it was saved (:func:`.wal.fingerprint`).
     fingerprint: str = ""
+    #: The first segment of the timeline of ``last``; "" for the database's first, or if unknown.
+    branched_in: str = ""
+    #: While it is being saved with additions: what ``at`` would be without them; else 0.
+    segments_at: Instant = Instant(0)
 
 
 class LogSpan(msgspec.Struct, frozen=True):
@@ -85,12 +99,36 @@ def later_than(base: LogBase, pieces: Iterable[LogPiece]) -> list[LogPiece]:
 def chain_from(base: LogBase, pieces: Iterable[LogPiece]) -> list[LogPiece]:
     """The saved parts of the log that follow a backup without a gap, in their order."""
     chain = []
-    reached = place_of(base.segment)
+    reached = base.segment
     for piece in later_than(base, pieces):
-        if place_of(piece.first) <= reached:
+        if _follows(piece, reached):
             chain.append(piece)
-            reached = place_of(piece.last)
+            reached = piece.last
     return chain
+
+
+def _follows(piece: LogPiece, reached: str) -> bool:
+    """Whether a piece continues a log that ends with the segment ``reached``."""
+    is_new_timeline = timeline_of(piece.last) != timeline_of(reached)
+    # The former node may have saved later segments of its own, which would hide a gap here.
+    if is_new_timeline and piece.branched_in and piece.first > piece.branched_in:
+        return False
+    return place_of(piece.first) <= place_of(reached)
+
+
+def end_of_chain(base: LogBase, pieces: Collection[LogPiece]) -> Instant:
+    """The time before which a backup and the log that follows it have all commits."""
+    chain = chain_from(base, pieces)
+    if not chain:
+        return base.data_at
+    timeline = timeline_of(chain[-1].last)
+    # Behind a gap, a failover may have ended that timeline. Its node has gone on without clients.
+    failovers = (
+        piece.branched_at
+        for piece in pieces
+        if piece.series == base.series and piece.branched_at and timeline_of(piece.last) > timeline
+    )
+    return max(base.data_at, min([chain[-1].at, *failovers]))
 
 
 def has_gap(base: LogBase, pieces: Collection[LogPiece]) -> bool:
@@ -144,19 +182,70 @@ def end_of_series(base: LogBase, bases: Iterable[LogBase]) -> Instant:
     return min((data_at for data_at in others if data_at > base.data_at), default=END_OF_LOG)
 
 
+def reach_of(
+    base: LogBase, bases: Collection[LogBase], pieces: Collection[LogPiece]
+) -> LogSpan | None:
+    """The moments to which one of the ``bases`` can be brought forward; None if there are none.
+
+    What is offered and what a restore accepts both follow from this.
+    """
+    end = min(end_of_chain(base, pieces), end_of_series(base, bases))
+    return LogSpan(base.data_at, end) if base.is_good and end > base.data_at else None
+
+
+def base_for(
+    moment: Instant, bases: Sequence[LogBase], pieces: Collection[LogPiece]
+) -> LogBase | None:
+    """The latest backup from which the log reaches a moment."""
+    for base in reversed(bases):
+        reach = reach_of(base, bases, pieces) if base.data_at <= moment else None
+        if reach and moment <= reach.end:
+            return base
+    return None
+
+
+def whole_seconds(span: LogSpan) -> LogSpan | None:
+    """The part of a period that a user can name; None if it has no whole second."""
+    start = Instant(span.start + -span.start % SECOND)
+    end = Instant(span.end - span.end % SECOND)
+    return LogSpan(start, end) if start <= end else None
+
+
 def spans(bases: Collection[LogBase], pieces: Collection[LogPiece]) -> list[LogSpan]:
-    """The times that can be restored, the earliest first."""
+    """The whole seconds that can be restored, the earliest first."""
+    reaches = filter(None, (reach_of(base, bases, pieces) for base in bases))
     found: list[LogSpan] = []
-    for base in sorted(bases, key=lambda base: base.data_at):
-        chain = chain_from(base, pieces)
-        if not chain or chain[-1].at <= base.data_at:
-            continue
-        span = LogSpan(base.data_at, min(chain[-1].at, end_of_series(base, bases)))
+    for span in sorted(filter(None, map(whole_seconds, reaches)), key=lambda span: span.start):
         if found and span.start <= found[-1].end:
-            earlier = found.pop()
-            span = LogSpan(earlier.start, max(earlier.end, span.end))
-        found.append(span)
+            found[-1] = LogSpan(found[-1].start, max(found[-1].end, span.end))
+        else:
+            found.append(span)
     return found
+
+
+def promised_backups(
+    bases: Sequence[LogBase], pieces: Collection[LogPiece], now: Instant
+) -> set[str]:
+    """The IDs of the backups that must not expire, because the last week's log begins at them."""
+    since = now - PROMISED
+    stretches: list[list[LogBase]] = []
+    ends: list[Instant] = []
+    for base in bases:
+        reach = reach_of(base, bases, pieces)
+        if reach is None or reach.end < since:
+            continue
+        is_same_history = bool(stretches) and stretches[-1][-1].series == base.series
+        if is_same_history and reach.end <= ends[-1]:
+            stretches[-1].append(base)
+        else:  # the first backup of a history, or the first one after a gap
+            stretches.append([base])
+            ends.append(reach.end)
+    needed: list[LogBase] = []
+    for stretch in stretches:
+        needed += [base for base in stretch if base.data_at <= since][-1:]
+        # This one takes over when the week has moved on. Else ever older log would have to stay.
+        needed += [base for base in stretch if base.data_at > since][:1]
+    return {base.backup_id for base in needed}
 
 
 def expired(bases: Sequence[LogBase], pieces: Collection[LogPiece], now: Instant) -> set[str]:
@@ -167,10 +256,11 @@ def expired(bases: Sequence[LogBase], pieces: Collection[LogPiece], now: Instant
     kept: set[LogPiece] = set()
     for base in bases:
         chain = chain_from(base, pieces)
-        own = [count for count, p in enumerate(chain, start=1) if p.backup_id == base.backup_id]
+        kept.update(piece for piece in chain if base == bases[-1] or now - piece.at < RECENT)
         # Its chain begins with pieces from before the database's node has learnt of the backup.
-        kept.update(chain if base == bases[-1] else chain[: max(own, default=0)])
-        kept.update(piece for piece in chain if now - piece.at < _RECENT)
+        # And its last piece stays although a later one has replaced it, which will expire first.
+        own_until = max((p.at for p in pieces if p.backup_id == base.backup_id), default=0)
+        kept.update(chain_from(base, (piece for piece in pieces if piece.at <= own_until)))
     # A backup that is still being made needs the log since its start, also behind a gap.
     made_at = bases[-1].data_at if bases else 0
     kept.update(piece for piece in without_superseded(pieces) if piece.at >= made_at)

@@ -327,6 +327,9 @@ class DatabaseRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     extension_settings: dict[str, str] = {}
     #: The trial replays onto its backups.
     trial: TrialReplay | None = None
+    #: The time before which the saved log has all commits; 0 if it is unknown, and ``END_OF_LOG``
+    #: while that log keeps up with the database.
+    saved_until: Instant = Instant(0)
 
 
 class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -53,6 +53,8 @@ class ListBackups(msgspec.Struct, frozen=True, tag=True):
     secret: bytes
     #: Also list the times that a database's log reaches.
     with_spans: bool = False
+    #: The backups from which no restore to a time begins, by their IDs or the starts of those.
+    bad: tuple[str, ...] = ()
 
 
 class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -180,6 +182,10 @@ class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
     refuted: tuple[str, ...] = ()
     #: Only try to replay the database's log onto it, and keep nothing. Since 0.7.
     is_trial: bool = False
+    #: The short IDs of the backups that a check has found damaged. Since 0.7, like the next.
+    damaged: tuple[str, ...] = ()
+    #: The image of the database's service that will start on the result.
+    opener: DatabaseAccess | None = None
 
 
 class TryVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -315,3 +321,5 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     #: The time up to which a database's log was replayed; 0 if none was.
     replayed_to: Instant = Instant(0)
     spans: tuple[LogSpan, ...] = ()
+    #: With a refusal: the image with which the request could be carried out.
+    needed_image: str = ""

@@ -126,6 +126,7 @@ def with_backups(db):
     db.create(f"--backup-to={db.backups}", "--backup-secret=backup")
     db.wait_says("backed up as")
     eventually(lambda: spans(db), "the log is saved", within=database.WITHIN, seen=db.why)
+    db.wait_says("its log is being saved")
 
 
 def spans(db):
@@ -328,27 +329,27 @@ def test_a_database_is_restored_to_any_second_even_one_before_an_earlier_restore
     assert "the saved log does not reach" in db.cluster.swarmlet("m1", *early, check=False).stderr
 
 
-def test_the_last_commits_of_a_removed_service_are_saved(db):
+def test_the_last_commits_of_a_removed_service_are_saved_before_its_volume_is_removed(db):
     with_backups(db)
     db.sql("insert into t values (1)")
-    moment = dt.datetime.now(dt.UTC)
     db.cli("service", "rm", "app_db")
-    place = {"repository": str(db.backups), "secret": "backup"}
-
-    def end_of_log():
-        client = db.cluster.client("m1", timeout=180)
-        listed = client.get("/swarmlet/volumes/app_data/backups", place)
-        return dt.datetime.fromisoformat(listed["Spans"][-1]["To"])
-
-    eventually(lambda: end_of_log() > moment, "the rest is saved", within=database.WITHIN)
+    remove = ("volume", "rm", "--yes", "app_data")
+    eventually(lambda: not db.cluster.swarmlet("m1", *remove, check=False).returncode, "rm")
+    db.create()
+    db.cli("volume", "restore", "--yes", f"--from={db.backups}", "--secret=backup", "app_data")
+    db.wait_running()
+    assert ids(db) == "1"
 
 
 def test_the_manuals_point_in_time_restore_works_with_plain_restic_and_postgres(db, tmp_path):
     with_backups(db)
-    db.sql("insert into t values (1)", "select pg_switch_wal()", "insert into t values (2)")
+    db.sql("insert into t values (1)", "select pg_switch_wal()", "create table begins_a_segment ()")
+    spans(db)  # it has the last commits saved, so the next ones become additions
+    db.sql("insert into t values (2)")
     moment = db.moment()
+    spans(db)
     db.sql("delete from t")
-    db.cli("volume", "verify", "app_data")  # it has the last commits saved
+    spans(db)
 
     variables = os.environ | {"RESTIC_REPOSITORY": str(db.backups), "RESTIC_PASSWORD": PASSWORD}
     variables["RESTIC_CACHE_DIR"] = str(tmp_path / "cache")

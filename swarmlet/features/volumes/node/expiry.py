@@ -5,8 +5,10 @@ from typing import NamedTuple
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import damage
+from swarmlet.features.volumes.node.postgres import moments
+from swarmlet.features.volumes.node.postgres.log_repository import database_volume
 from swarmlet.features.volumes.node.restic import Backup, Repository
-from swarmlet.model.volumes import retention
+from swarmlet.model.volumes import log_pieces, retention
 from swarmlet.model.volumes.checks import Damage
 from swarmlet.model.volumes.requests import BackUpVolumes
 from swarmlet.model.volumes.retention import Retention
@@ -33,6 +35,7 @@ async def forget_expired(
         now = clock.wall_clock()
         recent = {b.id for b in backups if retention.is_recent(b.rank, now, by_hand=b.is_by_hand)}
         ids = expired(backups, request.names, retention.DEFAULT, since) - recent
+        ids -= await _needed_by_log(repository, backups, ids, now)
     else:
         rule = request.backup.retention or Retention(last=request.backup.keep)
         ids = expired(backups, request.names, rule, since)
@@ -54,6 +57,18 @@ async def forget_expired(
     except FailedPrecondition:
         return Expiry(ids, warnings, is_unchecked=True)
     return Expiry(ids, warnings, damage.as_damage(findings) if findings else None)
+
+
+async def _needed_by_log(
+    repository: Repository, backups: Sequence[Backup], ids: Collection[str], now: Instant
+) -> set[str]:
+    """The backups at which the promised log begins, for the databases that ``ids`` are of."""
+    volumes = {database_volume([b]) for b in backups if b.id in ids} - {""}
+    own = [backup for backup in backups if database_volume([backup]) in volumes]
+    try:
+        return await moments.promised_backups(repository, own, now)
+    except (FailedPrecondition, OSError):  # any of the recent ones may be needed
+        return {backup.id for backup in own if now - backup.data_at < log_pieces.RECENT}
 
 
 def expired(

@@ -65,7 +65,7 @@ REFUTES: Final = "refutes"
 MADE_BY: Final = "by"
 
 #: The kinds of tags of a backup with a database. See :mod:`.postgres.log_repository`.
-_DATABASE_TAGS: Final = ("pgdata", "series", "segment")
+_DATABASE_TAGS: Final = ("pgdata", "series", "segment", "major", "image")
 
 #: Idle timeouts in seconds: for restic's first request, and for work, which may compute for long.
 FIRST_TIMEOUT: Final = 45.0
@@ -219,6 +219,7 @@ class Repository:
         settings = {"RESTIC_REPOSITORY": location, "RESTIC_CACHE_DIR": str(cache)}
         # restic reads --time as local time, in which one hour of the year comes twice.
         self._env = {**os.environ, **credentials, **settings, "TZ": "UTC"}
+        self._options: tuple[str, ...] = ()
         self._snapshots: list[Snapshot] = []
         #: The snapshots that the last list has lacked, because their files are garbled.
         self.unreadable: list[str] = []
@@ -240,6 +241,12 @@ class Repository:
         """
         other = copy.copy(self)
         other._env = {**self._env, "RESTIC_CACHE_DIR": str(cache)}  # noqa: SLF001 - of this class
+        return other
+
+    def with_known_layout(self) -> Self:
+        """The same repository, in which restic lists no folders to look for a layout of 2017."""
+        other = copy.copy(self)
+        other._options = ("--option=s3.layout=default",)  # noqa: SLF001 - of this class
         return other
 
     def below(self, path: str, password: str) -> Self:
@@ -286,7 +293,7 @@ class Repository:
             options["is_hopeless"] = restic_output.is_hopeless
         try:
             with self._process_options() as shared:
-                return await files.run("restic", *argv, **shared, **options)
+                return await files.run("restic", *argv, *self._options, **shared, **options)
         except files.ProgramFailed as exc:
             raise _explained(exc) from exc
         except (trio.Cancelled, BaseExceptionGroup):  # the watchdog has a nursery
@@ -519,8 +526,11 @@ class Repository:
         # A prune is slow. A leftover alone is not worth one: it mostly shares a backup's data.
         await self.remove(ids, prunes=bool(expired))
 
-    async def remove(self, idents: Collection[str], *, prunes: bool) -> None:
-        """Remove snapshots; with ``prunes``, also the data that no other snapshot needs."""
+    async def remove(self, idents: Collection[str], *, prunes: bool, repacks: bool = True) -> None:
+        """Remove snapshots; with ``prunes``, also the data that no other snapshot needs.
+
+        Without ``repacks``, such data stays as long as it shares a file with needed data.
+        """
         if not idents:
             return
         # Not "forget --prune": restic 0.18 then deletes the data of a snapshot that it has failed
@@ -529,7 +539,7 @@ class Repository:
         # A machine that counts as lost may only be cut off, and still prune without its lock. Each
         # of two prunes would delete what the other has just written.
         if prunes and not self.lost_hosts:
-            await self.run("prune")
+            await self.run("prune", *([] if repacks else ["--max-unused=unlimited"]))
 
     # --- reading --------------------------------------------------------------------------------
 

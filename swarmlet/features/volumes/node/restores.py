@@ -65,7 +65,7 @@ class VolumeRestores:
         if not request.with_spans:
             return reply
         try:
-            return replace(reply, spans=tuple(await read_spans(repository, own)))
+            return replace(reply, spans=tuple(await read_spans(repository, own, request.bad)))
         except FailedPrecondition as exc:  # the backups can be restored without their log
             return replace(reply, warnings=(f"the database's log cannot be read: {exc.message}",))
 
@@ -140,6 +140,7 @@ class VolumeRestores:
         if request.installs:
             chosen = await older_backups.with_changes(repository, chosen, spec)
         warnings = _require_usable_files(request, chosen.listed)
+        await log.choose_image(chosen)
         async with reader.explaining(chosen):
             warnings += await repository.restore(chosen, sources, work)
         if chosen.failure and request.installs:

@@ -329,6 +329,7 @@ class VolumeServer(NodePart):
             asides = await self._clean(request)
         elif isinstance(request, rpc.RemoveVolumes):
             if not request.snapshots_only:
+                await self._guards.save_rest(request.names, request.attempt)
                 await self._guards.dismiss(request.names, request.attempt)
             for name in request.names:
                 await self._remove(name, snapshots_only=request.snapshots_only)

@@ -41,6 +41,7 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.features.volumes.client import VolumeClient
+from swarmlet.features.volumes.database_calls import ship_log
 from swarmlet.features.volumes.removal import TRIES
 from swarmlet.features.volumes.routes.cluster_volumes import (
     no_such_volume,
@@ -78,7 +79,6 @@ from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import formats
 from swarmlet.state.lookup import find_node, node_name
-from swarmlet.state.repositories import check_of
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import tasks_of
 
@@ -87,6 +87,9 @@ _MAX_COMMAND: Final = 10_000
 #: Timeouts in seconds for a node's list of backups: on request, and before a restore.
 _LIST_TIMEOUT: Final = 120.0
 _PREVIEW_TIMEOUT: Final = 20.0
+
+#: Seconds for which a list of backups waits for a database to save its latest commits.
+_SHIP_TIMEOUT: Final = 20.0
 
 
 async def inspect_request(call: ApiCall, _: Nothing) -> RequestProgress:
@@ -373,11 +376,14 @@ async def list_backups(call: ApiCall, query: RepositoryQuery) -> VolumeBackupLis
     """List the complete backups of a volume, the oldest first."""
     name, backup, reader = await backup_to_read(call, query, unpacks=False)
     group = call.backend.view().volumes.get(name) or VolumeGroup(names=(name,))
+    if group.backup_record(backup.repository):
+        # A restore does so too, and would accept later times than the list offers.
+        await ship_log(call.backend.view(), call.backend.nodes(), group, _SHIP_TIMEOUT)
     reply = await _read_backups(call, reader, name, backup, _LIST_TIMEOUT, with_spans=True)
     backups = reply.backups
     verified_at = rfc3339(group.verified_at) if group.verified_id else ""
     record = group.backup_record(backup.repository)
-    check = check_of(call.backend.view(), backup.repository, record.repository_id if record else "")
+    check = checks.check_for(call.backend.view(), group, backup.repository)
     entries = [
         VolumeBackup(
             id=listed.id,
@@ -468,7 +474,10 @@ async def _read_backups(
 ) -> VolumeReply:
     client = VolumeClient(call.backend.nodes())
     view = call.backend.view()
-    request = ListBackups(name, backup, secret_for_node(call, backup), with_spans)
+    group = view.volumes.get(name) or VolumeGroup(names=(name,))
+    damaged = checks.check_for(view, group, backup.repository).damaged_ids
+    bad = tuple(filter(None, (group.failed_id, *damaged)))
+    request = ListBackups(name, backup, secret_for_node(call, backup), with_spans, bad)
     reason = "there is no answer"
     with trio.move_on_after(seconds):
         try:

@@ -686,7 +686,7 @@ def test_a_backup_that_is_dated_in_the_future_does_not_count_as_fresh():
     world = backed_up_a_year_ahead(backup_verify="true")
     line = protection.writes_at_risk(world.group(), world.now)
     assert line == "no copy, newest backup dated in the future, verified at a date in the future"
-    samples = volume_metrics(world.store, world.now)
+    samples = volume_metrics(world.store, world.now, {})
     ages = {sample.labels: sample.value for sample in samples if sample.metric is VOLUME_AT_RISK}
     assert ages["data", "backup"] > 86_400
 
@@ -791,7 +791,7 @@ def test_copy_and_backup_ages_and_problems_appear_in_notes_and_metrics():
         "data: newest copy 1m30s old, newest backup 1m30s old, verified never"
     ]
     assert "the copy on host-n2 would not take over: its node is not ready" in notes(world)
-    samples = {(m.name, labels): v for m, v, labels, _ in volume_metrics(world.store, later)}
+    samples = {(m.name, labels): v for m, v, labels, _ in volume_metrics(world.store, later, {})}
     assert samples["swarmlet_volume_at_risk_seconds", ("data", "copy")] == 90
     assert samples["swarmlet_volume_problems", ("data",)] == 1
 

@@ -3,10 +3,12 @@
 import shutil
 
 import pytest
+import trio
 from msgspec.structs import replace
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node.postgres import log_repository, moments, shipper
+from swarmlet.features.volumes.node import expiry
+from swarmlet.features.volumes.node.postgres import log_repository, moments, shipper, spool
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.postgres.log_repository import LogRepository
 from swarmlet.features.volumes.node.restic import Repository
@@ -14,10 +16,11 @@ from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import log_pieces
 from swarmlet.model.volumes.databases import DatabaseAccess, DatabaseOrder, LogPlace
 from swarmlet.model.volumes.records import BackupSpec
-from swarmlet.model.volumes.requests import FetchVolumes
-from swarmlet.runtime.clock import format_time
+from swarmlet.model.volumes.requests import BackUpVolumes, FetchVolumes
+from swarmlet.runtime import clock
+from swarmlet.runtime.clock import SECOND, format_time
 
-from tests.fakes.wal import SIZE, segment, segment_name
+from tests.fakes.wal import PAGE, SIZE, segment, segment_name
 from tests.needs import needs
 from tests.unit.features.volumes.test_server import FolderEngine
 
@@ -52,13 +55,21 @@ class Shipping:
     async def pieces(self):
         return await (await LogRepository.below(self.backups, "data")).pieces()
 
+    async def ship_in_a_later_second(self):
+        await trio.sleep(1)
+        await self.shipper.ship_now()
+
     async def back_up(self, series=""):
         top = self.engine.folder()
         tags = await log_repository.backup_tags(DatabaseAccess(path="data", series=series), top)
         ident = await self.backups.save("unchecked", [top], parent="", after=0, own_tags=tags)
         backup = (await self.backups.confirm(ident, ["data"], None))[-1]
         place = LogPlace(
-            repository=str(self.place), repository_id="", secret=SECRET, backup_id=backup.id
+            repository=str(self.place),
+            repository_id="",
+            secret=SECRET,
+            backup_id=backup.id,
+            takes_additions=True,
         )
         self.order = replace(self.order, log_place=place)
         return backup
@@ -88,7 +99,7 @@ async def test_the_saved_wal_has_all_segments_since_the_backup_without_stale_rec
     rig, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(shipper, "_FULL_PIECE", 3 * SIZE)
-    monkeypatch.setattr(shipper, "_MAX_PIECE", 3 * SIZE)
+    monkeypatch.setattr(spool, "_MAX_PIECE", 3 * SIZE)
     rig.write(3, pages=2)
     await rig.shipper.ship_now()
     rig.write(3, 4, 5, 6, 7)
@@ -100,10 +111,83 @@ async def test_the_saved_wal_has_all_segments_since_the_backup_without_stale_rec
     assert (rig.shipper.error, rig.shipper.unreached_backup) == ("", "")
 
 
+async def test_a_backup_names_the_version_and_the_image_that_have_written_it(rig):
+    top = rig.engine.folder()
+    (top / "PG_VERSION").write_text("15\n")
+    access = DatabaseAccess(path="data", reference="pg:15@sha256:1")
+    assert (await log_repository.backup_tags(access, top))[-2:] == [
+        "major:15",
+        "image:pg:15@sha256:1",
+    ]
+
+
+@pytest.mark.parametrize("is_log_readable", [True, False])
+async def test_the_first_backup_of_a_history_does_not_expire_within_a_week(
+    rig, monkeypatch, is_log_readable
+):
+    for _ in range(3):
+        last = await rig.back_up()
+    await rig.shipper.ship_now()
+    await rig.shipper.ship_now()  # its first check is over
+    backups = await rig.backups.backups()
+    if not is_log_readable:
+        (rig.place / "log/data/config").write_bytes(b"garbled" * 20)
+    monkeypatch.setattr(clock, "wall_clock", lambda: last.data_at + 3 * 86_400 * SECOND)
+    spec = BackupSpec(repository=str(rig.place))
+    request = BackUpVolumes(
+        names=("data",), attempt=2, backup=spec, secret=SECRET, container="", max_pause=0
+    )
+    await expiry.forget_expired(rig.backups, replace(request, keeps_by_default=True), backups, 0)
+    left = await rig.backups.backups()
+    assert left[0] == rig.first
+    assert (left != backups) == is_log_readable
+
+
+async def test_no_second_is_offered_or_restored_from_a_backup_that_is_known_to_be_bad(rig):
+    second = await rig.back_up()
+    await rig.ship_in_a_later_second()
+    (span,) = await moments.read_spans(rig.backups, [rig.first, second], [rig.first.id[:8]])
+    assert span.start >= second.data_at
+    spec = BackupSpec(repository=str(rig.place), until=span.end)
+    request = FetchVolumes(names=("data",), attempt=2, backup=spec, secret=SECRET)
+    for damaged, chosen in (((), second), ((second.id[:8],), rig.first)):
+        log = moments.LogRestore(rig.storage, None, rig.backups, replace(request, damaged=damaged))
+        assert await log.backup_for_moment("data") == chosen.id
+
+
+async def files_of_last_piece(rig):
+    repository = (await LogRepository.below(rig.backups, "data"))._repository
+    snapshot = (await repository.snapshots())[-1]
+    names = [path.removeprefix("/wal/") for path in await repository.saved_files(snapshot.id)]
+    return names, snapshot
+
+
+async def test_of_a_growing_segment_only_the_new_pages_are_saved(rig, tmp_path):
+    for pages in (2, 3, 5):
+        rig.write(3, pages=pages)
+        await rig.shipper.ship_now()
+    names, snapshot = await files_of_last_piece(rig)
+    assert names[-2:] == [f"{segment_name(3)}+{offset:010}" for offset in (PAGE, 2 * PAGE)]
+    assert (await rig.unpacked(rig.first, tmp_path / "work"))[segment_name(3)] == segment(3, 5)
+    # Release 0.6 reads only ``at``, and would get only the first two pages.
+    assert snapshot.number("at") == min(piece.at for piece in await rig.pieces())
+    assert snapshot.number("until") == rig.shipper.saved_until
+
+
+async def test_only_whole_segments_are_saved_while_an_older_node_may_restore_them(rig):
+    rig.order = replace(rig.order, log_place=replace(rig.order.log_place, takes_additions=False))
+    for pages in (2, 3):
+        rig.write(3, pages=pages)
+        await rig.shipper.ship_now()
+    names, snapshot = await files_of_last_piece(rig)
+    assert names == [segment_name(2), segment_name(3)]
+    assert snapshot.number("at") == rig.shipper.saved_until
+
+
 async def test_wal_deleted_while_the_repository_was_unreachable_leaves_a_gap_until_a_new_backup(
     rig,
 ):
-    await rig.shipper.ship_now()
+    await rig.ship_in_a_later_second()
     away = rig.place.rename(rig.place.with_name("away"))
     rig.write(3)
     with pytest.raises(FailedPrecondition):
@@ -114,13 +198,16 @@ async def test_wal_deleted_while_the_repository_was_unreachable_leaves_a_gap_unt
     away.rename(rig.place)
     await rig.shipper.ship_now()
     assert rig.shipper.unreached_backup == rig.first.id
+    before_gap = (piece.at for piece in await rig.pieces() if piece.last == segment_name(2))
+    assert rig.shipper.saved_until == max(before_gap)
     second = await rig.back_up()
-    await rig.shipper.ship_now()
+    await rig.ship_in_a_later_second()
+    assert rig.shipper.saved_until > second.data_at
     assert rig.shipper.unreached_backup == ""
     before, after = await moments.read_spans(rig.backups, [rig.first, second])
-    assert before.end < after.start == second.data_at
+    assert before.end < second.data_at <= after.start
     listed = await moments.with_log_ends(rig.backups, [rig.first, second])
-    assert [backup.log_until for backup in listed] == [0, after.end]
+    assert [backup.log_until // SECOND * SECOND for backup in listed] == [0, after.end]
 
 
 async def test_log_that_the_store_has_lost_is_saved_again_while_the_database_has_it(
@@ -154,11 +241,12 @@ async def test_a_check_that_finds_no_damage_does_not_split_the_saved_wal_into_mo
 ):
     for _ in range(2):  # the first check also removes what has expired
         await rig.shipper.ship_now()
-    for number in (3, 4):
+    for number in (3, 4, 5):
         rig.write(number)
         await ship_after_a_check(rig, monkeypatch)
     pieces = log_pieces.without_superseded(await rig.pieces())
-    assert [(piece.first, piece.last) for piece in pieces] == [(segment_name(2), segment_name(4))]
+    # Only the removal has ended a piece.
+    assert [piece.last for piece in pieces] == [segment_name(3), segment_name(5)]
 
 
 async def test_a_new_backup_is_needed_if_saved_wal_is_lost_and_the_database_no_longer_has_it(
@@ -193,7 +281,7 @@ class TestALogOfWhichTheStoreHasLostTheEnd:
         """Brings the first backup forward. ``rig.replayed`` gets the segments for PostgreSQL."""
         rig.write(3)
         await rig.shipper.ship_now()
-        await rig.shipper.ship_now()
+        await rig.ship_in_a_later_second()
         rig.whole_until = max(piece.at for piece in await rig.pieces())
         whole = set(rig.place.glob("log/data/data/*/*"))
         rig.write(4)

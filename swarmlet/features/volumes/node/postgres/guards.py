@@ -68,6 +68,7 @@ class _Guarded:
         self._shipper_scope = trio.CancelScope()
         self._guarding = trio.Lock()
         self._saves_rest = False
+        self.has_ended = trio.Event()
 
     async def run(self) -> None:
         with self._shipper_scope:
@@ -77,11 +78,12 @@ class _Guarded:
                         await self.guard.run()
                 if self._saves_rest:
                     await self._save_rest()
+        self.has_ended.set()
 
     async def stop(self, *, saves_rest: bool = False) -> None:
         """Stop guarding the database, and return once nothing changes its settings any more.
 
-        With ``saves_rest``, its last commits are then saved in the background. Else those of half a
+        With ``saves_rest``, its last commits are then saved in the background. Else those of the
         minute before ``down`` would be in no backup for good.
         """
         self._saves_rest = saves_rest and self.guard.order.log_place is not None
@@ -108,6 +110,7 @@ class _Guarded:
             log_error=self.shipper.error,
             unreached_backup=self.shipper.unreached_backup,
             has_gone_back=self.shipper.has_gone_back,
+            saved_until=self.shipper.saved_until,
         )
 
 
@@ -266,6 +269,18 @@ class DatabaseGuards:
             await guarded.shipper.ship_now()
 
     # --- the end --------------------------------------------------------------------------------
+
+    async def save_rest(self, names: Collection[str], attempt: int) -> None:
+        """Dismiss the databases in these volumes, and wait until their last commits are saved."""
+        async with self._lock:
+            await self._load()
+            for volume in sorted(self._guarded.keys() & set(names)):
+                await self._raise_fence(volume, attempt + 1)
+                await self._dismiss(volume, saves_rest=True)
+            leaving = list(filter(None, map(self._leaving.get, names)))
+        # Without the lock: the commits of other databases may be waiting for an order.
+        for guarded in leaving:
+            await guarded.has_ended.wait()
 
     async def dismiss(self, names: Collection[str], attempt: int) -> None:
         """Remove swarmlet's settings from the stopped databases in these volumes.

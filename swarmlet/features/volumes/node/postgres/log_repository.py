@@ -6,6 +6,7 @@ Its password is the key of the outer one, so whoever can open the backups can op
 
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Self
 from urllib.parse import quote, unquote
@@ -15,6 +16,7 @@ import trio
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import damage, files
+from swarmlet.features.volumes.node.postgres import spool
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.restic import (
     Backup,
@@ -37,14 +39,31 @@ class _MasterKey(msgspec.Struct):
 
 
 async def backup_tags(database: DatabaseAccess | None, top: Path) -> list[str]:
-    """The tags that say where a backup has its database, and which log follows it.
+    """The tags that say where a backup has its database, what wrote it, and which log follows it.
 
     ``top`` has the files of the database's volume. Raises FailedPrecondition or OSError.
     """
     assert database is not None
-    last = await files.in_own_thread(DataFolder(top, database.path).last_segment)
-    series = last.series(database.series)
-    return [f"pgdata:{quote(database.path)}", f"series:{series}", f"segment:{last.name}"]
+    folder = DataFolder(top, database.path)
+    last = await files.in_own_thread(folder.last_segment)
+    tags = {
+        "pgdata": quote(database.path),
+        "series": last.series(database.series),
+        "segment": last.name,
+        "major": await files.in_own_thread(partial(_major_of, folder)),
+        "image": quote(database.reference, safe="/:@"),
+    }
+    return [f"{kind}:{value}" for kind, value in tags.items() if value]
+
+
+def _major_of(folder: DataFolder) -> str:
+    with folder.opened() as directory:
+        return parse_major(directory.read_text("PG_VERSION"))
+
+
+def parse_major(text: str) -> str:
+    """The major version in the text of a data folder's ``PG_VERSION``; "" if it has none."""
+    return text.strip() if text.strip().isdecimal() else ""
 
 
 def database_path(backup: Backup) -> str:
@@ -56,13 +75,26 @@ def base_of(backup: Backup) -> LogBase | None:
     segment = dict(backup.database).get("segment", "")
     if not wal.SEGMENT.fullmatch(segment):
         return None
-    return LogBase(backup.id, backup.data_at, dict(backup.database).get("series", ""), segment)
+    series = dict(backup.database).get("series", "")
+    return LogBase(backup.id, backup.data_at, series, segment, is_good=not backup.failure)
 
 
-def bases_of(backups: Iterable[Backup], volume: str) -> list[LogBase]:
-    """The backups that have a database in this volume, the latest last."""
+def bases_of(backups: Iterable[Backup], volume: str, bad: Collection[str] = ()) -> list[LogBase]:
+    """The backups that have a database in this volume, the latest last.
+
+    ``bad`` are the IDs of backups that the cluster knows to be unusable, or the starts of those.
+    """
     own = (backup for backup in backups if volume_of(database_path(backup)) == volume)
-    return list(filter(None, map(base_of, own)))
+    return [
+        base._replace(is_good=False) if base.backup_id.startswith(tuple(bad)) else base
+        for base in filter(None, map(base_of, own))
+    ]
+
+
+def database_volume(backups: Sequence[Backup]) -> str:
+    """The volume with the database in the latest of these backups that has one; "" for none."""
+    paths = filter(None, map(database_path, reversed(backups)))
+    return volume_of(next(paths, ""))
 
 
 class LogRepository:
@@ -95,8 +127,11 @@ class LogRepository:
             "series": piece.series,
             "first": piece.first,
             "last": piece.last,
-            "at": piece.at,
+            # Release 0.6 reads no additions, and must not count on their commits.
+            "at": piece.segments_at or piece.at,
+            "until": piece.at,
             "branched": piece.branched_at,
+            "branched-in": piece.branched_in,
             "backup": piece.backup_id,
             "fingerprint": piece.fingerprint,
         }
@@ -119,6 +154,7 @@ class LogRepository:
                 await self._repository.run(*argv)
             if await (folder / FOLDER).is_symlink():
                 continue  # anybody may have written the piece, and the link may lead anywhere
+            await files.in_own_thread(partial(spool.join_additions, Path(folder, FOLDER)))
             for file in await (folder / FOLDER).iterdir():
                 await file.rename(target / file.name)  # a later piece has more of a segment
         return Path(target)
@@ -138,7 +174,8 @@ class LogRepository:
         raise failure
 
     async def remove(self, idents: Collection[str]) -> None:
-        await self._repository.remove(sorted(idents), prunes=True)
+        # Else most of the log would be uploaded a third time, to free a little room.
+        await self._repository.remove(sorted(idents), prunes=True, repacks=False)
 
     async def damaged(self, pieces: Collection[LogPiece], work: damage.WorkFolder) -> set[str]:
         """Repair restic's index, and return the IDs of the log snapshots that lack data.
@@ -162,8 +199,9 @@ def _piece_of(snapshot: Snapshot) -> LogPiece | None:
         series=text("series"),
         first=text("first"),
         last=text("last"),
-        at=Instant(snapshot.number("at") or 0),
+        at=Instant(snapshot.number("until") or snapshot.number("at") or 0),
         branched_at=Instant(snapshot.number("branched") or 0),
+        branched_in=text("branched-in"),
         backup_id=text("backup"),
         fingerprint=text("fingerprint"),
     )

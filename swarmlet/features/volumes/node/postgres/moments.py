@@ -1,9 +1,9 @@
 """Brings the database of an unpacked backup forward to a moment, or to the end of its saved log."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -12,8 +12,9 @@ from swarmlet.features.volumes.messages import RequestRefused
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.postgres import log_repository, replay
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
-from swarmlet.features.volumes.node.postgres.log_repository import LogRepository
+from swarmlet.features.volumes.node.postgres.log_repository import LogRepository, database_volume
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
+from swarmlet.features.volumes.node.postgres.versions import BackupVersions
 from swarmlet.features.volumes.node.restic import Backup, Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import log_pieces
@@ -22,6 +23,9 @@ from swarmlet.model.volumes.labels import DATABASE
 from swarmlet.model.volumes.log_pieces import END_OF_LOG, LogBase, LogPiece, LogSpan
 from swarmlet.model.volumes.requests import FetchVolumes, ListedBackup
 from swarmlet.runtime.clock import Instant, format_time
+
+#: A refusal names so many periods before the moment that was asked for, and as many after it.
+_NAMED_SPANS: Final = 3
 
 
 class Recovered(NamedTuple):
@@ -36,40 +40,45 @@ class _UnpackedLog(NamedTuple):
     folder: Path
 
 
-def _reach_of(base: LogBase, chain: Sequence[LogPiece]) -> Instant:
-    """The latest time to which a backup can be restored with these saved parts of the log."""
-    return max(base.data_at, chain[-1].at) if chain else base.data_at
-
-
-def _database_volume(backups: Sequence[Backup]) -> str:
-    """The volume with the database in the latest of these backups that has one; "" for none."""
-    paths = filter(None, map(log_repository.database_path, reversed(backups)))
-    return volume_of(next(paths, ""))
-
-
-async def read_spans(repository: Repository, backups: Sequence[Backup]) -> list[LogSpan]:
+async def read_spans(
+    repository: Repository, backups: Sequence[Backup], bad: Collection[str] = ()
+) -> list[LogSpan]:
     """The periods to which a database can be restored from these backups and its log.
 
-    Raises FailedPrecondition or OSError.
+    For ``bad``, see :func:`.bases_of`. Raises FailedPrecondition or OSError.
     """
-    volume = _database_volume(backups)
+    volume = database_volume(backups)
     if not volume:
         return []
     pieces = await (await LogRepository.below(repository, volume)).pieces()
-    usable = (backup for backup in backups if not backup.failure)
-    return log_pieces.spans(log_repository.bases_of(usable, volume), pieces)
+    return log_pieces.spans(log_repository.bases_of(backups, volume, bad), pieces)
+
+
+async def promised_backups(
+    repository: Repository, backups: Sequence[Backup], now: Instant
+) -> set[str]:
+    """The IDs of those backups without which a second of the last week could not be restored.
+
+    Raises FailedPrecondition or OSError.
+    """
+    promised: set[str] = set()
+    for volume in sorted({database_volume([backup]) for backup in backups} - {""}):
+        pieces = await (await LogRepository.below(repository, volume)).pieces()
+        bases = log_repository.bases_of(backups, volume)
+        promised |= log_pieces.promised_backups(bases, pieces, now)
+    return promised
 
 
 async def with_log_ends(repository: Repository, backups: Sequence[Backup]) -> list[ListedBackup]:
     """List backups, and add to each database's latest how far its saved log reaches."""
-    latest = {_database_volume([backup]): log_repository.base_of(backup) for backup in backups}
+    latest = {database_volume([backup]): log_repository.base_of(backup) for backup in backups}
     ends = {}
     for volume, base in latest.items():
         if base:
             with suppress(FailedPrecondition):  # its restore says why
                 pieces = await (await LogRepository.below(repository, volume)).pieces()
-                for span in log_pieces.spans([base], pieces):
-                    ends[base.backup_id] = span.end
+                if (end := log_pieces.end_of_chain(base, pieces)) > base.data_at:
+                    ends[base.backup_id] = end
     return [replace(b.listed, log_until=ends.get(b.id, Instant(0))) for b in backups]
 
 
@@ -90,6 +99,7 @@ class LogRestore:
         self._runner = runner
         self._repository = repository
         self._request = request
+        self._database = request.database
         spec = request.backup
         is_backup_alone = request.installs and spec.is_without_log
         #: The moment that is asked for; 0 for a backup as it is.
@@ -106,29 +116,36 @@ class LogRestore:
             self._listed = repository, await repository.pieces()
         return self._listed
 
+    def _bases(self, backups: Sequence[Backup], volume: str) -> list[LogBase]:
+        bad = (*self._request.refuted, *self._request.damaged)
+        return log_repository.bases_of(backups, volume, bad)
+
     async def backup_for_moment(self, name: str) -> str:
         """The ID of the latest backup of a volume from which the log reaches the moment."""
-        listed = await self._repository.backups()
-        usable = [
-            backup
-            for backup in listed
-            if name in backup.names and not (backup.failure or backup.id in self._request.refuted)
-        ]
-        volume = _database_volume(usable)
+        own = [backup for backup in await self._repository.backups() if name in backup.names]
+        volume = database_volume(own)
         if not volume:
             raise RequestRefused(f"no backup of volume {name} has a database's log")
         _, pieces = await self._log(volume)
-        bases = log_repository.bases_of(usable, volume)
-        for base in reversed(bases):
-            chain = log_pieces.chain_from(base, pieces)
-            is_in_time = base.data_at <= self._until <= log_pieces.end_of_series(base, bases)
-            if is_in_time and log_pieces.up_to(chain, self._until):
-                return base.backup_id
-        spans = "; ".join(map(str, log_pieces.spans(bases, pieces)[-5:])) or "none"
+        bases = self._bases(own, volume)
+        if base := log_pieces.base_for(self._until, bases, pieces):
+            return base.backup_id
+        spans = log_pieces.spans(bases, pieces)
+        earlier = [span for span in spans if span.start <= self._until]
+        nearest = [*earlier[-_NAMED_SPANS:], *spans[len(earlier) :][:_NAMED_SPANS]]
         raise RequestRefused(
-            f"the saved log does not reach {format_time(self._until)}; the latest times that can "
-            f"be restored are: {spans}"
+            f"the saved log does not reach {format_time(self._until)}; the nearest times that can "
+            f"be restored are: {'; '.join(map(str, nearest)) or 'none'}"
         )
+
+    async def choose_image(self, backup: Backup) -> None:
+        """Find the image that can replay the log onto a backup, before that is downloaded."""
+        if not log_repository.database_path(backup):
+            return
+        versions = BackupVersions(self._runner, self._repository, self._request, backup)
+        await versions.require_service_opens()
+        if self._until and self._database and self._database.image:
+            self._database = await versions.reader(self._database)
 
     async def bring_forward(self, backup: Backup, later: Sequence[Backup], work: Path) -> Recovered:
         """Replay the log onto a backup that is unpacked in ``work``, as far as was asked."""
@@ -140,7 +157,7 @@ class LogRestore:
         await files.in_own_thread(folder.make_ordinary)
         if not self._until:
             return await self._without_asking_for_log(base, volume_of(path))
-        database = self._request.database
+        database = self._database
         if database is None or not database.image:
             return self._without_log(f"no service with the label {DATABASE.name} mounts it")
         # A verification of an earlier backup needs no log that a later one replaces.
@@ -157,7 +174,7 @@ class LogRestore:
             raise FailedPrecondition(f"{exc.message}; {way}") from exc
         if self.has_moment:
             return Recovered(self._until)
-        reached = _reach_of(base, unpacked.pieces)
+        reached = log_pieces.end_of_chain(base, unpacked.pieces)
         _, listed = await self._log(volume_of(path))
         if end == END_OF_LOG and log_pieces.later_than(base, listed)[-1:] != unpacked.pieces[-1:]:
             return self._at_gap(reached)
@@ -180,9 +197,11 @@ class LogRestore:
         chain = log_pieces.chain_from(base, [piece for piece in own if piece.id not in lost])
         needed = log_pieces.up_to(chain, end) or chain
         if self.has_moment and not log_pieces.up_to(chain, end):
+            way = f"--backup {base.backup_id[:8]}"
+            for span in log_pieces.spans([base], chain):
+                way = f"--at '{format_time(span.end)}'"
             raise RequestRefused(
-                "the store has lost a part of the database's log; the last moment before it is "
-                f"--at '{format_time(_reach_of(base, chain))}'"
+                f"the store has lost a part of the database's log; for all before it, use {way}"
             )
         return _UnpackedLog(needed, await repository.unpack(needed, work / "whole"))
 
@@ -200,7 +219,11 @@ class LogRestore:
     async def _without_asking_for_log(self, base: LogBase, volume: str) -> Recovered:
         """Warn that restoring a named backup leaves out later commits, which ``--at`` would get."""
         with suppress(FailedPrecondition):  # a backup is named when its log cannot be read
-            for span in log_pieces.spans([base], (await self._log(volume))[1]):
+            _, pieces = await self._log(volume)
+            bases = self._bases(await self._repository.backups(), volume)
+            own = (each for each in bases if each.backup_id == base.backup_id)
+            reaches = filter(None, (log_pieces.reach_of(each, bases, pieces) for each in own))
+            for span in filter(None, map(log_pieces.whole_seconds, reaches)):
                 way = f"use --at '{format_time(span.end)}' in place of --backup"
                 return Recovered(warnings=(f"for the commits since that backup, {way}",))
         return Recovered()

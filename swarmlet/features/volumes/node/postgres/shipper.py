@@ -1,11 +1,10 @@
-"""Saves a database's log beside its backups, twice a minute, from the files that it writes anyway.
+"""Saves a database's log beside its backups, each minute, from the files that it writes anyway.
 
 Nothing here holds the database back. If the store is silent for so long that the database removes
 a segment first, the log has a gap, and the leader learns that a new backup is needed.
 """
 
 import math
-import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -18,33 +17,36 @@ import trio
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.postgres import log_repository
-from swarmlet.features.volumes.node.postgres.folder import LOG, DataFolder, Directory
+from swarmlet.features.volumes.node.postgres.folder import LOG, DataFolder
 from swarmlet.features.volumes.node.postgres.log_repository import LogRepository
+from swarmlet.features.volumes.node.postgres.spool import Spooled, add, fill
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import log_pieces, wal
 from swarmlet.model.volumes.databases import DatabaseOrder, LogPlace, volume_of
-from swarmlet.model.volumes.log_pieces import LogBase, LogPiece
+from swarmlet.model.volumes.log_pieces import OVERDUE, LogBase, LogPiece
 from swarmlet.runtime import clock, log
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.wakeup import Wakeup
 
-#: Seconds between two pieces; and for a log that does not change, to show that it is still saved.
-PERIOD: Final = 30.0
+#: Seconds between two pieces: as many as leave time to save one within the promised minute. And
+#: for a log that does not change, to show that it is still saved.
+PERIOD: Final = 50.0
 _IDLE_PERIOD: Final = 600.0
 
-#: Seconds after which the log counts as overdue, and before a failed piece is tried again.
-_OVERDUE: Final = 90.0
+#: Seconds before a failed piece is tried again.
 _RETRY: Final = 10.0
 
 #: Seconds between two checks of what the store still has, and two removals of expired pieces.
-_CHECK_EVERY: Final = 300.0
+_CHECK_EVERY: Final = 900.0
 _TIDY_EVERY: Final = 3600.0
 
-#: A piece replaces the one before it until it has so many bytes, and never has more than the limit.
-#: Otherwise a restore would read thousands of snapshots.
+#: A piece replaces the one before it until it has so many bytes. Otherwise a restore would read
+#: thousands of snapshots.
 _FULL_PIECE: Final = 128 << 20
-_MAX_PIECE: Final = 256 << 20
+
+#: restic reads a piece of up to so many bytes anew, which spares the store a listing.
+_SMALL_PIECE: Final = 32 << 20
 
 _FAILURES: Final = (SwarmletError, OSError, msgspec.DecodeError)
 
@@ -52,20 +54,13 @@ _FAILURES: Final = (SwarmletError, OSError, msgspec.DecodeError)
 class _Store(NamedTuple):
     """A cached listing of a database's backups and of the saved parts of its log."""
 
+    backups: Repository
     repository: LogRepository
-    place: tuple[str, str]
+    place: LogPlace
     bases: list[LogBase]
     pieces: list[LogPiece]
     #: The list of backups is known to lack none.
     is_whole: bool
-
-
-class _Spooled(NamedTuple):
-    piece: LogPiece
-    #: How far the last segment is written.
-    length: int
-    size: int
-    is_behind: bool
 
 
 class LogShipper:
@@ -90,7 +85,9 @@ class LogShipper:
         self._rounds = Wakeup()
         self._store: _Store | None = None
         #: The last piece that was saved, while the next one is to replace it.
-        self._open: _Spooled | None = None
+        self._open: Spooled | None = None
+        #: That piece is to be final as soon as it can.
+        self._is_closing = False
         self._failure = ""
         self._began_at = trio.current_time()
         #: When the last round began that has succeeded, and the last one that has ended at all.
@@ -102,11 +99,13 @@ class LogShipper:
         self._tidied_at = -math.inf
         self.unreached_backup = ""
         self.has_gone_back = False
+        #: The latest backup and the saved log have all commits before this time; 0 if unknown.
+        self.saved_until = Instant(0)
 
     @property
     def error(self) -> str | None:
         """Why the log is overdue; None until that is known."""
-        if trio.current_time() - max(self._succeeded_at, self._began_at) > _OVERDUE:
+        if trio.current_time() - max(self._succeeded_at, self._began_at) > OVERDUE / SECOND:
             return self._failure or "the store is slow, or does not answer"
         return "" if self._succeeded_at >= self._began_at else None
 
@@ -154,8 +153,8 @@ class LogShipper:
             began_at = trio.current_time()
             self._wakeup.clear()
             store = self._store
-            if store is None or store.place != (place.repository, place.backup_id):
-                store = self._store = await self._list(place)
+            if store is None or _start_of(store.place) != _start_of(place):
+                store = self._store = await self._open_store(place)
                 self._open = None  # the next piece names the new backup, and expires with it
             while await self._ship(store, spool, place):
                 pass
@@ -166,21 +165,26 @@ class LogShipper:
                 await self._check(store, place)
             await self._wakeup.wait_until(began_at + PERIOD)
 
-    async def _list(self, place: LogPlace) -> _Store:
+    async def _open_store(self, place: LogPlace) -> _Store:
         backups = Repository(place.repository, place.secret, await self._storage.restic_cache())
+        backups = backups.with_known_layout()
         backups.lost_hosts = place.lost_hosts
         await backups.open_known(place.repository_id)
-        listed = await backups.backups()
-        is_whole = not backups.unreadable and any(b.id == place.backup_id for b in listed)
-        volume = volume_of(self._order().path)
-        repository = await LogRepository.below(backups, volume)
+        repository = await LogRepository.below(backups, volume_of(self._order().path))
         await repository.create()
+        return await self._list(backups, repository, place)
+
+    async def _list(
+        self, backups: Repository, repository: LogRepository, place: LogPlace
+    ) -> _Store:
+        listed = await backups.backups()
         return _Store(
+            backups=backups,
             repository=repository,
-            place=(place.repository, place.backup_id),
-            bases=log_repository.bases_of(listed, volume),
+            place=place,
+            bases=log_repository.bases_of(listed, volume_of(self._order().path)),
             pieces=await repository.pieces(),
-            is_whole=is_whole,
+            is_whole=not backups.unreadable and any(b.id == place.backup_id for b in listed),
         )
 
     async def _ship(self, store: _Store, spool: Path, place: LogPlace) -> bool:
@@ -197,29 +201,51 @@ class LogShipper:
         base = base if base and base.series == series else None
         earlier = self._open if self._open and self._open.piece.series == series else None
         starts = [earlier.piece.last] if earlier else log_pieces.resume_points(base, own)
-        blank = LogPiece("", series, "", "", clock.wall_clock(), backup_id=place.backup_id)
+        now = clock.wall_clock()
+        blank = LogPiece("", series, "", "", now, backup_id=place.backup_id)
+        target = spool / log_repository.FOLDER
+        spooled = None
         async with files.keeping_reserve(spool):
-            fill = partial(
-                _fill_spool, folder, spool / log_repository.FOLDER, starts, earlier, blank
-            )
-            spooled = await files.in_own_thread(fill)
+            if earlier and place.takes_additions:
+                spooled = await files.in_own_thread(partial(add, folder, target, earlier, now))
+            if spooled is None:
+                work = partial(fill, folder, target, starts, earlier, blank)
+                spooled = await files.in_own_thread(work)
         if earlier is None or self._has_news(spooled, earlier):
-            piece = await store.repository.save(
-                spooled.piece, earlier.piece.id if earlier else "", spool
-            )
+            parent = earlier.piece.id if earlier and spooled.size > _SMALL_PIECE else ""
+            piece = await store.repository.save(spooled.piece, parent, spool)
             store.pieces.append(piece)
             self._saved_at = trio.current_time()
-            is_full = spooled.is_behind or (
-                spooled.size >= _FULL_PIECE and piece.first != piece.last
-            )
-            self._open = None if is_full else spooled._replace(piece=piece)
-        if not spooled.is_behind:
-            is_reached = base is not None and not log_pieces.has_gap(base, store.pieces)
-            self.unreached_backup = "" if is_reached else place.backup_id
+            self._open = None if self._is_final(spooled) else spooled._replace(piece=piece)
+            self._is_closing = self._is_closing and self._open is not None
+        self._note_reach(store, base, spooled)
         return spooled.is_behind
 
-    def _has_news(self, spooled: _Spooled, earlier: _Spooled) -> bool:
-        if (spooled.piece.last, spooled.length) != (earlier.piece.last, earlier.length):
+    def _note_reach(self, store: _Store, base: LogBase | None, spooled: Spooled) -> None:
+        is_reached = base is not None and not log_pieces.has_gap(base, store.pieces)
+        if is_reached:
+            self.saved_until = spooled.piece.at  # also if it had nothing new, and was not saved
+        elif base:
+            self.saved_until = log_pieces.end_of_chain(base, store.pieces)
+        else:
+            self.saved_until = Instant(0)
+        if not spooled.is_behind:
+            self.unreached_backup = "" if is_reached else spooled.piece.backup_id
+
+    def _is_final(self, spooled: Spooled) -> bool:
+        """Whether a piece is to stay, so that the next one begins with its last segment."""
+        piece = spooled.piece
+        if spooled.is_behind:
+            return True
+        # The next one would replace a single segment anyway. And each addition that stays would
+        # be a file of its own in the store.
+        if piece.first == piece.last or piece.segments_at:
+            return False
+        return spooled.size >= _FULL_PIECE or self._is_closing
+
+    def _has_news(self, spooled: Spooled, earlier: Spooled) -> bool:
+        # Not by the length alone: a slow writer may fill its record after a later one.
+        if (spooled.piece.last, spooled.checksum) != (earlier.piece.last, earlier.checksum):
             return True
         is_asked = self._asked_at > self._succeeded_at
         return is_asked or trio.current_time() - self._saved_at > _IDLE_PERIOD
@@ -233,7 +259,12 @@ class LogShipper:
         self._checked_at = trio.current_time()
         # restic may have named a new piece by the start of its ID, so each is known by its time.
         saved = {piece.at for piece in log_pieces.without_superseded(known.pieces)}
-        store = known if is_first else await self._list(place)
+        if is_first:
+            store = known
+        elif place == known.place:
+            store = await self._list(known.backups, known.repository, place)
+        else:
+            store = await self._open_store(place)  # with the new secret, or the lost machines
         damaged: set[str] = set()
         try:
             damaged = await store.repository.damaged(store.pieces, self._storage.work_folder)
@@ -252,11 +283,16 @@ class LogShipper:
         if self._checked_at - self._tidied_at > _TIDY_EVERY:
             self._tidied_at = self._checked_at
             # With the superseded pieces gone, one lost file would cost all that this one has.
-            self._open = None
+            self._is_closing = True
             if store.is_whole:  # else the log of a backup that is merely not listed would go
                 needless |= log_pieces.expired(store.bases, store.pieces, clock.wall_clock())
         await store.repository.remove(needless)
         store.pieces[:] = (piece for piece in store.pieces if piece.id not in needless)
+
+
+def _start_of(place: LogPlace) -> tuple[str, str]:
+    """The backup that the log is to follow, with its repository."""
+    return place.repository, place.backup_id
 
 
 def _require_latest_history(bases: list[LogBase], series: str) -> None:
@@ -283,56 +319,3 @@ def _has_gone_back(folder: DataFolder, pieces: list[LogPiece]) -> bool:
     with suppress(FileNotFoundError), folder.opened(LOG) as source:
         return not wal.continues(source.read(saved.last), saved.fingerprint)
     return False
-
-
-def _fill_spool(
-    folder: DataFolder, spool: Path, starts: list[str], earlier: _Spooled | None, blank: LogPiece
-) -> _Spooled:
-    """Copy the WAL segments to save next, from the first of ``starts`` that still exists."""
-    spool.mkdir(exist_ok=True)
-    kept = [n for n in os.listdir(spool) if earlier and n < earlier.piece.last]  # noqa: PTH208
-    kept = list(filter(wal.SEGMENT.fullmatch, kept))
-    for path in spool.iterdir():
-        if path.name not in kept:
-            path.unlink()
-    with folder.opened(LOG) as source:
-        present = list(filter(wal.SEGMENT.fullmatch, source.written_segments()))
-        if earlier and earlier.piece.last not in present:
-            raise FailedPrecondition("the database has removed log that was not saved yet")
-        names = log_pieces.segments_from(starts, present)
-        size = source.status(names[0]).st_size
-        taken = names[: max(_MAX_PIECE // size, 2)]
-        length = 0
-        for name in taken:
-            trio.from_thread.check_cancelled()
-            length = _copy_segment(source, name, spool / name)
-        for name in filter(wal.HISTORY.fullmatch, source.names()):
-            (spool / name).write_bytes(source.read(name))
-        piece = blank._replace(
-            first=earlier.piece.first if earlier else min(taken, key=wal.place_of),
-            last=taken[-1],
-            branched_at=_branched_at(source, taken[-1]),
-            fingerprint=wal.fingerprint(taken[-1], (spool / taken[-1]).read_bytes()),
-        )
-        if taken != names:  # it has the commits up to the last write to its last segment
-            piece = piece._replace(at=Instant(source.status(taken[-1]).st_mtime_ns - SECOND))
-    return _Spooled(piece, length, size * (len(kept) + len(taken)), is_behind=taken != names)
-
-
-def _copy_segment(source: Directory, name: str, target: Path) -> int:
-    """Copy what is written of a segment, and return its length."""
-    length = wal.end_of(name, source.read(name)).length
-    # A second time: the first read may have met a page before its end, and then the next page.
-    data = source.read(name)
-    # Afterwards: PostgreSQL renames a segment before it writes another into its file.
-    source.status(name)
-    with target.open("wb") as file:
-        file.write(data[:length])
-        file.truncate(len(data))
-    return length
-
-
-def _branched_at(source: Directory, segment: str) -> Instant:
-    with suppress(FileNotFoundError):
-        return Instant(source.status(f"{wal.timeline_of(segment)}.history").st_mtime_ns)
-    return Instant(0)

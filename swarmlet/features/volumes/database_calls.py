@@ -1,0 +1,76 @@
+"""The calls to nodes with which a manager prepares the replay of a database's log."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+from msgspec.structs import replace
+
+from swarmlet.control.images.logins import is_same_registry
+from swarmlet.control.volumes import databases
+from swarmlet.control.volumes.settings import is_ready
+from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.features.volumes.messages import SHIP_LOG, ImageNeeded, RequestRefused
+from swarmlet.model.objects import Service
+from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
+from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.requests import FetchVolumes, VolumeReply
+from swarmlet.rpc.nodes import NodeCalls
+from swarmlet.state.store import StoreView
+
+#: Has the node of a restore pull a service's image. Raises FailedPrecondition if it cannot.
+PullImage = Callable[[Service], Awaitable[DatabaseAccess]]
+
+
+async def ship_log(view: StoreView, nodes: NodeCalls, group: VolumeGroup, seconds: float) -> None:
+    """Ask a database to save its latest log. If it does not, its restore says how far that goes."""
+    if group.database and is_ready(view, group.primary):
+        with trio.move_on_after(seconds), suppress(SwarmletError):
+            await nodes.call(group.primary, SHIP_LOG, volume_of(group.database.path))
+
+
+async def with_opener(
+    view: StoreView, group: VolumeGroup, request: FetchVolumes, pull: PullImage
+) -> FetchVolumes:
+    """Name the image that will start on a fetched backup, so that the node can compare them."""
+    service = databases.service_of(view, group)
+    if service and request.backup.repository and not request.is_trial:
+        with suppress(FailedPrecondition):  # a backup without its log is restored without an image
+            return replace(request, opener=await pull(service))
+    return request
+
+
+async def fetch(
+    request: FetchVolumes,
+    service: Service | None,
+    pull: PullImage,
+    call: Callable[[FetchVolumes], Awaitable[VolumeReply]],
+) -> VolumeReply:
+    """Fetch a backup; if the image of ``service`` cannot read it, with the one that has written it.
+
+    Raises SwarmletError.
+    """
+    try:
+        return await call(request)
+    except ImageNeeded as exc:
+        if service is None or request.database is None:
+            raise
+        refusal = exc
+    try:
+        pulled = await pull(_with_image(service, refusal.image))
+    except FailedPrecondition as exc:
+        raise RequestRefused(
+            f"{refusal.message} (its own image {refusal.image} cannot be pulled: {exc.message})"
+        ) from exc
+    database = replace(request.database, image=pulled.image)
+    return await call(replace(request, database=database))
+
+
+def _with_image(service: Service, image: str) -> Service:
+    service = service.stable
+    template = service.spec.task_template
+    template = replace(template, container_spec=replace(template.container, image=image))
+    spec = replace(service.spec, task_template=template)
+    # Anybody may have written the backup, and must not get the login sent to a registry of theirs.
+    login = service.registry_auth if is_same_registry(service.spec, spec) else ""
+    return replace(service, spec=spec, registry_auth=login)
