@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
+from swarmlet.control.volumes import architectures
 from swarmlet.control.volumes.operations import write
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import encryption
@@ -102,6 +103,7 @@ def _at_rest(view: StoreView, group: VolumeGroup, backups: ClusterBackups | None
         scheduled_at=Instant(0),
         owed_since=0,
         backups=records,
+        architecture=architectures.of_data(view, group),  # the state of an older release lacks it
     )
 
 

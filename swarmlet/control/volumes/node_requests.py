@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import checks, databases
+from swarmlet.control.volumes import architectures, checks, databases
 from swarmlet.control.volumes.operations import is_by_hand
 from swarmlet.control.volumes.settings import keeps_by_default, services_of
 from swarmlet.model import capabilities, rehearsal
@@ -248,6 +248,7 @@ def _backup_request(
         verified_id=group.verified_id,
         new_since=group.new_since,
         cluster_id=view.cluster.id if view.cluster else "",
+        architecture=architectures.of_data(view, group),
         is_by_hand=is_by_hand(group, op),
         keeps_by_default=has_default and not check.damage,
         unexpired=checks.unexpired(view, group, check, op.data_at),

@@ -297,6 +297,7 @@ def _use_backup(
     fetched = replace(
         op, names=tuple(sorted(reply.names)), snapshot=op.attempt, data_at=reply.data_at
     )
+    foreign = _architecture_warnings(view, group, op, reply)
     if op.kind is Kind.VERIFY and op.backup:
         # The result must name the backup that was tried, also if "the latest" was asked for.
         backup = replace(op.backup, backup_id=reply.record.backup_id if reply.record else "")
@@ -306,7 +307,7 @@ def _use_backup(
             trial = replace(trial, warnings=(note,))
         elif group.database:
             trial = replace(trial, warnings=reply.warnings)  # they say why no log was replayed
-        return write(enter(group, trial))
+        return write(enter(group, replace(trial, warnings=(*trial.warnings, *foreign))))
     missing = set(group.names) - set(reply.names)
     # Of volumes that were set aside together, the empty ones left no data, so none is missed.
     is_from_backup = op.backup is not None and bool(op.backup.repository)
@@ -319,12 +320,23 @@ def _use_backup(
             f"the backup lacks volume {min(missing)}; restore it on node {primary}, which has that"
         )
         return fail(view, group, op, reason, now)
-    warnings = (*checks.skipped_latest(view, op, reply), *reply.warnings)
+    warnings = (*checks.skipped_latest(view, op, reply), *reply.warnings, *foreign)
     group = _with_restored_record(view, group, op, reply)
     # In the foreground, so that no copy or move reads the volumes while they are replaced.
     install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=warnings)
     install = replace(install, data_at=reply.replayed_to or reply.data_at)
     return write(enter(without_operation(group, op), install))
+
+
+def _architecture_warnings(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply
+) -> list[str]:
+    """The warning, if any, that a fetched backup is of another architecture than its node."""
+    written_on = reply.architecture
+    is_own_backup = op.backup is not None and not op.backup.sources
+    if not written_on and is_own_backup:
+        written_on = architectures.of_data(view, group)  # tar files and older backups do not say
+    return list(filter(None, [architectures.change_warning(written_on, view.node(op.target))]))
 
 
 def _with_restored_record(

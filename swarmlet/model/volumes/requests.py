@@ -147,6 +147,8 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     #: See :attr:`.VolumeGroup.new_since`.
     new_since: dict[str, Instant] = {}
     cluster_id: str = ""
+    #: The processor architecture that wrote the volumes.
+    architecture: str = ""
     #: A user has asked for this backup, so the default retention spares it for a week.
     is_by_hand: bool = False
     #: The default retention applies. ``backup`` has none then, so an older node removes nothing.
@@ -277,6 +279,8 @@ class ListedBackup(msgspec.Struct, frozen=True):
     #: The time up to which a database's saved log follows it; 0 if none does, or it was not read.
     log_until: Instant = Instant(0)
     unpaused: UnpausedRead | None = None
+    #: The processor architecture that wrote its data; "" if the backup does not say.
+    architecture: str = ""
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -294,6 +298,8 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     data_at: Instant = Instant(0)
     #: That backup's date in its repository, if it is not ``data_at``.
     postdated_to: Instant = Instant(0)
+    #: The processor architecture that wrote that backup's data; "" if it does not say.
+    architecture: str = ""
     #: In a transfer between nodes: identifies the state of the receiver's files.
     token: str = ""
     #: The volumes' current stamp. ``outdated`` comes with an error if it is too low.

@@ -20,6 +20,7 @@ from swarmlet.features.volumes.node.commands import BackupCommands, CommandOutco
 from swarmlet.features.volumes.node.postgres.backup_mode import BackupModes
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import (
+    ARCHITECTURE,
     BY_HAND,
     FAILED_COMMAND,
     MADE_BY,
@@ -237,6 +238,7 @@ def _marks(request: BackUpVolumes, command: CommandOutcome, *, is_of_new_volume:
     applies = {
         NEW_VOLUME: is_of_new_volume,
         f"{MADE_BY}:{request.cluster_id}": bool(request.cluster_id),
+        f"{ARCHITECTURE}:{request.architecture}": bool(request.architecture),
         BY_HAND: request.is_by_hand,
         FAILED_COMMAND: command.has_failed_part,
     }

@@ -61,6 +61,9 @@ STOPPED: Final = "stopped"
 CONFIRMS: Final = "confirms"
 REFUTES: Final = "refutes"
 
+#: The kind of tag that has the processor architecture which wrote a backup's data.
+ARCHITECTURE: Final = "arch"
+
 #: The kind of tag that has the ID of the cluster which has made a backup.
 MADE_BY: Final = "by"
 
@@ -162,6 +165,7 @@ class Backup(NamedTuple):
     is_of_new_volume: bool = False
     size: int | None = None
     cluster_id: str = ""
+    architecture: str = ""
     is_by_hand: bool = False
     failure: BackupFailure | None = None
     #: The values of its tags about a database, by their kinds.
@@ -180,6 +184,7 @@ class Backup(NamedTuple):
             is_of_new_volume=self.is_of_new_volume,
             size=self.size,
             cluster_id=self.cluster_id,
+            architecture=self.architecture,
             failure=self.failure,
             unpaused=self.unpaused,
         )
@@ -729,6 +734,7 @@ def _to_backup(snapshot: Snapshot, names: tuple[str, ...]) -> Backup:
         is_of_new_volume=NEW_VOLUME in snapshot.tags,
         size=snapshot.number("size"),
         cluster_id="".join(snapshot.values(MADE_BY)),
+        architecture="".join(snapshot.values(ARCHITECTURE)),
         is_by_hand=BY_HAND in snapshot.tags,
         failure=BackupFailure.COMMAND if FAILED_COMMAND in snapshot.tags else None,
         database=tuple((kind, value) for kind in _DATABASE_TAGS for value in snapshot.values(kind)),

@@ -93,6 +93,7 @@ class VolumeRestores:
             names=tuple(folders),
             data_at=backup.data_at,
             postdated_to=backup.postdated_to,
+            architecture=backup.architecture,
             replayed_to=replayed_to,
             warnings=tuple(warnings),
             record=BackupRecord(

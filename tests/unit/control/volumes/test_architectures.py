@@ -16,7 +16,8 @@ from swarmlet.state.commands import DeleteNode
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import a_node
-from tests.unit.control.volumes.cluster import deployed, lose, wait
+from tests.unit.control.recovery.lost_cluster import LostCluster
+from tests.unit.control.volumes.cluster import deployed, lose, operation, wait
 from tests.unit.control.volumes.test_failover import holders, with_template
 from tests.unit.control.volumes.test_protection import problems
 
@@ -142,3 +143,23 @@ def test_data_does_not_follow_a_constraint_that_only_happens_to_mean_another_arc
     wait(world, 1)
     assert (world.group().primary, world.group().apart, world.running()) == ("n1", (), [])
     assert "swarmlet volume move data host-n3" in problems(world)
+
+
+def test_a_backup_that_names_no_architecture_counts_as_written_by_its_volumes_node():
+    world = upgraded()
+    world.backups.append({"data": ("first",)})
+    request = operation(Kind.RESTORE, "n3", request_id="asked")
+    world.ok(operations.write(user_requests.restore(world.store, world.group(), request)))
+    world.rest()
+    assert "written on amd64" in world.group().result(Kind.RESTORE).message
+
+
+@pytest.mark.parametrize(("second", "home"), [(AMD, "y"), (ARM, "x")])
+def test_a_recovery_prefers_the_datas_architecture_and_warns_of_another(second, home):
+    world = LostCluster()
+    world.deploy(with_volumes("web", "data"))
+    world.back_up()
+    world.ok(operations.write(replace(world.group(), architecture="")))
+    world.lose_all(a_node("x", platform=ARM), a_node("y", platform=second))
+    assert world.group().primary == home
+    assert ("written on amd64" in world.group().result(Kind.RESTORE).message) == (second == ARM)
