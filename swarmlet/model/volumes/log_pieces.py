@@ -60,8 +60,8 @@ class LogPiece(NamedTuple):
     backup_id: str = ""
     #: Of ``last`` as it was saved (:func:`.wal.fingerprint`).
     fingerprint: str = ""
-    #: The first segment of the timeline of ``last``; "" for the database's first, or if unknown.
-    branched_in: str = ""
+    #: The first segments of the latest timelines up to that of ``last``, as far as they are known.
+    branched_in: tuple[str, ...] = ()
     #: While it is being saved with additions: what ``at`` would be without them; else 0.
     segments_at: Instant = Instant(0)
 
@@ -109,11 +109,9 @@ def chain_from(base: LogBase, pieces: Iterable[LogPiece]) -> list[LogPiece]:
 
 def _follows(piece: LogPiece, reached: str) -> bool:
     """Whether a piece continues a log that ends with the segment ``reached``."""
-    is_new_timeline = timeline_of(piece.last) != timeline_of(reached)
-    # The former node may have saved later segments of its own, which would hide a gap here.
-    if is_new_timeline and piece.branched_in and piece.first > piece.branched_in:
-        return False
-    return place_of(piece.first) <= place_of(reached)
+    # If a failover has ended that timeline, its later segments are of a node that was cut off.
+    branches = (first for first in piece.branched_in if timeline_of(first) > timeline_of(reached))
+    return place_of(piece.first) <= min(map(place_of, (reached, *branches)))
 
 
 def end_of_chain(base: LogBase, pieces: Collection[LogPiece]) -> Instant:
@@ -264,4 +262,26 @@ def expired(bases: Sequence[LogBase], pieces: Collection[LogPiece], now: Instant
     # A backup that is still being made needs the log since its start, also behind a gap.
     made_at = bases[-1].data_at if bases else 0
     kept.update(piece for piece in without_superseded(pieces) if piece.at >= made_at)
+    kept.update(_showing_failovers(kept, pieces))
     return {piece.id for piece in pieces if piece not in kept and now - piece.at > _IN_USE}
+
+
+def _showing_failovers(kept: Collection[LogPiece], pieces: Collection[LogPiece]) -> list[LogPiece]:
+    """A piece of each timeline that began while the node of a ``kept`` one went on saving.
+
+    Without it, the time for which that node was cut off would be offered again.
+    """
+    firsts: dict[tuple[str, str], LogPiece] = {}
+    for piece in without_superseded(pieces):
+        if piece.branched_at:
+            firsts.setdefault((piece.series, timeline_of(piece.last)), piece)
+    return [
+        first
+        for (series, timeline), first in firsts.items()
+        if any(
+            piece.series == series
+            and timeline_of(piece.last) < timeline
+            and piece.at > first.branched_at
+            for piece in kept
+        )
+    ]

@@ -121,3 +121,14 @@ def branch_point(history: str, timeline: str) -> int:
     number = int(timeline, 16)
     match = re.search(rf"(?m)^{number}\t([0-9A-F]+/[0-9A-F]+)", history)
     return parse_position(match[1]) if match else 0
+
+
+def first_segments(history: str, timeline: str, size: int) -> list[str]:
+    """The segments with which a timeline and its ancestors have begun, from its history file."""
+    ends = re.findall(r"(?m)^([0-9]+)\t([0-9A-F]+/[0-9A-F]+)", history)
+    successors = [*(f"{int(number):08X}" for number, _ in ends[1:]), timeline]
+    segments = []
+    for successor, (_, position) in zip(successors, ends, strict=False):
+        high, low = divmod(parse_position(position), 1 << 32)
+        segments.append(f"{successor}{high:08X}{low // size:08X}")
+    return segments

@@ -155,6 +155,14 @@ async def test_no_second_is_offered_or_restored_from_a_backup_that_is_known_to_b
         assert await log.backup_for_moment("data") == chosen.id
 
 
+async def test_a_piece_says_in_which_segments_its_timelines_have_begun(rig):
+    (rig.log / segment_name(4, 5)).write_bytes(segment(4))
+    history = f"1\t0/{2 * SIZE + 9:X}\tno target\n\n3\t0/{4 * SIZE:X}\tno target\n"
+    (rig.log / "00000005.history").write_text(history)
+    await rig.shipper.ship_now()
+    assert (await rig.pieces())[-1].branched_in == (segment_name(2, 3), segment_name(4, 5))
+
+
 async def files_of_last_piece(rig):
     repository = (await LogRepository.below(rig.backups, "data"))._repository
     snapshot = (await repository.snapshots())[-1]

@@ -29,7 +29,7 @@ class Life:
         self.series = 0
         self.timeline = 1
         self.branched_at = 0
-        self.branched_in = ""
+        self.branched_in = ()
         self.number = 1
         self.first = self.segment
         self.bases = []
@@ -108,7 +108,8 @@ class Life:
         self.timeline += 1
         self.tick()
         self.branched_at = self.now
-        self.branched_in = self.first = self.segment
+        self.first = self.segment
+        self.branched_in += (self.segment,)
         self.save(**former)
         if self.rng.random() < 0.5:
             self.leave_gap()
@@ -152,7 +153,7 @@ def seconds_to_try(life, spans):
     return [edge - edge % SECOND + step * SECOND for edge in edges for step in (-1, 0, 1)]
 
 
-@pytest.mark.parametrize("seed", few_of(range(100), always=range(4)))
+@pytest.mark.parametrize("seed", few_of(range(100), always=(0, 5, 33)))
 def test_exactly_the_offered_seconds_can_be_restored_and_none_of_the_last_week_expires(seed):
     life = Life(seed)
     for hour in range(1, 18 * 24):

@@ -131,7 +131,7 @@ class LogRepository:
             "at": piece.segments_at or piece.at,
             "until": piece.at,
             "branched": piece.branched_at,
-            "branched-in": piece.branched_in,
+            "branched-in": "+".join(piece.branched_in),
             "backup": piece.backup_id,
             "fingerprint": piece.fingerprint,
         }
@@ -201,7 +201,7 @@ def _piece_of(snapshot: Snapshot) -> LogPiece | None:
         last=text("last"),
         at=Instant(snapshot.number("until") or snapshot.number("at") or 0),
         branched_at=Instant(snapshot.number("branched") or 0),
-        branched_in=text("branched-in"),
+        branched_in=tuple(wal.SEGMENT.findall(text("branched-in"))),
         backup_id=text("backup"),
         fingerprint=text("fingerprint"),
     )

@@ -22,6 +22,9 @@ from swarmlet.runtime.clock import SECOND, Instant
 #: A piece never has more bytes than this.
 _MAX_PIECE: Final = 256 << 20
 
+#: A piece names the beginnings of so many timelines.
+_MAX_BRANCHES: Final = 8
+
 #: An addition's name: its segment, and the offset in it. Sorted by name, they are in their order.
 _ADDITION: Final = re.compile(rf"({wal.SEGMENT.pattern})\+([0-9]{{10}})")
 
@@ -146,11 +149,7 @@ def _branched_at(source: Directory, segment: str) -> Instant:
     return Instant(0)
 
 
-def _branched_in(source: Directory, segment: str, size: int) -> str:
+def _branched_in(source: Directory, segment: str, size: int) -> tuple[str, ...]:
     timeline = wal.timeline_of(segment)
-    history = source.read_text(f"{timeline}.history")
-    positions = re.findall(r"(?m)^[0-9]+\t([0-9A-F]+/[0-9A-F]+)", history)
-    if not positions:
-        return ""
-    high, low = divmod(wal.parse_position(positions[-1]), 1 << 32)
-    return f"{timeline}{high:08X}{low // size:08X}"
+    branches = wal.first_segments(source.read_text(f"{timeline}.history"), timeline, size)
+    return tuple(branches[-_MAX_BRANCHES:])
