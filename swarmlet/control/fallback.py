@@ -182,6 +182,15 @@ def kept_by_moves(view: StoreView, service: Service) -> Service | None:
     return None if new_version_runs else old
 
 
+def last_started(view: StoreView, service: Service) -> Service:
+    """The version that has written a service's data: the old one, until a new task has started."""
+    old = service.fallback
+    if old is None or not any(view.active_tasks(service.id)):
+        return service  # a user deploys an image without replicas in order to restore with it
+    new_tasks = (t for t in view.tasks_of_service(service.id) if t.spec_version > old.spec_version)
+    return service if any(map(_may_have_started, new_tasks)) else old
+
+
 def version_after_move(service: Service, kept: Service | None, task: Task) -> int:
     """The spec version that a moving task's successor gets.
 

@@ -25,6 +25,7 @@ from swarmlet.agent.volumes import other_writers
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.agent.volumes.postgres_servers import InspectedTask, require_only_server
 from swarmlet.agent.volumes.stamps import read_stamp, wrong_volume
+from swarmlet.agent.volumes.version_trial import NewTask, VersionTrials
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core import volumes as core_volumes
@@ -45,7 +46,7 @@ from swarmlet.model.objects import NodeDescription, TaskState
 from swarmlet.model.sidecars import is_companion
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
 from swarmlet.model.template_expansion import TemplateContext, has_templates
-from swarmlet.model.volumes.labels import is_local_volume
+from swarmlet.model.volumes.labels import DATABASE, is_local_volume
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime import log
 
@@ -84,6 +85,7 @@ class TaskExecutor:
         self._pauser = pauser
         self._logs = logs
         self._hooks = HookRunner(engine, watcher.secrets_of)
+        self._version_trials = VersionTrials(engine)
         self._open_files = DefaultOpenFiles(engine)
         # Fewer creates at once than starts, so that the first tasks start while others are created.
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
@@ -209,6 +211,14 @@ class TaskExecutor:
         if may_refresh and self._is_new_version(handle):
             handle.observe(image_missing=True)
             return
+        with trio.CancelScope() as scope:
+            handle.preparing = scope
+            try:
+                await self._require_usable_data(handle)
+            finally:
+                handle.preparing = None
+        if scope.cancel_called:
+            return
         async with self._creates:
             if unsupported := convert.too_new(handle.task, parse_version(self._engine.api_version)):
                 raise PreparationFailed(unsupported)
@@ -245,6 +255,29 @@ class TaskExecutor:
             # Only an inspection shows whether its image makes it a database.
             handle.stale = True
         handle.observe(remark=await self._volume_warnings(task, container_id))
+
+    async def _require_usable_data(self, handle: TaskHandle) -> None:
+        """Raise PreparationFailed if a database's new task cannot open the running server's data.
+
+        A task without a container never counts as prepared, so its predecessor keeps running.
+        """
+        if not DATABASE.read(handle.task.service_labels):
+            return
+        predecessors = (h for h in self._handles if h.slot == handle.slot and h is not handle)
+        server = next((h for h in predecessors if h.has_process and not h.is_stopping), None)
+        running = await self._with_pgdata(server) if server else None
+        if running is None:
+            return
+        task = await self._templates.expand(handle.task)
+        image = await self._puller.engine_name(task)
+        try:
+            await self._engine.image(image)
+        except NotFound:
+            return  # the creation fails too, and is repeated after a pull
+        files = await self._payloads.prepare(handle.task, self._templates.for_task)
+        _, files = await self._mounts.before_create(task, files, image)
+        if refusal := await self._version_trials.refusal(NewTask(task, image, files), running):
+            raise PreparationFailed(refusal.message(self._watcher.secrets_of(handle)))
 
     async def _volume_warnings(self, task: Assignment, container_id: str) -> str:
         """Warnings for the user about a task's volumes, joined into one line."""

@@ -121,7 +121,7 @@ class TaskHandle:
         self.supervised = False
         self.wakeup = Wakeup()
         self.pulling: trio.CancelScope | None = None
-        #: Cancels its post_start hooks.
+        #: Cancels its post_start hooks, or the trial of its image before its creation.
         self.preparing: trio.CancelScope | None = None
         #: Cancels the draining of its connections before a stop.
         self.draining: trio.CancelScope | None = None
@@ -131,7 +131,7 @@ class TaskHandle:
 
     def wake(self) -> None:
         if self.preparing is not None and self.observed.must_stop(self.task):
-            self.preparing.cancel()  # or a hook that hangs would keep its task from stopping
+            self.preparing.cancel()  # or a hook or a trial that hangs would delay its task's stop
         self.wakeup.set()
 
     def observe(self, **changes: object) -> None:

@@ -101,16 +101,29 @@ def _folder_in_container(server: InspectedTask) -> str:
 
 
 def _mounted_name(server: InspectedTask, folder: str) -> str:
-    """What a task has at a folder; "" if that is not writable, or no other task can mount it."""
-    targets = set(server.container.mount_paths)
+    return mounted_name(server.task, folder, server.container.mount_paths)
+
+
+def mounted_name(task: Assignment, folder: str, mount_paths: Iterable[str] = ()) -> str:
+    """What a task has at a folder; "" if that is not writable, or no other task can mount it.
+
+    ``mount_paths`` are those of its container, which include the volumes of its image.
+    """
+    targets = set(mount_paths)
     sources = {}
-    for mount in server.task.spec.container.mounts:
+    for mount in task.spec.container.mounts:
         target = posixpath.normpath("/" + mount.target.lstrip("/"))
         targets.add(target)
         if mount.source and not mount.read_only:
             subpath = mount.volume_options.subpath if mount.volume_options else ""
             sources[target] = posixpath.join(mount.source, subpath)
     return find_data(folder, sources, targets).path
+
+
+async def has_data(engine: Engine, name: str) -> bool:
+    """Whether a database is in the folder that has this :func:`mounted_name`."""
+    folder = await _locate(engine, name)
+    return folder is not None and folder.has_data
 
 
 async def _locate(engine: Engine, name: str) -> _Folder | None:

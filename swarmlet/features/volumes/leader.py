@@ -9,6 +9,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
+from swarmlet.control import fallback
 from swarmlet.control.volumes import (
     checks,
     default_policy,
@@ -389,7 +390,8 @@ class VolumeController(LeaderTask):
         return await database_calls.fetch(request, service, pull, call)
 
     async def _pull_image(self, view: StoreView, node_id: str, service: Service) -> DatabaseAccess:
-        task = _assignment_like(view, service, 1, node_id)
+        # The image of a refused update cannot read the log of the server that goes on running.
+        task = _assignment_like(view, fallback.last_started(view, service), 1, node_id)
         reply = await self._client.call(node_id, PrefetchImages((task,), names_image=True))
         return DatabaseAccess(image=reply.image, runtime=task.spec.container.runtime)
 

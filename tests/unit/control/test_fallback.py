@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.autoscaling.task_load import failing_slots
-from swarmlet.control.fallback import with_fallback
+from swarmlet.control.fallback import last_started, with_fallback
 from swarmlet.control.updater import with_previous_spec
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
@@ -333,3 +333,16 @@ def test_a_clock_that_is_set_back_does_not_make_unschedulable_versions_replace_e
         world.drain(node.id)
     world.after(10)
     assert len(world.wanted()) == 1
+
+
+@pytest.mark.parametrize(("fate", "image"), [(TaskState.REJECTED, GOOD), (TaskState.FAILED, BAD)])
+def test_the_data_is_of_the_old_version_until_a_new_task_has_had_a_process(fate, image):
+    world = Updating(fate, replicas=1, update=STOP_FIRST).change()
+    started = last_started(world.store, world.found())
+    assert started.spec.task_template.container.image == image
+
+
+def test_a_version_that_is_deployed_without_replicas_counts_as_the_one_for_the_data():
+    world = Updating(TaskState.REJECTED, replicas=1, update=STOP_FIRST).change().change(replicas=0)
+    assert world.found().fallback
+    assert last_started(world.store, world.found()) == world.found()
