@@ -106,10 +106,7 @@ def _example_in(folder):
 
 def deploy(hosts, tmp_path, monkeypatch):
     """Deploy the example database on w1, with an empty table of times in microseconds."""
-    postgres.write_root(root := tmp_path / "root.tar")
-    for host in hosts.hosts:
-        hosts.engine(host, "import", *postgres.CHANGES, str(root), postgres.IMAGE)
-    root.unlink()
+    postgres.import_image(hosts, tmp_path)
     monkeypatch.setenv("POSTGRES_IMAGE", postgres.IMAGE)
     monkeypatch.setenv("BACKUPS", str(tmp_path / "backups"))
     for name in ("backup", "db-password"):

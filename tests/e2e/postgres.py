@@ -3,6 +3,7 @@
 from scripts.practice_hosts import images
 
 HOME = images.POSTGRES_HOME
+DATA = images.POSTGRES_DATA
 IMAGE = "postgres:lab"
 
 _START = (
@@ -21,3 +22,11 @@ CHANGES = (
 def write_root(path):
     """Write the image's files as a tar file."""
     path.write_bytes(images.postgres_root(_START))
+
+
+def import_image(cluster, folder):
+    """Give every host of a cluster the image. ``folder`` holds its files meanwhile."""
+    write_root(root := folder / "root.tar")
+    for host in cluster.hosts:
+        cluster.engine(host, "import", *CHANGES, str(root), IMAGE)
+    root.unlink()

@@ -8,7 +8,10 @@ import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.state import formats
 
-from tests.e2e.cluster import IMAGE, Cluster, eventually
+from tests.e2e import database, postgres
+from tests.e2e.cluster import IMAGE, Cluster, diagnosed, eventually
+from tests.e2e.volumes import test_postgres
+from tests.needs import Marks
 from tests.releases import FORMATS, RELEASES, unpacked
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
@@ -19,15 +22,22 @@ WITH_VOLUMES = RELEASES[1:]
 #: These have ``backup enable``.
 WITH_PLACE = tuple(release for release in RELEASES if FORMATS[release] >= formats.V0_5)
 
+#: These save the log of a database.
+WITH_LOG = tuple(release for release in RELEASES if FORMATS[release] >= formats.V0_6)
+
 PASSWORD = "of the place"
 
 SERVER = ("httpd", "-f", "-p", "80", "-h", "/run/secrets")
 
 
+def program_of(release: str, folder: Path) -> tuple[str, ...]:
+    python = ("env", f"PYTHONPATH={unpacked(release, folder)}", sys.executable, "-P")
+    return (*python, "-m", "swarmlet")
+
+
 def back_up_and_lose(make_playground, release: str, folder: Path) -> None:
     """Have a release write its state and a volume into a folder, and destroy its machine."""
-    python = ("env", f"PYTHONPATH={unpacked(release, folder.parent)}", sys.executable, "-P")
-    program = (*python, "-m", "swarmlet")
+    program = program_of(release, folder.parent)
     options = PlaygroundOptions(daemon=(*program, "daemon"))
     playground = make_playground(managers=1, workers=0, options=options)
     cluster = Cluster(playground)
@@ -92,3 +102,37 @@ def test_the_backups_of_each_release_can_be_restored_on_a_new_machine(
         restore(release, f"--restore={folder}/{release}.place")
         assert laptop.run("exec", "notes", "ls", "/notes").split() == [release]
         laptop.shell("a", leave)
+
+
+def machine_for_database(playground, folder: Path) -> test_postgres.Postgres:
+    cluster = Cluster(playground)
+    cluster.use_patient_timers()
+    postgres.import_image(cluster, folder)
+    cluster.docker("m1", "secret", "create", "backup", "-", stdin=f"RESTIC_PASSWORD={PASSWORD}\n")
+    return test_postgres.Postgres(cluster, folder)
+
+
+@Marks(database.MARKS)
+@pytest.mark.parametrize("release", WITH_LOG, ids=lambda commit: commit[:7])
+def test_the_log_that_a_release_has_saved_is_replayed_onto_its_backup(
+    make_playground, release, tmp_path
+):
+    options = PlaygroundOptions(daemon=(*program_of(release, tmp_path), "daemon"))
+    playground = make_playground(managers=1, workers=1, options=options)
+    with diagnosed(playground):
+        db = machine_for_database(playground, tmp_path)
+        test_postgres.with_backups(db)
+        db.sql("insert into t values (1)", "select pg_switch_wal()", "insert into t values (2)")
+        moment = db.moment()
+        db.sql("insert into t values (3)")
+        db.cli("volume", "verify", "app_data")  # it has the last commits saved
+    playground.down()
+
+    with diagnosed(playground := make_playground(managers=1, workers=1)):
+        db = machine_for_database(playground, tmp_path)
+        db.create()
+        restore = ("volume", "restore", "--yes", f"--from={db.backups}", "--secret=backup")
+        for words, rows in (((), "1 2 3"), ((f"--at={moment}",), "1 2")):
+            db.cli(*restore, *words, "app_data")
+            db.wait_running()
+            assert test_postgres.ids(db) == rows

@@ -17,11 +17,14 @@ from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT
 
+from tests.e2e import database, postgres
 from tests.e2e.chaos import audit
 from tests.e2e.chaos.writer import Writer
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
 from tests.e2e.visitor import Visitors
+from tests.e2e.volumes import test_postgres
 from tests.fakes.images import image_blobs, oci_archive, tar_of
+from tests.needs import Marks
 from tests.releases import FORMATS, RELEASES, TODAY, unpacked
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
@@ -84,7 +87,8 @@ class Mixed(NamedTuple):
         self.cluster.bounce_daemon(host)
         if host in self.cluster.managers:
             self.cluster.wait_leader(host)
-        self.cluster.wait_all_ready(at="m3" if host == "m1" else "m1")
+        others = [manager for manager in self.cluster.managers if manager != host]
+        self.cluster.wait_all_ready(at=others[-1] if host == "m1" and others else "m1")
 
     def upgrade(self, *hosts: str) -> None:
         """Install today's code on those of the hosts that run the release."""
@@ -109,21 +113,25 @@ def upgraded_from(oldest_format: int):
 each_release, last_release = upgraded_from(0), upgraded_from(FORMATS[RELEASES[-1]])
 
 
+def start_release(make_playground, commit: str, folder: Path, hosts: tuple[str, ...]) -> Mixed:
+    released = unpacked(commit, folder)
+    argv = ("sh", "-c", LAUNCH, str(folder), sys.executable, "-m", "swarmlet", "daemon")
+    for host in hosts:
+        (folder / host).write_text(str(released))
+    managers = sum(host.startswith("m") for host in hosts)
+    options = PlaygroundOptions(daemon=argv)
+    playground = make_playground(managers=managers, workers=len(hosts) - managers, options=options)
+    backup, words = folder / "all.swarm", folder / "words"
+    return Mixed(Cluster(playground), released, folder, backup, words, FORMATS[commit])
+
+
 @pytest.fixture(scope="module")
 def mixed(make_shared_playground, tmp_path_factory, request):
     """A cluster that runs an earlier release, with stored objects of every kind."""
     folder = tmp_path_factory.mktemp("releases")
-    released = unpacked(request.param, folder)
-    argv = ("sh", "-c", LAUNCH, str(folder), sys.executable, "-m", "swarmlet", "daemon")
-    for host in HOSTS:
-        (folder / host).write_text(str(released))
-    playground = make_shared_playground(
-        managers=3, workers=1, options=PlaygroundOptions(daemon=argv)
-    )
+    running = start_release(make_shared_playground, request.param, folder, HOSTS)
+    playground = running.cluster.playground
     with diagnosed(playground):
-        cluster = Cluster(playground)
-        backup, words = folder / "all.swarm", folder / "words"
-        running = Mixed(cluster, released, folder, backup, words, FORMATS[request.param])
         fill(running)
         # On a busy machine, a daemon's restart can take more than the 15 s that a leader waits.
         running.swarmlet("m1", "update", "--down-after=2m")
@@ -310,3 +318,33 @@ def test_a_backup_from_an_earlier_version_is_restored(mixed):
         assert [image["Repository"] for image in images] == ["kept"]
         volumes = cluster.client("w1").get("/swarmlet/volumes")["Volumes"]
         assert "data" in [volume["Name"] for volume in volumes if volume["Role"] == "primary"]
+
+
+@Marks(database.MARKS)
+@pytest.mark.parametrize(
+    "commit", [c for c in RELEASES if FORMATS[c] >= formats.V0_6], ids=lambda commit: commit[:7]
+)
+def test_a_database_commits_during_an_upgrade_and_its_old_copy_takes_over(
+    make_playground, commit, tmp_path
+):
+    mixed = start_release(make_playground, commit, tmp_path, ("m1", "w1", "w2"))
+    cluster = mixed.cluster
+    with diagnosed(cluster.playground):
+        mixed.swarmlet("m1", "update", "--down-after=2m")
+        postgres.import_image(cluster, tmp_path)
+        db = test_postgres.Postgres(cluster, tmp_path)
+        db.create("--volume-copies=2", "--volume-copy-every=1h")
+        db.wait_protected()
+        container = db.container
+        with db.writes():
+            for host in (db.other_host, "m1", db.host):
+                mixed.install(host, TODAY)
+                before = len(db.acknowledged())
+                eventually(lambda: len(db.acknowledged()) > before, "commits go on")  # noqa: B023
+                db.wait_protected()
+            db.wait_running()
+            assert db.container == container
+            mixed.swarmlet("m1", "update", "--down-after=15s")
+            cluster.playground.kill(db.host)
+            db.wait_on(db.other_host)
+        assert db.acknowledged() <= db.rows()

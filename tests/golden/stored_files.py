@@ -1,8 +1,9 @@
 """Records the files that the last release stores: ``sudo python -m tests.golden.stored_files``.
 
 The release's daemons and its command line fill a playground with objects of every kind. The record
-has both state directories, a volume's stamp, a backup, the place of the cluster's backups, and what
-the release's API said about them. All keys in it were made for this record.
+has both state directories, a volume's stamp, a backup, the place of the cluster's backups with a
+database's log, the note beside that database's copy, a Compose project with its marks, and what the
+release's API said about them. All keys in it were made for this record.
 """
 
 import base64
@@ -22,7 +23,7 @@ from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.runtime.clock import wall_clock
 from swarmlet.state.snapshot import read_backup
 
-from tests.e2e import registry
+from tests.e2e import postgres, registry
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
 from tests.fakes.images import image_blobs, oci_archive, tar_of
 from tests.releases import RELEASES, unpacked, version_of
@@ -73,6 +74,16 @@ secrets:
   word: {file: ./word}
 configs:
   page: {content: hello}
+"""
+
+PROJECT = """
+name: diary
+services:
+  app:
+    image: busybox:lab
+    command: [sleep, 1d]
+    stop_signal: SIGKILL
+    volumes: ["./data:/data", "./sent:/sent"]
 """
 
 
@@ -161,6 +172,33 @@ def fill_pulled_images(cluster: Cluster, swarmlet, folder: Path) -> None:
         eventually(lambda: len(json.loads(pulled.read_text())["images"]) == 2, "both are pulled")
 
 
+def fill_project(swarmlet, folder: Path) -> None:
+    """Deploy a project with an empty data folder, and one whose files are sent."""
+    (folder / "diary/sent").mkdir(parents=True)
+    (folder / "diary/sent/page").write_text("dear diary")
+    (folder / "diary/compose.yml").write_text(PROJECT)
+    swarmlet("compose", "-f", "diary/compose.yml", "up", "-d")
+
+
+def fill_database(cluster: Cluster, swarmlet, folder: Path) -> None:
+    """Run PostgreSQL on the worker, with a copy that receives its log."""
+    postgres.import_image(cluster, folder)
+    options = (f"--mount=src=rows,dst={postgres.DATA}",)
+    options += ("--volume-database=postgres", "--volume-copies=2", "--stop-signal=SIGINT")
+    options += ("--health-cmd=pg_isready", "--health-interval=1s", "--health-start-period=5m")
+    cluster.engine("w1", "volume", "create", "rows")
+    swarmlet("service", "create", "-d", "--no-resolve-image", "--name=pg", *options, postgres.IMAGE)
+    why = partial(swarmlet, "service", "why", "pg")
+    eventually(lambda: "commits wait for the copy" in why(), "it has a copy", within=180, seen=why)
+
+
+def fill_database_log(cluster: Cluster, swarmlet) -> None:
+    listing = partial(cluster.client("m1", timeout=180).get, "/swarmlet/volumes/rows/backups")
+    eventually(lambda: listing()["Spans"], "the log is saved", within=180)
+    swarmlet("exec", "pg", "psql", "-c", "create table t ()")
+    swarmlet("volume", "verify", "rows")  # it has the last commits saved
+
+
 def fill_cluster_backups(cluster: Cluster, swarmlet, folder: Path) -> None:
     """Save the state, the stored images and a volume that has no settings."""
     create(swarmlet, "resting", "--stop-signal=KILL")
@@ -187,7 +225,6 @@ def fill_access_and_problems(cluster: Cluster, swarmlet) -> None:
     cluster.wait_running("shop_member", 2)
     eventually(partial(is_problem_reported, cluster), "a problem is stored", within=600)
     swarmlet("notify", "silence", "--for=720h")
-    swarmlet("web")
     swarmlet("join-token", "worker")
 
 
@@ -225,21 +262,37 @@ def record(folder: Path) -> bytes:
         fill_volumes_and_images(cluster, swarmlet, folder)
         fill_pulled_images(cluster, swarmlet, folder)
         fill_access_and_problems(cluster, swarmlet)
+        fill_project(swarmlet, folder)
+        fill_database(cluster, swarmlet, folder)
         fill_cluster_backups(cluster, swarmlet, folder)
+        fill_database_log(cluster, swarmlet)
+        swarmlet("web")  # last, since its link expires after a minute
         answers = eventually(partial(back_up, cluster, swarmlet, folder), "the state is steady")
         (folder / "answers.json").write_text(json.dumps(answers))
         volume = cluster.engine("w1", "volume", "inspect", "--format={{.Mountpoint}}", "data")
         tar.add(Path(volume.stdout.strip()).with_name(stamps.FILE), f"volume/{stamps.FILE}")
+        engine_folder = cluster.engine("m1", "info", "--format={{.DockerRootDir}}").stdout.strip()
         playground.stop_daemon(*cluster.hosts)
+        source = max(Path(engine_folder).glob("swarmlet-snapshots/rows/*/database.json"))
+        tar.add(source, f"copy/{source.name}")
         for host in cluster.hosts:
             tar.add(playground.layout.host(host).state_dir, host, filter=without_code)
-        for name in ("backup", "place", "answers.json"):
-            tar.add(folder / name, name)
+        for name in ("backup", "place", "diary", "answers.json"):
+            tar.add(folder / name, name, filter=without_large_files)
     return archive.getvalue()
 
 
 def without_code(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return None if Path(member.name).name == "sources" else member
+
+
+def without_large_files(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    """Leave out the content of the database's files: 13 MB that encryption keeps from shrinking.
+
+    Their lists and tags stay. tests/e2e/test_released_backups.py restores the content.
+    """
+    is_large = member.name.startswith("place/volumes/") and member.size > 200_000
+    return None if is_large else member
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from swarmlet.agent.tasks.store import TaskStorage
 from swarmlet.agent.volumes import stamps
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.api.server import Api
+from swarmlet.cli.stacks import data_marks
 from swarmlet.consensus.core import entries
 from swarmlet.consensus.core.snapshot import SnapshotStore
 from swarmlet.consensus.core.wal import Wal
@@ -30,11 +31,14 @@ from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.features.dashboard import peak_files
 from swarmlet.features.https.proxy.certificate_file import CertificateFile
 from swarmlet.features.recovery import opening
+from swarmlet.features.volumes import marked_folders
+from swarmlet.features.volumes.node.postgres import guards, log_repository, receiver
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.manager.replica import Replica
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.logs.lines import REQUESTS
 from swarmlet.model.recovery import RecoveryRequest
+from swarmlet.model.stack_plans import PlanState
 from swarmlet.node.state_dir import StateDir
 from swarmlet.obs.audit_entry import AuditQuery
 from swarmlet.runtime.clock import wall_clock
@@ -50,13 +54,14 @@ from tests.golden.stored_files import LINES, NOTE, PASSPHRASE, SECRET, record_of
 from tests.needs import needs
 from tests.unit.api.http_client import ask
 
-VERSIONS = ("0.3.0", "0.4.0", "0.5.0")
+VERSIONS = ("0.3.0", "0.4.0", "0.5.0", "0.6.0")
 
 #: The admin's backup.env for the place of the cluster's backups.
 ADMIN_SECRET = f"RESTIC_PASSWORD={PASSPHRASE}\n".encode()
 
 since_0_4 = pytest.mark.parametrize("stored", VERSIONS[1:], indirect=True)
 since_0_5 = pytest.mark.parametrize("stored", VERSIONS[2:], indirect=True)
+since_0_6 = pytest.mark.parametrize("stored", VERSIONS[3:], indirect=True)
 each_host = pytest.mark.parametrize("host", ["m1", "w1"])
 
 
@@ -202,7 +207,8 @@ async def test_a_volume_keeps_its_stamp_its_fencing_tokens_and_its_protection(st
     group, path = read_backup(state).volumes.get("data"), StateDir(stored / "w1").volumes
     assert await stamps.read_stamp(stored / "volume" / "_data") >= group.stamp > 0
     ledger, written = VolumeLedger(path), json.loads(path.read_text())
-    assert (ledger.attempts, ledger.protected) == (written["attempts"], {"data"})
+    assert (ledger.attempts, ledger.protected) == (written["attempts"], set(written["protected"]))
+    assert "data" in ledger.protected
     assert_whole(json.dumps(written["pauses"]).encode(), ledger.pauses, msgspec.json)
 
 
@@ -256,7 +262,7 @@ async def test_state_manifest_and_images_can_be_read_from_the_backups_of_a_relea
     manifest = msgspec.json.decode(raw, type=layout.BackupManifest)
     assert_whole(raw, manifest, msgspec.json)
     assert (manifest.format, manifest.generation) == (1, saved.generation)
-    assert {volume.name for volume in manifest.volumes} == {"data", "notes"}
+    assert {volume.name for volume in manifest.volumes} >= {"data", "notes"}
     assert {image.snapshot for image in manifest.images} == set(saved.images.values())
 
     blobs, folder = store.images.resolve("kept:1").blobs, tmp_path / "blobs"
@@ -273,7 +279,7 @@ async def test_the_password_for_nodes_restores_a_volume_from_the_backups_of_a_re
     store = read_backup(state)
     location = layout.volumes_repository(str(stored / "place"))
     repository = Repository(location, store.cluster_backups.volumes_secret, tmp_path / "cache")
-    backup = (await repository.backups())[-1]
+    backup = [each for each in await repository.backups() if "notes" in each.names][-1]
     assert store.volumes.get("notes").is_latest(backup.id)
     assert (backup.names, backup.size) == (("notes",), len(NOTE))
     assert backup.cluster_id == store.cluster.id
@@ -292,3 +298,61 @@ async def test_a_recovery_can_begin_from_a_copy_of_the_backups_of_a_release(stor
     assert found.missing_images == ()
     [notes] = [volume for volume in found.volumes if volume.names == ("notes",)]
     assert (notes.repository, notes.problem) == (layout.volumes_repository(place), "")
+
+
+@since_0_6
+def test_a_stored_state_of_format_10_is_read_with_the_fields_that_this_format_added(stored, state):
+    store = read_backup(state)
+    assert store.plans["shop"][-1].state is PlanState.SUCCEEDED
+    assert store.deployments["diary"][-1].origin.files == ("compose.yml",)
+    assert store.repository_checks
+    rows = store.volumes.get("rows")
+    assert (rows.database.service_id, rows.database.path) == (
+        store.service_by_name("pg").id,
+        "rows",
+    )
+    assert [copy.is_complete for copy in rows.copies] == [True]
+    assert rows.backup_record(store.cluster_backups.volumes_repository).kept
+
+
+@since_0_6
+def test_a_databases_node_and_its_copy_still_know_each_other(stored, state):
+    rows = read_backup(state).volumes.get("rows")
+    raw = StateDir(stored / "w1").databases.read_bytes()
+    orders = msgspec.json.decode(raw, type=guards._OrdersFile)
+    assert_whole(raw, orders, msgspec.json)
+    [order] = orders.orders
+    assert [each.term for each in order.receivers] == [copy.term for copy in rows.copies]
+
+    raw = (stored / "copy" / receiver._SOURCE_FILE).read_bytes()
+    source = msgspec.json.decode(raw, type=receiver.SnapshotSource)
+    assert_whole(raw, source, msgspec.json)
+    assert (source.node_id, source.database.series) == (rows.primary, rows.database.series)
+
+
+@since_0_6
+@needs("restic")
+async def test_the_saved_log_of_a_release_opens_and_follows_its_backup(stored, state, tmp_path):
+    store = read_backup(state)
+    location = layout.volumes_repository(str(stored / "place"))
+    repository = Repository(location, store.cluster_backups.volumes_secret, tmp_path / "cache")
+    base = log_repository.bases_of(await repository.backups(), "rows")[-1]
+    assert store.volumes.get("rows").is_latest(base.backup_id)
+    log = await log_repository.LogRepository.below(repository, "rows")
+    piece = max(await log.pieces(), key=lambda each: each.at)
+    assert (piece.series, piece.backup_id) == (base.series, base.backup_id)
+    assert int(piece.first, 16) == int(base.segment, 16) + 1
+    assert piece.at > base.data_at
+
+
+@since_0_6
+def test_the_marks_of_a_project_still_name_the_volumes_of_its_folders(stored, state):
+    marks = {}
+    for file, mark in data_marks.stored_below(str(stored / "diary")):
+        as_stored = msgspec.structs.replace(mark, path=Path(mark.path).name)
+        assert_whole(file.read_bytes(), as_stored, msgspec.json)
+        assert read_backup(state).volumes.get(mark.volume)
+        marks[mark.name] = mark
+    assert marks.keys() == {"./data", "./sent"}
+    assert marks["./sent"].sent.keys() == {"page"}
+    assert marked_folders.volumes_behind(str(stored / "diary/data")) == [marks["./data"].volume]

@@ -103,10 +103,7 @@ class Postgres(database.Database):
 
 @pytest.fixture(scope="module")
 def with_image(hosts, tmp_path_factory):
-    postgres.write_root(root := tmp_path_factory.mktemp("image") / "root.tar")
-    for host in hosts.hosts:
-        hosts.engine(host, "import", *postgres.CHANGES, str(root), postgres.IMAGE)
-    root.unlink()
+    postgres.import_image(hosts, tmp_path_factory.mktemp("image"))
     hosts.docker("m1", "secret", "create", "backup", "-", stdin=f"RESTIC_PASSWORD={PASSWORD}\n")
     return hosts
 
