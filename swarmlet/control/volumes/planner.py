@@ -371,7 +371,8 @@ class _Planner:
         # A copy that could not take over goes first, however new it is; then the oldest.
         worst = min(group.copies, key=self._worth_of)
         has_successor = any(copy.is_complete for copy in group.copies if copy != worst)
-        if worst.is_complete and self._is_usable(worst) and not has_successor:
+        awaits_successor = self._wanted_copies > 0 and not has_successor
+        if worst.is_complete and self._is_usable(worst) and awaits_successor:
             return group  # until then, commits would be on one disk only
         group = operations.without_copy(group, worst.node_id)
         return operations.with_stale(group, StaleData(worst.node_id))

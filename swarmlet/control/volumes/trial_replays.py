@@ -120,7 +120,8 @@ def after_reply(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> tuple[VolumeGroup, str]:
     """Record the result of a trial replay. Returns the group, and a warning if it is news."""
-    if group.database is None:
+    record = group.database
+    if record is None:
         return group, ""
     if op.backup is None:
         last = next((copy.trial for copy in group.copies if copy.node_id == op.target), None)
@@ -135,7 +136,7 @@ def after_reply(
             repository=repository_key(op.backup.repository),
             backup_id=op.backup.backup_id,
         )
-        group = replace(group, database=replace(group.database, trial=trial))
+        group = replace(group, database=replace(record, trial=trial))
         subject = f"backup {op.backup.backup_id[:8]}"
     if not trial.error or (last and last.error):
         return group, ""

@@ -42,11 +42,11 @@ from swarmlet.features.volumes.node.postgres.backup_mode import BackupModes
 from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
 from swarmlet.features.volumes.node.postgres.receiver import LogReceivers
-from swarmlet.features.volumes.node.postgres.trials import TrialReplays
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restores import VolumeRestores
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.features.volumes.node.transfer import VolumeReceiver, VolumeSender
+from swarmlet.features.volumes.node.trial_replays import TrialReplays
 from swarmlet.features.volumes.node.uploads import take_upload
 from swarmlet.features.volumes.node.verification import VerificationRunner
 from swarmlet.model.volumes import requests as rpc

@@ -372,3 +372,10 @@ def test_the_database_label_is_refused_while_an_older_manager_would_ignore_it():
     spec = with_volumes("web", "data", volumes_database="postgres").spec
     with pytest.raises(FailedPrecondition, match="older release"):
         check_service(world.store, spec)
+
+
+def test_a_complete_copy_is_given_up_when_the_service_no_longer_asks_for_one():
+    world = protected()
+    world.service(with_volumes("web", "data", volumes_database="postgres", volumes_copies="1"))
+    world.rest()
+    assert not world.group().copies
