@@ -160,6 +160,6 @@ def test_a_recovery_prefers_the_datas_architecture_and_warns_of_another(second, 
     world.deploy(with_volumes("web", "data"))
     world.back_up()
     world.ok(operations.write(replace(world.group(), architecture="")))
-    world.lose_all(a_node("x", platform=ARM), a_node("y", platform=second))
+    world.recover(a_node("x", platform=ARM), a_node("y", platform=second))
     assert world.group().primary == home
     assert ("written on amd64" in world.group().result(Kind.RESTORE).message) == (second == ARM)
