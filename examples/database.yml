@@ -1,4 +1,4 @@
-# A database that survives its machine (docs/volumes.md). Keep a copy of backup.env elsewhere:
+# A database that survives its machine (docs/postgres.md). Keep a copy of backup.env elsewhere:
 #   echo "RESTIC_PASSWORD=$(openssl rand -hex 16)" > backup.env
 #   swarmlet secret create backup backup.env
 #   openssl rand -hex 16 | swarmlet secret create db-password -
@@ -13,7 +13,7 @@ services:
     healthcheck: {test: pg_isready -h 127.0.0.1, interval: 2s, start_period: 5m}
     deploy:
       x-swarmlet:
-        volumes: {policy: move, copies: 2, every: 10m, failover-after: 5m}
+        volumes: {database: postgres, copies: 2}
         backup:
           to: ${BACKUPS:-/mnt/backups/app}
           secret: backup

@@ -36,7 +36,7 @@ services:
       start_interval: 500ms
     deploy:
       x-swarmlet:
-        volumes: {policy: move, copies: 2}  # a second node has a copy, and can take over
+        volumes: {database: postgres, copies: 2}  # a second node has each commit, and can take over
 
 volumes:
   data:

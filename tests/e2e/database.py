@@ -95,9 +95,14 @@ class Database:
 
 
 def _example_in(folder):
-    """Copy the example, with its nightly backup half a day away: tests count the backups."""
+    """Copy the example, with its nightly backup half a day away: tests count the backups.
+
+    Its volume is at first protected like any other. The tests of the database's setting add that.
+    """
     text, nightly = EXAMPLE.read_text(), '"0 3 * * *"'
     assert nightly in text
+    assert "database: postgres" in text
+    text = text.replace("database: postgres", "policy: move, every: 10m, failover-after: 5m")
     hour = (time.gmtime().tm_hour + 12) % 24
     copy = folder / EXAMPLE.name
     copy.write_text(text.replace(nightly, f'"0 {hour} * * *"'))
