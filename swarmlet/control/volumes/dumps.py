@@ -79,11 +79,13 @@ def advice(view: StoreView, wanted: Wanted, targets: dict[str, str], node: str =
         f"swarmlet cp {read} {dump_volume or volume}:{dump_path or '/DUMP'} {file}",
         *_loading_steps(view, target, on_node, client, file),
     )
-    parts = [f"to load the dump into an empty {target}: {' && '.join(steps)}"]
+    parts = []
+    # The blanks come first, or they would be noticed only when the volume is empty.
     if not dump_path:
         parts.append(f"to find the file DUMP: swarmlet cp {read} {volume}:/ - | tar -t")
     if not client:
-        parts.append("CLIENT is the database's command that reads a dump")
+        parts.append("in what follows, replace CLIENT with the command that loads a dump")
+    parts.append(f"to load the dump into an empty {target}: {' && '.join(steps)}")
     for other in sorted(targets.keys() - {volume}):
         parts.append(
             f"then, unless {targets[other]} belongs to the database: swarmlet cp {read} "

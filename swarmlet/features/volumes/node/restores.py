@@ -121,7 +121,8 @@ class VolumeRestores:
         spec = request.backup
         sources = [spec.sources.get(name, name) for name in request.names]
         if NO_DATA in sources:
-            return _Unpacked(await self._make_empty(request.names[0], work), ["it is empty"])
+            name = request.names[0]
+            return _Unpacked(await self._make_empty(name, work), [f"volume {name} starts empty"])
         if not spec.repository:
             return _Unpacked(await self._copy_volumes(list(spec.sources.values()), work), [])
         if is_archive(spec.repository):

@@ -6,10 +6,11 @@ from unittest import mock
 import pytest
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import capture, files
+from swarmlet.features.volumes.node.older_backups import with_likely_mark
 from swarmlet.features.volumes.node.restic import Snapshot, backups_among
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes import unpaused
-from swarmlet.model.volumes.records import Unpaused
+from swarmlet.model.volumes.records import BackupSpec, Unpaused
 from swarmlet.runtime.clock import SECOND
 
 from tests.needs import needs
@@ -82,7 +83,9 @@ async def test_a_backup_without_the_tag_is_judged_by_its_times_and_the_services_
         await running.fetch(**DUMPING)
 
 
-async def test_a_tar_file_has_the_mark_and_no_further_entry(running, tmp_path):
+async def test_a_tar_file_has_the_mark_and_no_further_entry(running, tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "SETTLE_TIME", SECOND // 2)
+    running.file.write_text("a dump that has not settled")
     quiet = {"repository": str(tmp_path / "quiet.tar"), **DUMPING}
     busy = {"repository": str(tmp_path / "busy.tar"), **DUMPING}
     await running.back_up(**quiet)
@@ -113,6 +116,10 @@ def test_an_older_snapshot_that_began_while_files_were_read_had_no_pause(
     snapshot = Snapshot("own", f"1970-01-01T00:00:{began}Z", tags, parent=parent)
     _, backup = backups_among([earlier, snapshot])
     assert (bool(backup.unpaused), backup.may_be_unpaused) == (is_marked, is_open)
+    # What the snapshot leaves open, the service's setting decides.
+    for pause, expected in ((True, is_marked), (False, is_marked or is_open)):
+        marked = with_likely_mark(backup, BackupSpec(repository="", pause=pause))
+        assert bool(marked.unpaused) is expected
 
 
 def test_a_declared_database_needs_no_command_to_be_kept_from_such_files():
