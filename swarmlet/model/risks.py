@@ -15,6 +15,7 @@ class RiskKind(enum.StrEnum):
     ANONYMOUS_DATA = "anonymous-data"
     NO_BACKUP = "no-backup"
     LONG_PAUSE = "long-pause"
+    UNLOGGED_TABLES = "unlogged-tables"
     NO_RECEIVER = "no-receiver"
     NO_HEARTBEAT = "no-heartbeat"
     EMPTY_VOLUME = "empty-volume"

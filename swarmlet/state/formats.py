@@ -106,7 +106,7 @@ V0_6: Final = FORMATS["0.6"]
 #: A volume group knows the processor architecture of its data.
 #: A database's record has its system ID, a warning about its settings, and why its commits hang.
 #: The record of a backup says whether it was made without a pause.
-#: A database knows its setup, and the results of trial replays onto its copies and backups.
+#: A database knows its setup, the results of its trial replays, and whether it has unlogged tables.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -197,7 +197,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     volumes.DatabaseRecord: dict.fromkeys(
         ("warning", "hang", "system", "setup", "setup_since", "extension_settings", "trial"), V0_7
     )
-    | {"saved_until": V0_7},
+    | dict.fromkeys(("saved_until", "has_unlogged"), V0_7),
     volumes.StaleData: {"is_superseded": V0_6},
     volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3, "has_all_commits": V0_6},
     volumes.VolumeGroup: dict.fromkeys(

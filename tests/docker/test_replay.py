@@ -111,6 +111,19 @@ async def test_a_replay_that_leaves_out_only_the_last_commit_is_noticed(history,
     assert history.rows() == 3
 
 
+async def test_a_database_without_template1_is_replayed(history):
+    drop = "sql 'alter database template1 is_template false'; sql 'drop database template1'"
+    history.make(f"{drop}; {THREE_COMMITS}")
+    assert await history.replay() == ""
+    assert history.rows() == 3
+
+
+def test_an_unlogged_table_is_found_by_its_files(history):
+    history.make("sql 'alter table t set unlogged'")
+    assert not DataFolder(history.base, "data").has_unlogged_tables()
+    assert DataFolder(history.top / "live", "data").has_unlogged_tables()
+
+
 async def test_a_damaged_record_in_the_last_page_is_noticed(history):
     history.make(f"sql \"select pg_logical_emit_message(true, 'm', 'needle')\"; {THREE_COMMITS}")
     (file,) = (p for p in history.log.glob("0*") if b"needle" in p.read_bytes())

@@ -102,6 +102,7 @@ def find_risks(
             _anonymous_data(data.anonymous),
             _no_backup(view, data.managed, is_admin=caller.is_admin, with_state=with_cluster),
             _long_pause(view, data.managed),
+            _unlogged_tables(view, data.managed),
             _nobody_told(view, now) if with_cluster else None,
             _empty_volume(data.may_start_empty),
             _one_disk(view, data.managed),
@@ -255,6 +256,19 @@ def _long_pause(view: StoreView, data: Sequence[_Data]) -> Risk | None:
     if others:
         title += f"; {_volumes(others, 'is', 'are')} near the limit too"
     return Risk(kind=RiskKind.LONG_PAUSE, title=title, advice=_pause_advice(view, worst))
+
+
+def _unlogged_tables(view: StoreView, data: Sequence[_Data]) -> Risk | None:
+    found = [each for each in data if databases.loses_unlogged_tables(view, each.group)]
+    if not found:
+        return None
+    return Risk(
+        kind=RiskKind.UNLOGGED_TABLES,
+        title=f"{_volumes(found, 'has', 'have')} a database with unlogged tables, which are empty "
+        "after a failover or a restore",
+        advice="if you need their rows, run ALTER TABLE NAME SET LOGGED for each; to list them: "
+        "SELECT relname FROM pg_class WHERE relpersistence = 'u'",
+    )
 
 
 def _share_of_pause_limit(view: StoreView, data: _Data) -> float:

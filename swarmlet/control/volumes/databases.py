@@ -132,6 +132,12 @@ def access(view: StoreView, group: VolumeGroup) -> DatabaseAccess | None:
     )
 
 
+def loses_unlogged_tables(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a database has rows that its copies and backups lack, since its log does."""
+    is_protected = bool(group.copies or group.backups) and access(view, group) is not None
+    return is_protected and group.database is not None and group.database.has_unlogged
+
+
 def _volumes_of(group: VolumeGroup, service: Service) -> list[str]:
     slot = dict(group.owners)[service.id]
     return list(slot_volumes(service.spec.task_template, service.id, service.spec.name, slot))
@@ -303,6 +309,8 @@ def _with_observations(
         return replace(group, database=replace(record, hang=""))
     system = finding.system or record.system
     record = replace(record, warning=finding.warning, hang=finding.hang, system=system)
+    if finding.system:  # else the server has not been examined
+        record = replace(record, has_unlogged=finding.has_unlogged)
     return replace(group, database=record)
 
 

@@ -281,6 +281,8 @@ def _database_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     for copy in (copy for copy in group.copies if copy.is_complete):
         yield f"commits wait for the copy on node {node_name(view, copy.node_id)}"
     yield from trial_replays.lines(view, group)
+    if databases.loses_unlogged_tables(view, group):
+        yield "the database has unlogged tables, which are empty after a failover or a restore"
 
 
 def _database_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:

@@ -92,6 +92,8 @@ class DatabaseFinding(msgspec.Struct, frozen=True, omit_defaults=True):
     hang: str = ""
     #: The ID that ``initdb`` has given to the data; "" until the server is examined.
     system: str = ""
+    #: It has unlogged tables, which are empty after a failover or a restore.
+    has_unlogged: bool = False
 
 
 class DatabaseReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -320,6 +320,7 @@ class DatabaseRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     warning: str = ""
     hang: str = ""
     system: str = ""
+    has_unlogged: bool = False
     #: See :attr:`.DatabaseReport.setup`; and the index of the log at which it last changed.
     setup: str = ""
     setup_since: int = 0

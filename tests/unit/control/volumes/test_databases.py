@@ -16,6 +16,7 @@ from swarmlet.state import commands, formats
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import World, a_node, a_secret, result_of
+from tests.unit.control.problems.test_risks import risks
 from tests.unit.control.volumes.cluster import wait
 
 FOUND = DatabaseFinding("data")
@@ -379,3 +380,13 @@ def test_a_complete_copy_is_given_up_when_the_service_no_longer_asks_for_one():
     world.service(with_volumes("web", "data", volumes_database="postgres", volumes_copies="1"))
     world.rest()
     assert not world.group().copies
+
+
+def test_unlogged_tables_are_a_risk_while_the_database_has_them_and_a_copy():
+    world = protected()
+    for has_unlogged in (True, False):
+        report(world, finding=DatabaseFinding("data", system="7", has_unlogged=has_unlogged))
+        report(world, finding=FOUND)  # a server that starts, and has not been examined
+        lines = "\n".join(notes.group_lines(world.store, world.group()))
+        assert ("has unlogged tables" in lines) is has_unlogged
+        assert ("unlogged-tables" in risks(world)) is has_unlogged

@@ -241,6 +241,18 @@ class DataFolder:
                 return "it has a tablespace outside of its data folder"
         return ""
 
+    def has_unlogged_tables(self) -> bool:
+        """Whether any database has a table whose rows are not in the log.
+
+        Each such table has an empty file beside it, to which a replay resets it.
+        """
+        with self.opened("base") as base:
+            for name in filter(str.isdecimal, base.names()):
+                with suppress(FileNotFoundError), base.below(name) as database:
+                    if any(file.endswith("_init") for file in database.names()):
+                        return True
+        return False
+
     def last_segment(self) -> LastSegment:
         """The segment with which the folder's own log ends. Raises FailedPrecondition too."""
         with self.opened(LOG) as log:

@@ -48,6 +48,9 @@ from swarmlet.runtime.wakeup import Wakeup
 _TICK: Final = 0.5
 _SEARCH_EVERY: Final = 5.0
 
+#: Seconds between two searches for unlogged tables, which list all of the database's files.
+_LIST_EVERY: Final = 20.0
+
 #: Seconds before a server that has not taken its settings is told again.
 _REMIND_AFTER: Final = 5.0
 
@@ -117,6 +120,7 @@ class DatabaseGuard:
         #: The text of the settings that the running server is known to have been told of.
         self._loaded: str | None = None
         self._told_at = -math.inf
+        self._listed_at = -math.inf
         #: The terms in the file of settings.
         self._required: frozenset[int] | None = None
         self._complete: set[int] = set()
@@ -347,12 +351,20 @@ class DatabaseGuard:
             self._wakeup.set()
         path = self.order.path
         finding = self._findings.finding(path, periods, keeps_log=keeps_log, has_file=has_file)
-        self._note_examined(replace(finding, error=error or finding.error))
+        has_unlogged = await self._has_unlogged_tables(server)
+        finding = replace(finding, error=error or finding.error, has_unlogged=has_unlogged)
+        self._note_examined(finding)
         self._failing_since = math.inf
         self._on_change()  # its terms or its setup may be new
         if periods != self.unfit_periods:
             self.unfit_periods = periods
             await self._save()
+
+    async def _has_unlogged_tables(self, server: PostgresServer) -> bool:
+        if self._finding and trio.current_time() - self._listed_at < _LIST_EVERY:
+            return self._finding.has_unlogged
+        self._listed_at = trio.current_time()
+        return await files.in_own_thread(server.folder.has_unlogged_tables)
 
     def _note_examined(self, finding: DatabaseFinding) -> None:
         self._note(finding)

@@ -24,9 +24,12 @@ from swarmlet.runtime.clock import Instant
 
 #: Without a server, so that nothing connects and no extension starts its jobs. With another value
 #: of ``track_commit_timestamp``, PostgreSQL would delete the times that it has kept.
+#: It opens a database only after the replay, so it does not matter if template1 was dropped.
 _SCRIPT: Final = """\
 tracks=$(pg_controldata | sed -n 's/^track_commit_timestamp setting: *//p')
-exec postgres --single -c track_commit_timestamp="$tracks" "$@" template1 </dev/null
+postgres --single -c track_commit_timestamp="$tracks" "$@" template1 </dev/null && exit
+state=$(pg_controldata | sed -n 's/^Database cluster state: *//p')
+[ "$state" = 'shut down' ] && ! [ -e "$PGDATA/recovery.signal" ]
 """
 
 #: The only settings of a replay. The service's own may end it early, as the ``recovery_target``
