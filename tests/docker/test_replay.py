@@ -56,7 +56,7 @@ class History:
         runner = ProgramRunner(Engine(self.host.socket))
         database = DatabaseAccess(image=postgres.IMAGE, **access)
         run = replay.Replay(runner, database, DataFolder(self.base, "data"), work, "replay")
-        return await run.run(self.log, moment)
+        return await run.run(self.log, moment, is_streamed=not moment)
 
     def rows(self, database="postgres", table="t"):
         script = 'echo "select count(*) from $2" | postgres --single -D /work/base "$1"'

@@ -23,8 +23,6 @@ PAGE_HEADER: Final = struct.Struct("=8xQI4x")
 #: A segment's first page goes on with the database's ID, and the sizes of segments and pages.
 FIRST_HEADER: Final = struct.Struct("=8xQ8xQII")
 
-#: Each record begins at a multiple of this.
-ALIGNMENT: Final = 8
 _PAGE_SIZES: Final = frozenset(1 << bits for bits in range(10, 17))
 
 
@@ -34,14 +32,6 @@ class SegmentHeader(NamedTuple):
     position: int
     size: int
     page_size: int
-
-
-class SegmentEnd(NamedTuple):
-    """The end of the written part of a WAL segment, as a length and a log position."""
-
-    length: int
-    #: A position up to which all records are whole, in the last page on which one begins; or 0.
-    position: int
 
 
 def timeline_of(segment: str) -> str:
@@ -66,33 +56,25 @@ def header_of(segment: str, data: bytes) -> SegmentHeader | None:
     return SegmentHeader(system, position, size, page_size)
 
 
-def end_of(segment: str, data: bytes) -> SegmentEnd:
-    """Find the last written page of a segment.
+def written_length(segment: str, data: bytes) -> int:
+    """The length of a segment up to its last written byte.
 
     Pages behind a hole count too, so that a replay that stops at the hole is seen to be incomplete.
     """
     header = header_of(segment, data)
     if header is None:
-        return SegmentEnd(0, 0)
-    length = 0
+        return 0
     for offset in reversed(range(0, len(data) - PAGE_HEADER.size, header.page_size)):
-        position, continued = PAGE_HEADER.unpack_from(data, offset)
-        if position != header.position + offset:
-            continue
-        page = data[offset : offset + header.page_size].rstrip(b"\0")
-        length = length or offset + len(page)
-        first_record = PAGE_HEADER.size if offset else FIRST_HEADER.size
-        first_record += -(-continued // ALIGNMENT) * ALIGNMENT
-        if first_record < len(page):
-            # A record that ends with the page before has its end at this page's start.
-            return SegmentEnd(length, position + first_record if continued else position)
-    return SegmentEnd(length, 0)
+        position, _ = PAGE_HEADER.unpack_from(data, offset)
+        if position == header.position + offset:
+            return offset + len(data[offset : offset + header.page_size].rstrip(b"\0"))
+    return 0
 
 
 def fingerprint(segment: str, data: bytes) -> str:
     """A checksum of a segment's written pages, except the last, which may still change."""
     header = header_of(segment, data)
-    last_byte = max(end_of(segment, data).length - 1, 0)
+    last_byte = max(written_length(segment, data) - 1, 0)
     return _checksum(data, last_byte - last_byte % header.page_size if header else 0)
 
 

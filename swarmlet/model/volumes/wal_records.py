@@ -17,6 +17,9 @@ _HEADER: Final = struct.Struct("=I4xQBB2xI")
 _LENGTH: Final = struct.Struct("=I")
 _BEFORE_CHECKSUM: Final = 20
 
+#: Each record begins at a multiple of this.
+_ALIGNMENT: Final = 8
+
 #: The kind of the records that end transactions, and the flags of those that count as commits:
 #: COMMIT, COMMIT PREPARED and ROLLBACK PREPARED.
 _TRANSACTION: Final = 1
@@ -71,20 +74,26 @@ class RecordReader:
         # An abandoned timeline may go on beyond the end of the latest one.
         self._starts = sorted(start for start in self._names if start <= self._newest.position)
 
-    def end(self) -> LogEnd:
-        """The position just inside the last record; or its start, if that record is unfinished.
+    def end(self, *, is_streamed: bool = False) -> LogEnd:
+        """The position just inside the last record; or the start of the first unfinished one.
 
-        PostgreSQL has acknowledged no commit whose record is unfinished.
+        PostgreSQL acknowledges no commit at or behind an unfinished record. In its own files,
+        several sessions may still be filling the last page. A stream has only finished records, and
+        may merely break off, so there an unfinished record before the last one is damage.
         """
         for page in self._pages_backwards():
-            for position in reversed(self._records_in(page)):
+            if starts := self._records_in(page):
                 timeline = wal.timeline_of(self._names[page - page % self._newest.size])
-                if self._is_whole(position):
-                    return LogEnd(timeline, position + 1)
-                # The record before it may end with the page before, ahead of this one's header.
-                is_first = position == page + self._header_size(page)
-                return LogEnd(timeline, page if is_first else position)
+                return LogEnd(timeline, self._end_of(starts[-1:] if is_streamed else starts))
         return LogEnd("0", 0)
+
+    def _end_of(self, starts: list[int]) -> int:
+        for position in starts:
+            if not self._is_whole(position):
+                # The record before it may end with the page before, ahead of this one's header.
+                page = position - position % self._newest.page_size
+                return page if position == page + self._header_size(page) else position
+        return starts[-1] + 1
 
     def stop_for(self, moment: Instant, earliest: int) -> int:
         """The position of the first record after the last commit up to a time; 0 if it has none.
@@ -218,7 +227,7 @@ def _address_of(page: bytes) -> int:
 
 
 def _aligned(size: int) -> int:
-    return size + -size % wal.ALIGNMENT
+    return size + -size % _ALIGNMENT
 
 
 def _parse(position: int, head: bytes) -> _Record:

@@ -12,23 +12,17 @@ def test_a_segment_that_postgres_has_only_recycled_counts_as_unwritten():
     assert wal.header_of(NAME, segment(3)) == (SYSTEM, START, SIZE, PAGE)
     for data in (segment(1), bytes(SIZE), b""):
         assert wal.header_of(NAME, data) is None
-        assert wal.end_of(NAME, data) == (0, 0)
+        assert wal.written_length(NAME, data) == 0
 
 
 def test_stale_pages_of_a_recycled_wal_segment_do_not_count_as_written():
     data = segment(3)[: 2 * PAGE] + segment(1)[2 * PAGE :]
-    assert wal.end_of(NAME, data) == (PAGE + 24 + len(b"record"), START + PAGE)
+    assert wal.written_length(NAME, data) == PAGE + 24 + len(b"record")
 
 
 def test_a_wal_segment_ends_at_its_last_written_page_even_after_an_empty_page():
     data = page(START) + bytes(PAGE) + page(START + 2 * PAGE)
-    assert wal.end_of(NAME, data).position == START + 2 * PAGE
-
-
-def test_the_end_of_a_segment_leaves_out_an_unfinished_last_record():
-    unfinished = page(START + 2 * PAGE, b"x" * (PAGE - 24), continued=5000)
-    data = page(START) + page(START + PAGE, b"end of one" + bytes(6) + b"next", 10) + unfinished
-    assert wal.end_of(NAME, data) == (3 * PAGE, START + PAGE + 24 + 16)
+    assert wal.written_length(NAME, data) == 2 * PAGE + 24 + len(b"record")
 
 
 def test_the_branch_point_of_each_timeline_is_read_from_a_history_file():

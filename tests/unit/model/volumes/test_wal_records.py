@@ -92,6 +92,16 @@ def test_a_replay_need_not_reach_the_header_of_a_page_with_only_an_unfinished_re
     assert reader(log.files()).end().position == PAGE
 
 
+def test_an_unfinished_record_before_a_finished_one_is_damage_only_in_a_streamed_log():
+    log = Log()
+    log.commit(1)
+    unfinished = log.add(b"row")
+    last = log.commit(2)
+    log.data[unfinished + 24] = 0
+    assert reader(log.files()).end().position == unfinished
+    assert reader(log.files()).end(is_streamed=True).position == last + 1
+
+
 def test_records_behind_a_missing_segment_still_count_as_the_end():
     log = Log()
     log.add(b"x" * 2 * SIZE)

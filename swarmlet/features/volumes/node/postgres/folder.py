@@ -67,6 +67,15 @@ class Directory:
         with self._open(name) as file:
             return file.read(min(limit, os.fstat(file.fileno()).st_size))
 
+    def read_written(self, name: str) -> bytes:
+        """What is written of a segment that may be growing."""
+        length = wal.written_length(name.removesuffix(wal.PARTIAL), self.read(name))
+        # A second time: the first read may have met a page before its end, and then the next page.
+        data = self.read(name, length)
+        # Afterwards: PostgreSQL renames a segment before it writes another into its file.
+        self.status(name)
+        return data
+
     def read_text(self, name: str) -> str:
         """A small file's text; "" if there is no such file."""
         try:

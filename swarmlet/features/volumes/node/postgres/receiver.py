@@ -20,7 +20,7 @@ from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError
 from swarmlet.features.volumes.messages import RequestRefused, StreamLog, error_reply
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.postgres import replay
-from swarmlet.features.volumes.node.postgres.folder import DataFolder, Directory, opened
+from swarmlet.features.volumes.node.postgres.folder import DataFolder, opened
 from swarmlet.features.volumes.node.postgres.programs import (
     Program,
     ProgramRunner,
@@ -274,7 +274,7 @@ class LogReceivers:
         access = database if database.image else snapshot.source.database
         async with self._storage.work_folder() as work:
             run = replay.Replay(self._runner, access, snapshot.folder, work, container)
-            shortfall = await run.run(log)
+            shortfall = await run.run(log, is_streamed=True)
         if shortfall and database.must_be_complete:
             raise FailedPrecondition(f"the copy lacks commits: {shortfall}")
         if shortfall:
@@ -350,16 +350,10 @@ def _duplicate_log(source: Path, target: Path) -> None:
         for name in log.names():
             with suppress(FileNotFoundError):  # it was pruned, or is whole now and comes too late
                 if name.endswith(wal.PARTIAL):
-                    (target / name).write_bytes(_written_part(log, name))
+                    data = log.read_written(name).ljust(log.status(name).st_size, b"\0")
+                    (target / name).write_bytes(data)
                 else:
                     os.link(name, target / name, src_dir_fd=log.descriptor, follow_symlinks=False)
-
-
-def _written_part(log: Directory, name: str) -> bytes:
-    length = wal.end_of(name.removesuffix(wal.PARTIAL), log.read(name)).length
-    # A second time: the first read may have met a page before its end, and then the next page.
-    data = log.read(name)
-    return data[:length].ljust(len(data), b"\0")
 
 
 def _remove_older_segments(snapshots: Collection[DataFolder], home: Path) -> None:

@@ -77,12 +77,16 @@ class Replay:
         self._folder = folder
         self._work = work
 
-    async def run(self, log: Path, moment: Instant | None = None) -> str:
+    async def run(
+        self, log: Path, moment: Instant | None = None, *, is_streamed: bool = False
+    ) -> str:
         """Replay the segments in ``log``, all or up to a moment, and begin a new timeline.
 
-        Returns why the replay has ended too early; "" if it has not.
+        The log ``is_streamed`` if a receiver has written it. Returns why the replay has ended too
+        early; "" if it has not.
         """
-        end = await files.in_own_thread(partial(self._prepare, log))
+        await files.in_own_thread(partial(self._prepare, log))
+        end = await files.in_own_thread(partial(_end_of_log, log, is_streamed=is_streamed))
         stop = await files.in_own_thread(partial(self._stop_for, moment)) if moment else 0
         if stop:  # PostgreSQL fails if it does not get there
             position = wal.format_position(stop)
@@ -160,7 +164,7 @@ class Replay:
                 mounts[posixpath.join(data, postgres_settings.FILE)] = file
         return mounts
 
-    def _prepare(self, source: Path) -> LogEnd:
+    def _prepare(self, source: Path) -> None:
         uid, gid = self._folder.owner()
         # PostgreSQL wants a name for its user, which a service's ``user`` may not have.
         passwd = self._work / "passwd"
@@ -183,13 +187,17 @@ class Replay:
                     os.link(name, link, src_dir_fd=log.descriptor, follow_symlinks=False)
                     os.chown(link, uid, gid, follow_symlinks=False)
             os.chown(target, uid, gid)
-            return RecordReader(log.written_segments(), log.read).end()
 
     def _end_of(self, timeline: str) -> int:
         """The position at which the replay has left a timeline."""
         newest = wal.timeline_of(self._folder.last_segment().name)
         with self._folder.opened(LOG) as log:
             return wal.branch_point(log.read_text(f"{newest}.history"), timeline)
+
+
+def _end_of_log(folder: Path, *, is_streamed: bool) -> LogEnd:
+    with opened(folder) as log:
+        return RecordReader(log.written_segments(), log.read).end(is_streamed=is_streamed)
 
 
 def _is_file(folder: Directory, name: str) -> bool:
@@ -206,8 +214,8 @@ def _useful_segments(log: Directory, own: Directory) -> list[str]:
     for name in log.written_segments():
         segment = name.removesuffix(wal.PARTIAL)
         if segment in own_names:
-            own_length = wal.end_of(segment, own.read(segment)).length
-            if wal.end_of(segment, log.read(name)).length <= own_length:
+            own_length = wal.written_length(segment, own.read(segment))
+            if wal.written_length(segment, log.read(name)) <= own_length:
                 continue
         useful.append(name)
     return useful

@@ -70,7 +70,7 @@ def fill(
         data = b""
         for name in taken:
             trio.from_thread.check_cancelled()
-            data = _read_written(source, name)
+            data = source.read_written(name)
             with (spool / name).open("wb") as file:
                 file.write(data)
                 file.truncate(size)
@@ -97,7 +97,7 @@ def add(folder: DataFolder, spool: Path, earlier: Spooled, now: Instant) -> Spoo
     if folder.last_segment().name != last or len(additions) >= _MAX_ADDITIONS:
         return None
     with folder.opened(LOG) as source:
-        data = _read_written(source, last)
+        data = source.read_written(last)
         size = source.status(last).st_size
     # A crash can take back what was written. An addition would leave the old bytes in place.
     if len(data) < earlier.length or not wal.continues(data, earlier.piece.fingerprint):
@@ -131,16 +131,6 @@ def join_additions(unpacked: Path) -> None:
             folder.remove(match[0])
         for name, segment in segments.items():
             folder.write(name, bytes(segment))
-
-
-def _read_written(source: Directory, name: str) -> bytes:
-    """What is written of a segment."""
-    length = wal.end_of(name, source.read(name)).length
-    # A second time: the first read may have met a page before its end, and then the next page.
-    data = source.read(name, length)
-    # Afterwards: PostgreSQL renames a segment before it writes another into its file.
-    source.status(name)
-    return data
 
 
 def _branched_at(source: Directory, segment: str) -> Instant:
