@@ -121,7 +121,9 @@ def test_the_log_that_a_release_has_saved_is_replayed_onto_its_backup(
     playground = make_playground(managers=1, workers=1, options=options)
     with diagnosed(playground):
         db = machine_for_database(playground, tmp_path)
-        test_postgres.with_backups(db)
+        db.create(f"--backup-to={db.backups}", "--backup-secret=backup")
+        db.wait_says("backed up as")
+        eventually(lambda: test_postgres.spans(db), "the log is saved", within=database.WITHIN)
         db.sql("insert into t values (1)", "select pg_switch_wal()", "insert into t values (2)")
         moment = db.moment()
         db.sql("insert into t values (3)")
