@@ -353,6 +353,7 @@ def test_the_manuals_point_in_time_restore_works_with_plain_restic_and_postgres(
     listing = ("restic", "snapshots", "--json", "--tag=volume:app_data")
     (backup,) = json.loads(subprocess.check_output(listing, env=variables))
     tags = dict(tag.partition(":")[::2] for tag in backup["tags"])
+    assert (tags["major"], tags["image"]) == (postgres.HOME.name, postgres.IMAGE)
     variables |= {"BACKUP": backup["id"], "SERIES": tags["series"], "SEGMENT": tags["segment"]}
     script = re.search(r"```sh\n(.*?)```", MANUAL.read_text(), re.DOTALL)[1]
     subprocess.run(("sh", "-ec", script), env=variables, cwd=tmp_path, check=True)

@@ -170,7 +170,7 @@ class VolumeCapture:
                 unread=unread,
                 any_inode=True,
                 warm_up=warm_up,
-                own_tags=await backup_tags(request.database, top),
+                own_tags=await backup_tags(request.database, volumes[mode.volume], top),
             )
         return Captured(ident, read)
 

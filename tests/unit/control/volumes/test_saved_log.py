@@ -140,3 +140,9 @@ def test_the_time_of_a_complete_copys_files_does_not_read_like_lag():
     world = protected()
     lines = "\n".join(notes.group_lines(world.store, world.group()))
     assert "and all commits since" in lines
+
+
+def test_a_backup_is_told_the_image_of_the_task_that_has_run():
+    world = protected(**BACKUPS)
+    (request,) = world.backup_requests
+    assert request.database.reference == world.running()[0].spec.container.image != ""

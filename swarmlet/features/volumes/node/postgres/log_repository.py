@@ -38,14 +38,17 @@ class _MasterKey(msgspec.Struct):
     encrypt: str
 
 
-async def backup_tags(database: DatabaseAccess | None, top: Path) -> list[str]:
+async def backup_tags(
+    database: DatabaseAccess | None, top: Path, stage: Path | None = None
+) -> list[str]:
     """The tags that say where a backup has its database, what wrote it, and which log follows it.
 
-    ``top`` has the files of the database's volume. Raises FailedPrecondition or OSError.
+    ``top`` has the files of the database's volume. If the backup is made from a ``stage``, that has
+    the backup's log, but only placeholders for other files. Raises FailedPrecondition or OSError.
     """
     assert database is not None
     folder = DataFolder(top, database.path)
-    last = await files.in_own_thread(folder.last_segment)
+    last = await files.in_own_thread(DataFolder(stage or top, database.path).last_segment)
     tags = {
         "pgdata": quote(database.path),
         "series": last.series(database.series),
