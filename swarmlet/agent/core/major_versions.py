@@ -16,6 +16,13 @@ from swarmlet.agent.core.check_report import with_output
 from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS, normalize_path
 from swarmlet.model.specs import ContainerSpec, Mount
 
+#: A script that prints the version of each server in an image.
+LIST_SERVERS: Final = """
+for server in $(command -v postgres) $(find / -xdev -path '*/bin/postgres' 2>/dev/null); do
+  "$server" --version
+done
+"""
+
 #: What ``postgres --version`` prints. Up to 9.6, a major version had two numbers.
 _VERSION: Final = re.compile(r"^postgres \(PostgreSQL\) ([1-9]\.\d+|\d+)", re.MULTILINE)
 

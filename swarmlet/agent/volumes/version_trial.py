@@ -40,12 +40,6 @@ _KIND: Final = "version-trial"
 
 _LAST_BYTES: Final = slice(-4000, None)
 
-_LIST_SERVERS: Final = """
-for server in $(command -v postgres) $(find / -xdev -path '*/bin/postgres' 2>/dev/null); do
-  "$server" --version
-done
-"""
-
 #: Where the container that makes the sample has its volume.
 _SAMPLE: Final = "/swarmlet-sample"
 
@@ -170,7 +164,7 @@ class VersionTrials:
 
     async def _servers_in(self, new: NewTask) -> frozenset[str]:
         """The major versions of all servers in a task's image."""
-        body = _script_body(new.task, new.image, _LIST_SERVERS)
+        body = _script_body(new.task, new.image, major_versions.LIST_SERVERS)
         listing = await self._run_to_end(await self._create("servers", body))
         if listing.exit_code is None:  # a part of the list may lack the server for an upgrade
             raise TimeoutError("the search for servers in the new image has not ended")

@@ -225,3 +225,44 @@ def test_a_container_may_only_upgrade_and_end(app, new_version):
     eventually(has_ended, "the upgrade has ended", within=database.WITHIN)
     app.up(PLAIN)
     assert (app.version, app.sql("select n from t")) == (new_version, "42")
+
+
+def test_a_second_before_an_upgrade_is_restored_with_the_image_of_that_time(app, tmp_path):
+    app.cluster.docker("m1", "secret", "create", "earlier", "-", stdin="RESTIC_PASSWORD=one\n")
+    update = ("service", "update", "--no-resolve-image", "app_db")
+    app.cli(*update, f"--backup-to={tmp_path}/backups", "--backup-secret=earlier")
+    app.cli("volume", "backup", "app_data")
+    app.sql("insert into t values (43)")
+    restore = ("volume", "restore", "--yes", f"--at={app.sql('select clock_timestamp()')}")
+    app.sql("insert into t values (44)")
+    app.cli("volume", "backups", "app_data")
+    for image in (UPGRADING, PLAIN):
+        app.cli(*update, f"--image={image}")
+    app.wait_on("m1")
+
+    refusal = app.cluster.swarmlet("m1", *restore, "app_data", check=False).stderr
+    assert "first deploy the service with db:old" in " ".join(refusal.split())
+    assert app.sql("select max(n) from t") == "44"
+
+    def newest_row(volume):
+        query = "echo 'select max(n) from t' | postgres --single -c jit=off postgres"
+        options = ("--rm", f"--user={USER}", f"--volume={volume}:{postgres.DATA}")
+        words = ("run", *options, "--entrypoint=sh", "db:99", "-c", query)
+        return re.search(r'max = "(\d+)"', app.cluster.engine("m1", *words).stdout)[1]
+
+    app.cli(*restore, "--as=app_data_old", "app_data")
+    assert newest_row("app_data_old") == "43"
+
+    # The way for a backup whose image is gone, or unknown.
+    mount = f"--mount=src=app_data_into,dst={postgres.DATA}"
+    create = ("service", "create", "-d", "--no-resolve-image", "--name=old", "--replicas=0")
+    app.cli(*create, mount, "--volume-database=postgres", "db:99")
+    app.cli(*restore, "--into=app_data_into", "app_data")
+    assert newest_row("app_data_into") == "43"
+    app.cli("service", "rm", "old")
+
+    app.cli(*update, "--image=db:old", "--replicas=0")
+    app.cli(*restore, "app_data")
+    app.cli(*update, "--replicas=1")
+    app.wait_on("m1")
+    assert (app.version, app.sql("select max(n) from t")) == (OLD_VERSION, "43")

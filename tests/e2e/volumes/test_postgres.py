@@ -338,6 +338,27 @@ def test_the_last_commits_of_a_removed_service_are_saved_before_its_volume_is_re
     assert ids(db) == "1"
 
 
+@pytest.mark.release
+def test_the_line_and_the_gauge_follow_the_saved_log_while_its_store_comes_and_goes(db):
+    def seconds_at_risk():
+        metrics = b"".join(db.cluster.client("m1").stream("/swarmlet/metrics")).decode()
+        pattern = r'^swarmlet_volume_at_risk_seconds\{.*"backup".*\} (.*)'
+        return float(re.search(pattern, metrics, re.MULTILINE)[1])
+
+    with_backups(db)
+    away = (db.backups / "log").rename(db.backups / "away")
+    (db.backups / "log").touch()
+    db.sql("insert into t values (1)")
+    stopped = "can be restored only with the commits up to"
+    eventually(lambda: stopped in db.why(), stopped, within=300, seen=db.why)
+    assert stopped in db.cli("volume", "inspect", "app_data")
+    assert seconds_at_risk() > 60
+    (db.backups / "log").unlink()
+    away.rename(db.backups / "log")
+    db.wait_says("its log is being saved")
+    assert seconds_at_risk() < 90
+
+
 def test_the_manuals_point_in_time_restore_works_with_plain_restic_and_postgres(db, tmp_path):
     with_backups(db)
     db.sql("insert into t values (1)", "select pg_switch_wal()", "create table begins_a_segment ()")

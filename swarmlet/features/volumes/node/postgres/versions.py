@@ -4,13 +4,13 @@ Only the major version of PostgreSQL that has written a data folder can read it.
 """
 
 import posixpath
-import re
 from contextlib import suppress
 from typing import Final
 from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from swarmlet.agent.core.major_versions import LIST_SERVERS, versions_in
 from swarmlet.errors import EngineError
 from swarmlet.features.volumes.messages import ImageNeeded, RequestRefused
 from swarmlet.features.volumes.node import files
@@ -22,10 +22,6 @@ from swarmlet.model.volumes.databases import DatabaseAccess, inner_path, volume_
 from swarmlet.model.volumes.requests import FetchVolumes
 
 _NOBODY: Final = (65534, 65534)
-
-_LIST_SERVERS: Final = """
-for server in $(find / -xdev -path '*/bin/postgres' 2>/dev/null); do "$server" --version; done
-"""
 
 
 class BackupVersions:
@@ -49,7 +45,7 @@ class BackupVersions:
         opener = self._request.opener
         if opener is None or await self._fits(opener):
             return
-        if self._major in await self._servers(opener, _LIST_SERVERS):
+        if self._major in await self._servers(opener, LIST_SERVERS):
             return  # an image that upgrades in place has the older server too
         if self._request.installs:
             image = await self._recorded_image() or f"an image of PostgreSQL {self._major}"
@@ -101,7 +97,7 @@ class BackupVersions:
             return log_repository.parse_major(text.decode(errors="replace"))
         return ""
 
-    async def _servers(self, database: DatabaseAccess, script: str) -> list[str]:
+    async def _servers(self, database: DatabaseAccess, script: str) -> frozenset[str]:
         """The major versions that a script prints in an image."""
         program = Program(
             name=f"swarmlet-version-{self._request.attempt}-{self._request.names[0]}",
@@ -114,8 +110,8 @@ class BackupVersions:
         )
         with suppress(EngineError):  # a backup without its log needs no image that starts
             end = await self._runner.run(database, program)
-            return re.findall(r"\(PostgreSQL\) ([0-9]+)", end.output)
-        return []
+            return versions_in(end.output)
+        return frozenset()
 
     async def _recorded_image(self) -> str:
         """The image that has written the backup, or another one of the same database's version."""
