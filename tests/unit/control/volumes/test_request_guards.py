@@ -103,7 +103,7 @@ def test_data_does_not_go_to_a_drained_node(request_):
 def test_a_move_is_refused_if_the_target_violates_a_constraint():
     world = deployed()
     exclude_node(world, "n2")
-    with pytest.raises(FailedPrecondition, match="does not meet the constraint node.id!=n2"):
+    with pytest.raises(FailedPrecondition, match=r"does not meet the constraint node\.id!=n2"):
         move(world)
     assert settings.choose_target(world.store, world.group(), Kind.COPY, lambda _: True) == "n3"
 
