@@ -3,6 +3,7 @@
 A backup has a folder ``NAME/_data`` for each volume, as the engine has.
 """
 
+import math
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -264,6 +265,9 @@ def _series_start(
         )
     if last:
         return last.since, ""
+    # A first backup may have been saved although it gave way before it was recorded.
+    known_since = max(request.new_since.get(name, math.inf) for name in request.names)
+    earlier = [b for b in earlier if b.cluster_id != request.cluster_id or b.data_at < known_since]
     if earlier and not request.inherits:
         # Its backups must not push out the ones with other data.
         return Instant(earlier[-1].rank + 1), (

@@ -172,6 +172,16 @@ async def test_retention_spares_the_verified_backup_and_those_of_an_earlier_volu
     assert await node.listed() == [earlier, verified, latest]
 
 
+@needs("restic")
+async def test_a_first_backup_that_was_saved_but_not_recorded_is_the_volumes_own(node):
+    node.new_since = {"data": wall_clock() - SECOND}
+    await node.back_up(pause=False)
+    node.last = None
+    reply = await node.back_up(pause=False, keep=1)
+    assert "another volume" not in " ".join(reply.warnings)
+    assert await node.listed() == [reply.record.backup_id]
+
+
 async def start_empty(node):
     """Back the volume up, and replace it as a new cluster would. Returns that backup's ID."""
     earlier = (await node.back_up(pause=False)).record.backup_id
