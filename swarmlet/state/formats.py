@@ -195,7 +195,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     | dict.fromkeys(("term", "is_complete", "may_take_over"), V0_6)
     | {"trial": V0_7},
     volumes.DatabaseRecord: dict.fromkeys(
-        ("warning", "hang", "system", "setup", "setup_since", "extension_settings", "trial"), V0_7
+        ("warning", "hang", "system", "setup", "setup_since", "trial"), V0_7
     )
     | dict.fromkeys(("saved_until", "has_unlogged"), V0_7),
     volumes.StaleData: {"is_superseded": V0_6},

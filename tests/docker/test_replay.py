@@ -3,6 +3,7 @@
 import os
 import shutil
 import time
+from contextlib import nullcontext
 
 import pytest
 from swarmlet.engine.client import Engine
@@ -109,6 +110,16 @@ async def test_a_replay_that_leaves_out_only_the_last_commit_is_noticed(history,
     monkeypatch.setitem(replay._SETTINGS, "recovery_target_time", target)
     assert "the replay has ended at" in await history.replay()
     assert history.rows() == 3
+
+
+@pytest.mark.parametrize("library", ["plpgsql", "plpgsql,amcheck"])
+async def test_a_trial_starts_the_server_with_the_settings_that_await_a_restart(history, library):
+    history.make(THREE_COMMITS)
+    line = f"shared_preload_libraries = '\"{library}\"'\n"  # as ALTER SYSTEM quotes it
+    (history.base / "postgresql.auto.conf").write_text(line)
+    refusal = pytest.raises(FailedPrecondition, match="does not start with the new shared_preload")
+    with refusal if "," in library else nullcontext():
+        assert await history.replay(pending_settings=("shared_preload_libraries",)) == ""
 
 
 async def test_a_database_without_template1_is_replayed(history):

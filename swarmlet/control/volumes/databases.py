@@ -22,6 +22,7 @@ from swarmlet.model.volumes.databases import (
     DatabaseReport,
     LogPlace,
     LogReceiver,
+    ServerSetup,
     volume_of,
 )
 from swarmlet.model.volumes.records import (
@@ -29,6 +30,7 @@ from swarmlet.model.volumes.records import (
     DatabaseRecord,
     OperationKind,
     OperationPhase,
+    TrialReplay,
     VolumeCopy,
     VolumeGroup,
     slot_volumes,
@@ -86,7 +88,7 @@ def as_new_history(group: VolumeGroup, number: int) -> VolumeGroup:
         series=_series(number),
         service_id=old.service_id,
         path=old.path,
-        extension_settings=old.extension_settings,  # an earlier history may be restored next
+        setup=old.setup,  # an earlier history may be restored next, and need its extensions
     )
     return replace(without_terms(group), database=record)
 
@@ -288,11 +290,14 @@ def after_report(
     group = _with_observations(view, group, finding)
     if finding:
         group = _with_finding(group, finding)
-    group = _with_setup(view, group, report)
+    group = _with_setup(view, group, report.setup)
     return _with_log_report(view, _with_receivers_report(view, group, sent, report), report)
 
 
 def _with_finding(group: VolumeGroup, finding: DatabaseFinding) -> VolumeGroup:
+    if group.database and group.database.error and not finding.error:
+        # Its cause may be in the log since the latest backup, as a tablespace that was dropped.
+        group = with_untried_backup(group)
     assert group.database is not None
     copy_error = finding.obstacle or group.database.copy_error
     record = replace(group.database, error=finding.error, copy_error=copy_error)
@@ -314,23 +319,37 @@ def _with_observations(
     return replace(group, database=record)
 
 
-def _with_setup(view: StoreView, group: VolumeGroup, report: DatabaseReport) -> VolumeGroup:
-    """Record a database's image and settings. What was tried with other ones no longer counts."""
+def _with_setup(view: StoreView, group: VolumeGroup, new: ServerSetup | None) -> VolumeGroup:
+    """Record how a database's server was started. What was tried before no longer counts."""
     record = group.database
     assert record is not None
-    if report.setup in {"", record.setup} or not view.supports(capabilities.TRIAL_REPLAYS):
+    old = record.setup
+    if new is None or new == old or not view.supports(capabilities.TRIAL_REPLAYS):
         return group
-    record = replace(
-        record,
-        setup=report.setup,
-        setup_since=view.index if record.setup else 0,
-        extension_settings=report.extension_settings,
-        trial=None,
-    )
+    record = replace(record, setup=new, trial=_due_again(record.trial))
+    if old and old.digest != new.digest:
+        record = replace(record, setup_since=view.index)
+        if old.started_at != new.started_at and log_backups(view, group):
+            # Settings are not in the log, and the new server may write what needs them: with fewer
+            # prepared transactions allowed than its log has, a restored database would not start.
+            group = replace(group, owed_since=group.owed_since or view.index)
     if group.background and group.background.kind is OperationKind.REPLAY:
         group = replace(group, background=None)
-    copies = tuple(replace(copy, trial=None) for copy in group.copies)
+    copies = tuple(replace(copy, trial=_due_again(copy.trial)) for copy in group.copies)
     return replace(group, database=record, copies=copies)
+
+
+def with_untried_backup(group: VolumeGroup) -> VolumeGroup:
+    """Have the replay onto a database's backup tried again, because there is a reason to doubt."""
+    record = group.database
+    if record is None:
+        return group
+    return replace(group, database=replace(record, trial=_due_again(record.trial)))
+
+
+def _due_again(trial: TrialReplay | None) -> TrialReplay | None:
+    """Forget a pass. A failure stays until a trial has passed."""
+    return replace(trial, tried_at=Instant(0)) if trial and trial.error else None
 
 
 def event_of(view: StoreView, before: VolumeGroup, after: VolumeGroup) -> str:
@@ -344,7 +363,8 @@ def event_of(view: StoreView, before: VolumeGroup, after: VolumeGroup) -> str:
         if copy.is_complete and copy.node_id not in in_step and is_used:
             # Whether commits still wait for it is not known yet: the database has yet to be told.
             return f"the copy on {node_name(view, copy.node_id)} no longer counts as complete"
-    if after.owed_since != before.owed_since and log_backups(view, after):
+    is_unreached = after.database and after.database.unreached_backup
+    if after.owed_since != before.owed_since and is_unreached and log_backups(view, after):
         return "the database's log does not follow its latest backup, so a new one is made"
     return ""
 

@@ -89,7 +89,9 @@ def _database(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> Datab
     if op.kind in {Kind.RESTORE, Kind.VERIFY} and replaying_service(view, group, op):
         return _for_replay(*source_groups(view, group, op), group)
     if op.kind is Kind.REPLAY:
-        return replace(_for_replay(group), must_be_complete=True)
+        setup = group.database and group.database.setup
+        pending = setup.pending_settings if setup else ()
+        return replace(_for_replay(group), must_be_complete=True, pending_settings=pending)
     if op.kind is Kind.FAILOVER and (group.database or op.has_all_commits):
         return replace(_for_replay(group), must_be_complete=op.has_all_commits)
     access = databases.access(view, group) if op.kind in {Kind.COPY, Kind.BACKUP} else None
@@ -102,8 +104,8 @@ def _database(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> Datab
 
 def _for_replay(*groups: VolumeGroup) -> DatabaseAccess:
     """What a replay needs of the first group with a database. The copy or backup knows the rest."""
-    records = (group.database for group in groups if group.database)
-    return DatabaseAccess(extension_settings=next((r.extension_settings for r in records), {}))
+    setups = filter(None, (group.database.setup for group in groups if group.database))
+    return DatabaseAccess(extension_settings=next((s.extension_settings for s in setups), {}))
 
 
 def _last_image(view: StoreView, group: VolumeGroup, service_id: str) -> str:

@@ -258,6 +258,8 @@ def _conclude_failure(
     reason = reply.error
     if reply.refused:
         return refuse(view, group, op, reason, now)
+    if op.phase is Phase.PREPARE and op.kind in {Kind.RESTORE, Kind.VERIFY}:
+        group = databases.with_untried_backup(group)  # else an earlier pass would still be shown
     if op.phase is Phase.TRIAL:
         reason = f"{_backup_title(op)} was restored, but {reason}"
         # A user may check more than the schedule does. Without this mark, the next scheduled

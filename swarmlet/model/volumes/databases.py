@@ -31,8 +31,9 @@ class DatabaseAccess(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     reference: str = ""
     #: For a failover: refuse it unless the replay reaches the end of the received log.
     must_be_complete: bool = False
-    #: See :attr:`DatabaseReport.extension_settings`.
+    #: See :class:`ServerSetup`. Only a trial replay is given the ``pending_settings``.
     extension_settings: dict[str, str] = {}
+    pending_settings: tuple[str, ...] = ()
 
 
 class LogReceiver(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,6 +97,19 @@ class DatabaseFinding(msgspec.Struct, frozen=True, omit_defaults=True):
     has_unlogged: bool = False
 
 
+class ServerSetup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How a database's server was started, as far as a replay of its log depends on that."""
+
+    #: A digest of its image, version and settings.
+    digest: str
+    #: When it started, in seconds. While no server runs, files can change without any log.
+    started_at: int = 0
+    #: Its settings that load extensions, whose records the log may have.
+    extension_settings: dict[str, str] = {}
+    #: The names of the settings whose new values no server has started with.
+    pending_settings: tuple[str, ...] = ()
+
+
 class DatabaseReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The replication status that a database's node reports to the leader.
 
@@ -119,10 +133,8 @@ class DatabaseReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     has_gone_back: bool = False
     #: The latest backup and the saved log have all commits before this time; 0 if that is unknown.
     saved_until: Instant = Instant(0)
-    #: A digest of the server's image, version and settings; "" until the server is examined.
-    setup: str = ""
-    #: The server's settings that load extensions, whose records the log may have.
-    extension_settings: dict[str, str] = {}
+    #: None until the server is examined.
+    setup: ServerSetup | None = None
 
 
 def volume_of(path: str) -> str:

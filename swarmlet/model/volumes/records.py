@@ -11,6 +11,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.problems import ClusterProblem
 from swarmlet.model.specs import Mount, TaskSpec
 from swarmlet.model.volumes.anchors import is_anchor
+from swarmlet.model.volumes.databases import ServerSetup
 from swarmlet.model.volumes.labels import VOLUME_NAME, is_local_volume, name_in_slot
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import Instant
@@ -321,11 +322,9 @@ class DatabaseRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     hang: str = ""
     system: str = ""
     has_unlogged: bool = False
-    #: See :attr:`.DatabaseReport.setup`; and the index of the log at which it last changed.
-    setup: str = ""
+    #: That of the last server, and the index of the log at which its digest last changed.
+    setup: ServerSetup | None = None
     setup_since: int = 0
-    #: See :attr:`.DatabaseReport.extension_settings`.
-    extension_settings: dict[str, str] = {}
     #: The trial replays onto its backups.
     trial: TrialReplay | None = None
     #: The time before which the saved log has all commits; 0 if it is unknown, and ``END_OF_LOG``

@@ -3,6 +3,7 @@
 import pytest
 from swarmlet.control.volumes import notes, protection
 from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.databases import DatabaseFinding, ServerSetup
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state import formats
 
@@ -21,10 +22,11 @@ BACKUPS = {"backup_to": "/b", "backup_secret": "key", "volumes_copies": "1"}
 FAILED = rpc.VolumeReply(error="record 7 is unknown")
 
 
-def examine(world, setup="first", **fields):
+def examine(world, digest="first", **fields):
     """Let the database's node report a setup, with all copies complete and the log saved."""
     terms = [each.term for each in world.group().copies]
-    report(world, setup=setup, required=terms, complete=terms, log_error="", **fields)
+    setup = ServerSetup(digest=digest, **fields)
+    report(world, setup=setup, required=terms, complete=terms, log_error="")
 
 
 def started(reply=None, hanging=(), **settings):
@@ -81,6 +83,48 @@ def test_another_image_or_setting_is_tried_on_a_snapshot_that_has_it():
     world.rest()
     assert world.trials[-1].snapshot > earlier
     assert world.trials[-1].database.extension_settings == {"shared_preload_libraries": "columnar"}
+
+
+@pytest.mark.parametrize("settings", [{}, BACKUPS], ids=["copy", "backup"])
+def test_a_restart_is_followed_by_a_trial_since_the_files_may_have_changed_without_log(settings):
+    world = started(**settings)
+    before = len(world.trials), len(world.backups)
+    examine(world, started_at=5)
+    assert (len(world.trials), len(world.backups)) == (before[0] + 1, before[1])
+
+
+def test_a_server_that_starts_with_other_settings_than_the_backup_has_gets_a_new_one():
+    world = started(**BACKUPS)
+    examine(world, "second", pending_settings=("max_prepared_transactions",))
+    assert world.trials[-1].database.pending_settings == ("max_prepared_transactions",)
+    assert len(world.backups) == 1
+    for started_at in (5, 6):
+        examine(world, "third", started_at=started_at)
+        assert len(world.backups) == 2
+
+
+def test_a_backup_is_tried_again_when_the_protection_begins_again():
+    world = started(**BACKUPS)
+    report(world, finding=DatabaseFinding("data", "it has a tablespace"))
+    assert len(world.trials) == 1
+    examine(world)
+    assert len(world.trials) == 2
+
+
+def test_a_backup_is_tried_again_after_its_restore_has_failed():
+    world = started(**BACKUPS)
+    world.failing.add(OperationKind.RESTORE)
+    change_group(world, requested=operation(OperationKind.RESTORE, "n1", request_id="mine"))
+    world.rest()
+    assert len(world.trials) == 2
+
+
+def test_a_failure_outlasts_a_change_of_settings_and_is_tried_again_at_once():
+    world = started(FAILED)
+    world.hanging.add(OperationKind.REPLAY)
+    examine(world, "second")
+    assert world.group().background.kind is OperationKind.REPLAY
+    assert "a trial replay has failed" in problems(world)
 
 
 def test_a_trial_that_began_before_a_change_does_not_count_for_the_new_setup():

@@ -105,7 +105,7 @@ class BackupMode:
         select = f"SELECT pg_walfile_name(lsn - 1) AS last, * FROM {self._stop}"  # noqa: S608
         stopped = await self._session.row(select, _Stopped)
         if stopped.spcmapfile:
-            raise FailedPrecondition("the database has a tablespace outside of its data folder")
+            raise FailedPrecondition("the database has a tablespace with a LOCATION of its own")
         async with files.keeping_reserve(top):
             return await files.in_own_thread(partial(self._write, top, control, stopped))
 

@@ -247,7 +247,7 @@ class DataFolder:
             if stat.S_ISLNK(folder.status(LOG).st_mode):
                 return f"its folder {LOG} is a link, as after POSTGRES_INITDB_WALDIR"
             if any(stat.S_ISLNK(tablespaces.status(name).st_mode) for name in tablespaces.names()):
-                return "it has a tablespace outside of its data folder"
+                return "it has a tablespace with a LOCATION of its own"
         return ""
 
     def has_unlogged_tables(self) -> bool:

@@ -34,6 +34,7 @@ from swarmlet.model.volumes.databases import (
     DatabaseOrder,
     DatabaseReport,
     LogReceiver,
+    ServerSetup,
     volume_of,
 )
 from swarmlet.model.volumes.postgres_examination import Examination, UnfitPeriod
@@ -139,16 +140,18 @@ class DatabaseGuard:
         terms = {receiver.term for receiver in self.order.receivers}
         failures = {term: setbacks.lasting for term, setbacks in self._setbacks.items()}
         required = self._required
-        setup = ""
-        extension_settings = {}
+        setup = None
         if self._server and (examination := self._findings.latest):
             required &= examination.awaited_terms  # a line in a file makes no commit wait
-            setup = examination.setup(self._server.container.image_id)
-            extension_settings = examination.extension_settings
+            setup = ServerSetup(
+                digest=examination.setup(self._server.container.image_id),
+                started_at=self._server.file.started_at,
+                extension_settings=examination.extension_settings,
+                pending_settings=examination.pending_settings,
+            )
         return DatabaseReport(
             finding=self._finding,
             setup=setup,
-            extension_settings=extension_settings,
             required=required,
             complete=frozenset(self._complete & required - self._lost),
             lost=frozenset(self._lost & terms),

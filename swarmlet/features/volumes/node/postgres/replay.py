@@ -9,6 +9,7 @@ import posixpath
 import re
 import shutil
 import stat
+from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -46,9 +47,12 @@ _SETTINGS: Final = {
     "recovery_target_timeline": "latest",
 }
 
-#: The lines of a settings file that load or configure extensions, whose own names have a dot.
-_READING_NAMES: Final = "|".join((*postgres_settings.FOR_READING, r"\w+\.[\w.]+"))
-_READING_LINE: Final = re.compile(rf"(?im)^[ \t]*(?:{_READING_NAMES})[ \t=].*$")
+#: It starts and stops on the replayed data. The user's settings follow these, and so replace them.
+_START_SCRIPT: Final = 'exec postgres --single "$@" postgres </dev/null'
+_START_SETTINGS: Final = "lc_messages = C\nmax_prepared_transactions = 1000\n"
+
+#: The settings that load or configure extensions, whose own names have a dot.
+_READING_NAMES: Final = (*postgres_settings.FOR_READING, r"\w+\.[\w.]+")
 _SETTINGS_FILES: Final = ("postgresql.conf", postgres_settings.FILE)
 _SETTINGS_PATH: Final = "/swarmlet/settings"
 
@@ -97,6 +101,7 @@ class Replay:
         await self._recover({})
         reached = await files.in_own_thread(partial(self._end_of, end.timeline))
         if reached >= end.position:
+            await self._try_pending_settings()
             return ""
         return (
             f"the database's log has a gap or is damaged: the replay has ended at "
@@ -119,30 +124,51 @@ class Replay:
 
         Few extensions have records of their own, and many do not load outside of their service.
         """
-        ended = await self._run(target, "")
+        run = partial(self._run, _SCRIPT, _SETTINGS | target)
+        ended = await run("")
         if ended.status and (reading := await files.in_own_thread(self._reading_settings)):
-            ended = await self._run(target, reading)
+            ended = await run(reading)
         if ended.status:
             raise FailedPrecondition(f"the database's log cannot be replayed: {ended.complaint}")
 
     def _reading_settings(self) -> str:
         """The user's settings that load extensions, as the text of a settings file."""
-        with self._folder.opened() as folder:
-            texts = [folder.read_text(name) for name in _SETTINGS_FILES if _is_file(folder, name)]
+        text = self._lines_of(_READING_NAMES)
         # Last, so that they count: the files are older, and lack the command's and mounted ones.
         for name, value in self._database.extension_settings.items():
             quoted = value.replace("\\", "\\\\").replace("'", "''")
-            texts.append(f"{name} = '{quoted}'")
-        return "".join(f"{line}\n" for text in texts for line in _READING_LINE.findall(text))
+            text += f"{name} = '{quoted}'\n"
+        return text
 
-    async def _run(self, target: dict[str, str], settings_text: str) -> ProgramEnd:
+    async def _try_pending_settings(self) -> None:
+        """Start PostgreSQL with the settings that would first take effect after a failover."""
+        names = self._database.pending_settings
+        text = await files.in_own_thread(partial(self._lines_of, tuple(map(re.escape, names))))
+        if not text:
+            return
+        ended = await self._run(_START_SCRIPT, {}, _START_SETTINGS + text)
+        if ended.status:
+            raise FailedPrecondition(
+                f"PostgreSQL does not start with the new {' and '.join(names)}: {ended.complaint}"
+            )
+
+    def _lines_of(self, patterns: Collection[str]) -> str:
+        """The lines of the folder's own files for the settings whose names match a pattern."""
+        if not patterns:
+            return ""
+        with self._folder.opened() as folder:
+            texts = [folder.read_text(name) for name in _SETTINGS_FILES if _is_file(folder, name)]
+        wanted = re.compile(rf"(?im)^[ \t]*(?:{'|'.join(patterns)})[ \t=].*$")
+        return "".join(f"{line}\n" for text in texts for line in wanted.findall(text))
+
+    async def _run(self, script: str, options: dict[str, str], settings_text: str) -> ProgramEnd:
         data = posixpath.join("/swarmlet/data", self._folder.inner)
         readable = {"/swarmlet/log": self._work / "log", "/etc/passwd": self._work / "passwd"}
         readable |= await files.in_own_thread(partial(self._settings_mounts, data, settings_text))
-        settings = _SETTINGS | target | {"config_file": _SETTINGS_PATH}
+        settings = options | {"config_file": _SETTINGS_PATH}
         program = Program(
             name=self._name,
-            script=_SCRIPT,
+            script=script,
             arguments=[f"--{key}={value}" for key, value in settings.items()],
             variables={"PGDATA": data, "LC_ALL": "C", "TZ": "UTC"},
             writable={"/swarmlet/data": self._folder.top},
