@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,8 @@ from scripts.practice_hosts import images
 from swarmlet.agent.core.major_versions import versions_in
 
 from tests.e2e import database, postgres
-from tests.e2e.cluster import eventually
+from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.volumes import test_postgres
 
 #: ``.ci/run --release`` installs it.
 NEWER = Path("/opt/swarmlet-ci-postgres")
@@ -86,6 +88,12 @@ def write_root(path, homes, **scripts):
     path.write_bytes(images.root_archive(files, unused, texts, owners))
 
 
+def load_image(cluster, host, root, name, home, data=postgres.DATA):
+    changes = (f"ENV TZ=UTC PGDATA={data} PATH={home}/bin:/bin", 'CMD ["postgres"]')
+    changes += ('ENTRYPOINT ["sh", "/entry"]',)
+    cluster.engine(host, "import", *(f"--change={each}" for each in changes), str(root), name)
+
+
 @pytest.fixture(scope="module")
 def new_version(hosts, tmp_path_factory):
     """Give the node the images, and return the major version of the newer ones."""
@@ -93,12 +101,7 @@ def new_version(hosts, tmp_path_factory):
     if int(version) <= int(OLD_VERSION):
         pytest.skip(f"needs a newer PostgreSQL than {OLD_VERSION} in {NEWER}")
     root = tmp_path_factory.mktemp("image") / "root.tar"
-
-    def load(name, home, data=postgres.DATA):
-        changes = (f"ENV TZ=UTC PGDATA={data} PATH={home}/bin:/bin", 'CMD ["postgres"]')
-        changes += ('ENTRYPOINT ["sh", "/entry"]',)
-        hosts.engine("m1", "import", *(f"--change={each}" for each in changes), str(root), name)
-
+    load = partial(load_image, hosts, "m1", root)
     # The names say nothing true.
     write_root(root, [postgres.HOME], entry=ENTRY)
     load("db:old", postgres.HOME)
@@ -186,18 +189,6 @@ def test_no_command_stops_a_server_for_a_version_that_cannot_open_its_data(app, 
     assert (app.version, app.sql("select n from t")) == (OLD_VERSION, "42")
 
 
-def test_the_log_is_replayed_with_the_old_image_after_a_refused_update(app, tmp_path):
-    app.cluster.docker("m1", "secret", "create", "backup", "-", stdin="RESTIC_PASSWORD=one\n")
-    update = ("service", "update", "--no-resolve-image", "app_db")
-    app.cli(*update, f"--backup-to={tmp_path}/backups", "--backup-secret=backup")
-    app.cli("volume", "backup", "app_data")
-    app.sql("insert into t values (43)")
-    app.refusal(*update, f"--image={PLAIN}")
-    app.cli("volume", "restore", "--yes", "app_data")
-    app.wait_on("m1")
-    assert app.sql("select max(n) from t") == "43"
-
-
 def test_an_image_upgrades_in_place_and_no_rollback_stops_the_new_server(app, new_version):
     app.up(UPGRADING)
     assert (app.version, app.sql("select n from t")) == (new_version, "42")
@@ -266,3 +257,23 @@ def test_a_second_before_an_upgrade_is_restored_with_the_image_of_that_time(app,
     app.cli(*update, "--replicas=1")
     app.wait_on("m1")
     assert (app.version, app.sql("select max(n) from t")) == (OLD_VERSION, "43")
+
+
+def test_a_copy_takes_over_with_the_old_image_after_a_refused_update(make_playground, tmp_path):
+    with diagnosed(playground := make_playground(managers=1, workers=2)):
+        cluster = Cluster(playground)
+        cluster.use_patient_timers()
+        postgres.import_image(cluster, tmp_path)
+        write_root(root := tmp_path / "root.tar", [NEWER], entry=ENTRY)
+        for host in ("w1", "w2"):
+            load_image(cluster, host, root, PLAIN, NEWER)
+        db = test_postgres.Postgres(cluster, tmp_path)
+        db.create("--volume-copies=2")
+        db.wait_protected()
+        db.cli("service", "update", "-d", "--no-resolve-image", f"--image={PLAIN}", "app_db")
+        db.wait_says("does not open the data")
+        db.sql("insert into t values (1)")
+        cluster.use_default_timers()
+        playground.kill(db.host)
+        db.wait_on(db.other_host)
+        assert test_postgres.ids(db) == "1"
