@@ -24,7 +24,7 @@ HISTORY = """\
 set -e
 export PGDATA=/work/live
 sql() { psql -Xq -v ON_ERROR_STOP=1 -c "$1"; }
-initdb -A trust -N --wal-segsize=1 >/dev/null
+initdb -A trust -N --wal-segsize="$3" >/dev/null
 eval "$1"
 postgres -c shared_buffers=8MB -c wal_keep_size=100 -c autovacuum=off 2>/work/server.log &
 until pg_isready -q; do kill -0 $!; sleep 0.1; done
@@ -49,8 +49,8 @@ class History:
         assert not done.returncode, done.stderr.decode()
         return done.stdout.decode()
 
-    def make(self, after_backup, before_start=""):
-        self._run("sh", "-c", HISTORY, "sh", before_start, after_backup)
+    def make(self, after_backup, before_start="", segment_size="1"):
+        self._run("sh", "-c", HISTORY, "sh", before_start, after_backup, segment_size)
 
     async def replay(self, moment=None, **access):
         (work := self.top / "work").mkdir()
@@ -120,6 +120,12 @@ async def test_a_trial_starts_the_server_with_the_settings_that_await_a_restart(
     refusal = pytest.raises(FailedPrecondition, match="does not start with the new shared_preload")
     with refusal if "," in library else nullcontext():
         assert await history.replay(pending_settings=("shared_preload_libraries",)) == ""
+
+
+async def test_a_log_with_large_segments_is_replayed(history):
+    history.make(THREE_COMMITS, segment_size="64")
+    assert await history.replay() == ""
+    assert history.rows() == 3
 
 
 async def test_a_database_without_template1_is_replayed(history):

@@ -327,9 +327,10 @@ def _with_setup(view: StoreView, group: VolumeGroup, new: ServerSetup | None) ->
     if new is None or new == old or not view.supports(capabilities.TRIAL_REPLAYS):
         return group
     record = replace(record, setup=new, trial=_due_again(record.trial))
-    if old and old.digest != new.digest:
+    if old:
         record = replace(record, setup_since=view.index)
-        if old.started_at != new.started_at and log_backups(view, group):
+        is_started_otherwise = old.started_at != new.started_at and old.digest != new.digest
+        if is_started_otherwise and log_backups(view, group):
             # Settings are not in the log, and the new server may write what needs them: with fewer
             # prepared transactions allowed than its log has, a restored database would not start.
             group = replace(group, owed_since=group.owed_since or view.index)

@@ -82,7 +82,21 @@ def replaying_service(view: StoreView, group: VolumeGroup, op: VolumeOperation) 
         return None  # it must work without the image, too
     # The original's first: it has the version of PostgreSQL that has written the log.
     groups = [*source_groups(view, group, op), group]
-    return next(filter(None, (databases.service_of(view, each) for each in groups)), None)
+    owner = next(filter(None, (databases.service_of(view, each) for each in groups)), None)
+    return owner or _declared_database(view, [*op.backup.sources.values(), *op.names])
+
+
+def _declared_database(view: StoreView, names: list[str]) -> Service | None:
+    """A database's service that mounts one of these volumes, the first if possible.
+
+    After the removal of a volume, a service without replicas has no task by which it would own it.
+    """
+    services = [each for each in view.services() if labels.DATABASE.read(each.spec.labels)]
+    for name in names:
+        for service in services:
+            if name in slot_volumes(service.spec.task_template, service.id, service.spec.name, 1):
+                return service
+    return None
 
 
 def _database(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> DatabaseAccess | None:

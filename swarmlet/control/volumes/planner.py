@@ -317,6 +317,8 @@ class _Planner:
             return False
         if result.kind is Kind.BACKUP and labels.REPOSITORY.name in self._labels:
             return False  # the volume stays without a good backup until one succeeds
+        if result.kind is Kind.FAILOVER and not result.request_id and self._has_primary():
+            return True  # its backoff would hold up the failover of a later outage
         if result.kind is not Kind.VERIFY:
             return self._has_passed(result.at, KEEP_FAILURE)
         # A bad backup does not get better with time, so this failure does not expire.

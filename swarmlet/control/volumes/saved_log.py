@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import databases, protection
+from swarmlet.control.volumes import databases, protection, trial_replays
 from swarmlet.model import capabilities
 from swarmlet.model.quantities import format_age
 from swarmlet.model.volumes.databases import DatabaseOrder, DatabaseReport
@@ -77,6 +77,8 @@ def _stored(view: StoreView, group: VolumeGroup) -> Instant:
         return Instant(0)
     if protection.has_lost_latest(view, group) or group.is_latest(group.failed_id):
         return Instant(0)  # the log follows a backup that is of no use
+    if trial_replays.backup_error(view, group):
+        return Instant(0)
     return max(group.database.saved_until, latest.data_at)
 
 

@@ -98,7 +98,7 @@ def _trial_of_backups(group: VolumeGroup, backup: BackupSpec) -> TrialReplay | N
 def needs_snapshot(group: VolumeGroup, copy: VolumeCopy) -> bool:
     """Whether a database's copy must be refreshed before its next trial replay."""
     if group.database and copy.snapshot < group.database.setup_since:
-        return True  # settings are not in the log, so a failover would bring the earlier ones back
+        return True  # settings are not in the log, nor is what was done to a stopped database
     # A new snapshot needs none of the log that could not be replayed.
     return bool(copy.trial and copy.trial.error and copy.snapshot < copy.trial.attempt)
 

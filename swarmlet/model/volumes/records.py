@@ -322,7 +322,7 @@ class DatabaseRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     hang: str = ""
     system: str = ""
     has_unlogged: bool = False
-    #: That of the last server, and the index of the log at which its digest last changed.
+    #: That of the last server, and the index of the log at which it last changed.
     setup: ServerSetup | None = None
     setup_since: int = 0
     #: The trial replays onto its backups.

@@ -4,14 +4,28 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.older_managers import check_service
 from swarmlet.control.problems.listing import find_problems
-from swarmlet.control.volumes import databases, notes, operations, protection, sources
+from swarmlet.control.volumes import (
+    databases,
+    node_requests,
+    notes,
+    operations,
+    protection,
+    sources,
+)
 from swarmlet.control.volumes.settings import has_referee
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import NodeState
 from swarmlet.model.problems import ProblemKind, Severity
 from swarmlet.model.specs import Availability, Role
 from swarmlet.model.volumes.databases import DatabaseFinding, DatabaseReport
-from swarmlet.model.volumes.records import OperationKind, OperationPhase, SourceKind
+from swarmlet.model.volumes.records import (
+    BackupSpec,
+    OperationKind,
+    OperationPhase,
+    SourceKind,
+    VolumeGroup,
+    VolumeOperation,
+)
 from swarmlet.state import commands, formats
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
@@ -390,3 +404,27 @@ def test_unlogged_tables_are_a_risk_while_the_database_has_them_and_a_copy():
         lines = "\n".join(notes.group_lines(world.store, world.group()))
         assert ("has unlogged tables" in lines) is has_unlogged
         assert ("unlogged-tables" in risks(world)) is has_unlogged
+
+
+def test_the_failures_of_an_earlier_failover_do_not_delay_that_of_the_next_outage():
+    world = protected()
+    world.failing.add(OperationKind.FAILOVER)
+    lose_primary(world)
+    for _ in range(6):
+        wait(world, 300)
+    world.failing.clear()
+    world.node_state("n1", NodeState.READY)
+    world.rest()
+    complete(world)
+    lose_primary(world)
+    assert world.group().primary == "n2"
+
+
+def test_a_service_without_replicas_lends_its_image_to_the_restore_of_its_removed_volume():
+    world = VolumeWorld()
+    world.service(with_volumes("web", "data", replicas=0, volumes_database="postgres"))
+    for name, originals in (("data", {}), ("old", {"old": "data"})):
+        backup = BackupSpec(repository="/b", sources=originals)
+        op = VolumeOperation(kind=OperationKind.RESTORE, target="n1", names=(name,), backup=backup)
+        group = VolumeGroup(names=(name,))
+        assert node_requests.replaying_service(world.store, group, op).id == "web"

@@ -1,9 +1,11 @@
 """When a database's log is replayed as a trial, and what the cluster says of the result."""
 
 import pytest
-from swarmlet.control.volumes import notes, protection
+from msgspec.structs import replace
+from swarmlet.control.volumes import notes, protection, saved_log
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.databases import DatabaseFinding, ServerSetup
+from swarmlet.model.volumes.log_pieces import END_OF_LOG
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state import formats
 
@@ -93,6 +95,13 @@ def test_a_restart_is_followed_by_a_trial_since_the_files_may_have_changed_witho
     assert (len(world.trials), len(world.backups)) == (before[0] + 1, before[1])
 
 
+def test_a_restart_is_followed_by_a_new_snapshot():
+    world = started()
+    earlier = copy(world).snapshot
+    examine(world, started_at=5)
+    assert world.trials[-1].snapshot > earlier
+
+
 def test_a_server_that_starts_with_other_settings_than_the_backup_has_gets_a_new_one():
     world = started(**BACKUPS)
     examine(world, "second", pending_settings=("max_prepared_transactions",))
@@ -151,6 +160,9 @@ def test_a_backup_that_fails_its_trial_is_replaced_once_and_stays_a_problem():
     wait(world, 48 * HOUR)
     assert [each.backup.backup_id for each in world.trials] == ["1", "2", "2"]
     assert "a restore would not work, because a trial replay has failed" in problems(world)
+    record = replace(world.group().database, saved_until=END_OF_LOG)
+    (line,) = saved_log.lines(world.store, replace(world.group(), database=record), world.now)
+    assert "it is not known up to when" in line
 
 
 def test_a_new_backup_that_passes_its_trial_ends_the_problem():

@@ -180,7 +180,7 @@ class Replay:
     def _settings_mounts(self, data: str, text: str) -> dict[str, Path]:
         """Write the replay's file of settings, and return the mounts that make it the only one."""
         file = self._work / "settings"
-        file.write_text(text, errors="surrogateescape")
+        file.write_text(self._size_settings() + text, errors="surrogateescape")
         file.chmod(0o644)
         mounts = {_SETTINGS_PATH: file}
         with self._folder.opened() as folder:
@@ -189,6 +189,13 @@ class Replay:
             if _is_file(folder, postgres_settings.FILE):
                 mounts[posixpath.join(data, postgres_settings.FILE)] = file
         return mounts
+
+    def _size_settings(self) -> str:
+        """Limits for the size of the log. PostgreSQL refuses its own if the segments are large."""
+        with self._folder.opened(LOG) as log:
+            sizes = [header.size >> 20 for header in log.written_segments().values()]
+        least = 2 * max(sizes, default=0)
+        return f"min_wal_size = {max(least, 80)}MB\nmax_wal_size = {max(least, 1024)}MB\n"
 
     def _prepare(self, source: Path) -> None:
         uid, gid = self._folder.owner()
