@@ -122,7 +122,10 @@ class VersionTrials:
         if data is None or place is None:
             return None
         pgdata = _pgdata([*((image.get("Config") or {}).get("Env") or ()), *_env(new.task)])
-        if await self._leaves_data(new.task, pgdata, data):
+        is_moved = posixpath.normpath("/".join(place)) != posixpath.normpath(
+            running.container.pgdata
+        )
+        if await self._leaves_data(new.task, pgdata, data, is_moved=is_moved):
             return None
         async with self._cleaned_turn():
             servers = await self._servers_in(new)
@@ -148,15 +151,20 @@ class VersionTrials:
                 return _Data(name, version, member.uid, member.gid)
         return None
 
-    async def _leaves_data(self, task: Assignment, pgdata: str, data: _Data) -> bool:
+    async def _leaves_data(
+        self, task: Assignment, pgdata: str, data: _Data, *, is_moved: bool
+    ) -> bool:
         """Whether a task is meant to run on another folder, as in an upgrade by dump.
 
         Another ``PGDATA`` in its image alone does not say so: version 18 has changed the default.
+        Nor does another volume there while the data is mounted as before (else it ``is_moved``):
+        a deployment adds one for each volume that the image declares.
         """
         name = postgres_servers.mounted_name(task, pgdata)
         if name in {"", data.name}:
             return False
-        if _pgdata(_env(task)) or volume_of(name) != volume_of(data.name):
+        is_other_volume = volume_of(name) != volume_of(data.name)
+        if _pgdata(_env(task)) or (is_other_volume and is_moved):
             return True
         return await postgres_servers.has_data(self._engine, name)
 

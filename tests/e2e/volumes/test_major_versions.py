@@ -88,9 +88,9 @@ def write_root(path, homes, **scripts):
     path.write_bytes(images.root_archive(files, unused, texts, owners))
 
 
-def load_image(cluster, host, root, name, home, data=postgres.DATA):
+def load_image(cluster, host, root, name, home, data=postgres.DATA, *more):
     changes = (f"ENV TZ=UTC PGDATA={data} PATH={home}/bin:/bin", 'CMD ["postgres"]')
-    changes += ('ENTRYPOINT ["sh", "/entry"]',)
+    changes += ('ENTRYPOINT ["sh", "/entry"]', *more)
     cluster.engine(host, "import", *(f"--change={each}" for each in changes), str(root), name)
 
 
@@ -110,6 +110,12 @@ def new_version(hosts, tmp_path_factory):
     write_root(root, [NEWER], entry=ENTRY)
     load("pgautoupgrade:plain", NEWER)
     load("db:other-path", NEWER, f"/var/lib/postgresql/{version}/docker")
+    load(
+        "db:own-volume",
+        NEWER,
+        f"/var/lib/postgresql/{version}/docker",
+        "VOLUME /var/lib/postgresql",
+    )
     write_root(root, [NEWER, postgres.HOME], entry=ENTRY, upgrade=UPGRADE)
     load(f"postgres:{OLD_VERSION}", NEWER)
     root.unlink()
@@ -164,7 +170,7 @@ def app(hosts, new_version, tmp_path):
     assert "version-trial" not in hosts.engine("m1", "ps", "-a").stdout
     own.cli("stack", "rm", "--volumes", "--yes", "app")
     volumes = hosts.engine("m1", "volume", "ls", "-q").stdout.split()
-    assert [name for name in volumes if not name.startswith("app_data")] == [], "a sample is left"
+    assert [name for name in volumes if not name.startswith("app_")] == [], "a sample is left"
 
 
 def test_no_command_stops_a_server_for_a_version_that_cannot_open_its_data(app, new_version):
@@ -187,6 +193,11 @@ def test_no_command_stops_a_server_for_a_version_that_cannot_open_its_data(app, 
     app.cluster.engine("m1", "tag", PLAIN, "db:latest")
     assert "incompatible" in app.refusal(*update, "--force")
     assert (app.version, app.sql("select n from t")) == (OLD_VERSION, "42")
+
+
+def test_a_volume_that_compose_adds_for_the_new_image_does_not_count_as_a_move_of_the_data(app):
+    error = app.refusal("compose", "-f", app.file("db:own-volume"), "up", "-d")
+    assert "it has started an empty database in another folder" in error
 
 
 def test_an_image_upgrades_in_place_and_no_rollback_stops_the_new_server(app, new_version):
