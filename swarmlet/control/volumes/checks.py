@@ -22,6 +22,7 @@ from swarmlet.model.volumes.checks import (
     RepositoryCheck,
     check_key,
 )
+from swarmlet.model.volumes.log_pieces import END_OF_LOG
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupRecord,
@@ -392,7 +393,8 @@ def skipped_latest(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> 
     if op.backup is None or reply.record is None:
         return []
     is_of_recovery = view.recovery is not None and view.recovery.request_id == op.request_id
-    if op.backup.backup_id and not is_of_recovery:
+    # A restore to a time takes the last backup before it.
+    if (op.backup.backup_id and not is_of_recovery) or 0 < op.backup.until < END_OF_LOG:
         return []
     name = op.backup.sources.get(op.names[0], op.names[0])  # it may get another name
     group = view.volumes.get(name)

@@ -74,16 +74,22 @@ def replaying_service(view: StoreView, group: VolumeGroup, op: VolumeOperation) 
     """The service whose image an operation's target needs to receive or replay a database's log."""
     if op.kind in {Kind.COPY, Kind.FAILOVER, Kind.REPLAY}:
         return databases.service_of(view, group)
-    if op.kind not in {Kind.RESTORE, Kind.VERIFY} or op.phase is not Phase.PREPARE:
+    if op.backup is None or not _fetches_log(op):
         return None
-    if op.backup is None or not op.backup.repository:
-        return None
-    if op.kind is Kind.RESTORE and op.backup.is_without_log:
-        return None  # it must work without the image, too
     # The original's first: it has the version of PostgreSQL that has written the log.
     groups = [*source_groups(view, group, op), group]
     owner = next(filter(None, (databases.service_of(view, each) for each in groups)), None)
     return owner or _declared_database(view, [*op.backup.sources.values(), *op.names])
+
+
+def _fetches_log(op: VolumeOperation) -> bool:
+    """Whether a restore or a verification replays the log, if its backup has a database."""
+    if op.kind not in {Kind.RESTORE, Kind.VERIFY} or op.phase is not Phase.PREPARE:
+        return False
+    if op.backup is None or not op.backup.repository:
+        return False
+    # A restore of a named backup must work without the image, too.
+    return op.kind is Kind.VERIFY or not op.backup.is_without_log
 
 
 def _declared_database(view: StoreView, names: list[str]) -> Service | None:
@@ -100,7 +106,7 @@ def _declared_database(view: StoreView, names: list[str]) -> Service | None:
 
 
 def _database(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> DatabaseAccess | None:
-    if op.kind in {Kind.RESTORE, Kind.VERIFY} and replaying_service(view, group, op):
+    if _fetches_log(op):
         return _for_replay(*source_groups(view, group, op), group)
     if op.kind is Kind.REPLAY:
         setup = group.database and group.database.setup

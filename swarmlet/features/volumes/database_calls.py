@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from swarmlet.control.volumes.settings import is_ready
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.features.volumes.messages import SHIP_LOG, ImageNeeded, RequestRefused
 from swarmlet.model.objects import Service
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.model.volumes.requests import FetchVolumes, VolumeReply
@@ -20,6 +22,9 @@ from swarmlet.state.store import StoreView
 
 #: Has the node of a restore pull a service's image. Raises FailedPrecondition if it cannot.
 PullImage = Callable[[Service], Awaitable[DatabaseAccess]]
+
+#: Stands in for a database's service that was removed, so that a node can be asked for its image.
+_NO_SERVICE: Final = Service(id="", spec=ServiceSpec(name="restore"))
 
 
 async def ship_log(view: StoreView, nodes: NodeCalls, group: VolumeGroup, seconds: float) -> None:
@@ -46,19 +51,21 @@ async def fetch(
     pull: PullImage,
     call: Callable[[FetchVolumes], Awaitable[VolumeReply]],
 ) -> VolumeReply:
-    """Fetch a backup; if the image of ``service`` cannot read it, with the one that has written it.
+    """Fetch a backup; if no ``service`` can read its log, with the image that has written it.
 
     Raises SwarmletError.
     """
     try:
         return await call(request)
     except ImageNeeded as exc:
-        if service is None or request.database is None:
+        if request.database is None:
             raise
         refusal = exc
     try:
-        pulled = await pull(_with_image(service, refusal.image))
+        pulled = await pull(_with_image(service or _NO_SERVICE, refusal.image))
     except FailedPrecondition as exc:
+        if service is None:  # the node then leaves the log out, and says how to get it
+            return await call(replace(request, database=None))
         raise RequestRefused(
             f"{refusal.message} (its own image {refusal.image} cannot be pulled: {exc.message})"
         ) from exc

@@ -319,7 +319,8 @@ def test_a_database_is_restored_to_any_second_even_one_before_an_earlier_restore
     db.wait_running()
     assert ids(db) == "1 3"
 
-    db.cli("volume", "restore", "--yes", f"--at={second}", "app_data")
+    said = db.cluster.swarmlet("m1", "volume", "restore", "--yes", f"--at={second}", "app_data")
+    assert "no longer in the repository" not in said.stdout + said.stderr
     db.wait_running()
     assert ids(db) == "1 2"
     early = ("volume", "restore", "--yes", "--at=1h", "app_data")
@@ -332,10 +333,10 @@ def test_the_last_commits_of_a_removed_service_are_saved_before_its_volume_is_re
     db.cli("service", "rm", "app_db")
     remove = ("volume", "rm", "--yes", "app_data")
     eventually(lambda: not db.cluster.swarmlet("m1", *remove, check=False).returncode, "rm")
-    db.create()
-    db.cli("volume", "restore", "--yes", f"--from={db.backups}", "--secret=backup", "app_data")
-    db.wait_running()
-    assert ids(db) == "1"
+    # No service names an image any more, so the backup's own is used.
+    place = (f"--from={db.backups}", "--secret=backup", f"--node={db.host}")
+    db.cli("volume", "restore", "--yes", *place, "app_data")
+    assert db.ask_plain_container(db.host, "app_data", "select id from t") == "1"
 
 
 @pytest.mark.release

@@ -88,8 +88,10 @@ async def test_a_backup_that_names_no_image_is_replayed_with_that_of_the_target(
 
 
 class TestTheLeader:
-    async def fetch(self, needed, *, can_pull=True):
-        service = replace(with_volumes("db", "data"), registry_auth="login")
+    async def fetch(self, needed, *, can_pull=True, has_service=True):
+        service = (
+            replace(with_volumes("db", "data"), registry_auth="login") if has_service else None
+        )
         self.pulled = []
 
         async def pull(wanted):
@@ -99,6 +101,8 @@ class TestTheLeader:
             return DatabaseAccess(image="old")
 
         async def call(request):
+            if request.database is None:
+                return VolumeReply(message="without the log")
             if request.database.image == "old":
                 return VolumeReply(message=request.database.image)
             return require_success(error_reply(ImageNeeded("the way out", needed)))
@@ -112,6 +116,12 @@ class TestTheLeader:
     ):
         assert (await self.fetch(image)).message == "old"
         assert self.pulled == [(image, login)]
+
+    async def test_needs_no_service_for_that_image_and_leaves_the_log_out_if_it_is_gone(self):
+        assert (await self.fetch("pg:15", has_service=False)).message == "old"
+        assert self.pulled == [("pg:15", "")]
+        reply = await self.fetch("pg:15", has_service=False, can_pull=False)
+        assert reply.message == "without the log"
 
     async def test_names_the_way_out_if_that_image_is_gone(self):
         with pytest.raises(RequestRefused, match=r"the way out .*pg:15 cannot be pulled"):

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.messages import RequestRefused
+from swarmlet.features.volumes.messages import ImageNeeded, RequestRefused
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.postgres import log_repository, replay
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
@@ -144,8 +144,12 @@ class LogRestore:
             return
         versions = BackupVersions(self._runner, self._repository, self._request, backup)
         await versions.require_service_opens()
-        if self._until and self._database and self._database.image:
+        if not (self._until and self._database):
+            return
+        if self._database.image:
             self._database = await versions.reader(self._database)
+        elif image := await versions.recorded_image():
+            raise ImageNeeded(f"no service with the label {DATABASE.name} mounts the volume", image)
 
     async def bring_forward(self, backup: Backup, later: Sequence[Backup], work: Path) -> Recovered:
         """Replay the log onto a backup that is unpacked in ``work``, as far as was asked."""

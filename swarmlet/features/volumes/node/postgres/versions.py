@@ -48,7 +48,7 @@ class BackupVersions:
         if self._major in await self._servers(opener, LIST_SERVERS):
             return  # an image that upgrades in place has the older server too
         if self._request.installs:
-            image = await self._recorded_image() or f"an image of PostgreSQL {self._major}"
+            image = await self.recorded_image() or f"an image of PostgreSQL {self._major}"
             way = (
                 "nothing was changed; to restore it beside the present data, add --as NAME; to go "
                 f"back to it, first deploy the service with {image} and with no replica"
@@ -70,7 +70,7 @@ class BackupVersions:
             f"image of PostgreSQL {self._major}, the setting database: postgres, a new volume and "
             "no replica, and restore --into that volume; or for the backup without later commits, "
             f"use --backup {self._backup.id[:8]} --as NAME",
-            await self._recorded_image(),
+            await self.recorded_image(),
         )
 
     def _mismatch(self, database: DatabaseAccess) -> str:
@@ -113,7 +113,7 @@ class BackupVersions:
             return versions_in(end.output)
         return frozenset()
 
-    async def _recorded_image(self) -> str:
+    async def recorded_image(self) -> str:
         """The image that has written the backup, or another one of the same database's version."""
         volume = log_repository.database_volume([self._backup])
         for backup in (self._backup, *reversed(await self._repository.backups())):
