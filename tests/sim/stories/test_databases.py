@@ -10,6 +10,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.leader import VolumeController
 from swarmlet.features.volumes.node.postgres.guard import DatabaseGuard
 from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
+from swarmlet.features.volumes.node.postgres.shipper import LogShipper
 from swarmlet.model.volumes.databases import DatabaseReport
 from swarmlet.model.volumes.records import OperationKind, OperationPhase
 from swarmlet.model.volumes.requests import SNAPSHOTS
@@ -141,6 +142,16 @@ async def test_a_copy_takes_over_from_a_node_that_is_lost_while_its_database_is_
     n2.power_off()
     await expect_failover(world, n3)
     n2.power_on()
+
+
+@story(**THREE)
+async def test_the_log_is_saved_as_soon_as_its_server_stops(world, n2, n3):
+    database = await start(world, n2, n3)
+    server = database.clients.server
+    with mock.patch.object(LogShipper, "wake") as wake:
+        await database.update()
+        await world.until(lambda: server.state == "ended")
+        await world.expect(34, "the log waits for its next round", lambda: wake.called, 2.0)
 
 
 # When a copy is complete.

@@ -107,6 +107,8 @@ class DatabaseGuard:
         self._on_change = on_change
         self.unfit_periods: list[UnfitPeriod] = []
         self._save = save
+        #: Notified when a server has ceased to take commits.
+        self.server_stops = Wakeup()
         self._wakeup = Wakeup()
         self._settings_lock = trio.Lock()
         self._folder: DataFolder | None = None
@@ -211,6 +213,7 @@ class DatabaseGuard:
                         with suppress(SwarmletError, OSError):  # the next round tries again
                             await self._write_settings(server.folder)
                         await self._pause()
+                self.server_stops.notify()
                 # A server that stops may let its clients finish, so their receivers stay.
                 for stream, scope in senders.items():
                     if stream.is_own and stream.term not in (self._required or ()):

@@ -74,11 +74,17 @@ class _Guarded:
         with self._shipper_scope:
             async with files.in_background(self.shipper.run):
                 with self._guard_scope:
-                    async with self._guarding:
+                    async with self._guarding, files.in_background(self._ship_at_each_stop):
                         await self.guard.run()
                 if self._saves_rest:
                     await self._save_rest()
         self.has_ended.set()
+
+    async def _ship_at_each_stop(self) -> None:
+        """Save the last commits at once: an upgrade in place is about to delete their log."""
+        while True:
+            await self.guard.server_stops.wait()
+            self.shipper.wake()
 
     async def stop(self, *, saves_rest: bool = False) -> None:
         """Stop guarding the database, and return once nothing changes its settings any more.
