@@ -249,6 +249,12 @@ def _expiry_note(view: StoreView, group: VolumeGroup, backup: BackupSpec, now: I
     return f"{note}, or sooner after more backups by hand" if rule.last else note
 
 
+def casts_doubt(op: VolumeOperation, reply: VolumeReply) -> bool:
+    """Whether a backup could not be fetched, so that its last trial replay no longer counts."""
+    is_fetch = op.phase is Phase.PREPARE and op.kind in {Kind.RESTORE, Kind.VERIFY}
+    return is_fetch and bool(reply.error) and not reply.refused
+
+
 def _conclude_failure(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
@@ -258,8 +264,8 @@ def _conclude_failure(
     reason = reply.error
     if reply.refused:
         return refuse(view, group, op, reason, now)
-    if op.phase is Phase.PREPARE and op.kind in {Kind.RESTORE, Kind.VERIFY}:
-        group = databases.with_untried_backup(group)  # else an earlier pass would still be shown
+    if casts_doubt(op, reply):
+        group = databases.with_untried_backup(group)
     if op.phase is Phase.TRIAL:
         reason = f"{_backup_title(op)} was restored, but {reason}"
         # A user may check more than the schedule does. Without this mark, the next scheduled

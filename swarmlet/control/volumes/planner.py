@@ -19,6 +19,7 @@ from swarmlet.control.volumes import (
     settings,
     trial_replays,
 )
+from swarmlet.control.volumes.node_requests import source_groups
 from swarmlet.control.volumes.operations import without_operation, write
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
@@ -142,6 +143,16 @@ def restart_readers(
         return []
     others = settings.other_users(view, op.names, op.target)
     return stop_tasks(view, [task for task, _ in others if task.job_iteration is None], new_id)
+
+
+def doubt_originals(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply
+) -> list[AnyCommand]:
+    """After a failed restore under another name, have the original's backup tried again."""
+    if not operations.casts_doubt(op, reply):
+        return []
+    originals = (each for each in source_groups(view, group, op) if each.id != group.id)
+    return [write(databases.with_untried_backup(each)) for each in originals if each.database]
 
 
 def plan(view: StoreView, group: VolumeGroup, inputs: PlannerInput) -> VolumePlan:

@@ -269,7 +269,8 @@ class VolumeController(LeaderTask):
                 command = operations.conclude(view, group, attempt.operation, reply, now)
                 restarts = planner.restart_readers(view, attempt.operation, reply, self._new_id)
                 learnt = checks.conclude(view, command.groups[0], attempt.operation, reply, now)
-                return planner.VolumePlan((command, *restarts, *learnt))
+                doubts = planner.doubt_originals(view, group, attempt.operation, reply)
+                return planner.VolumePlan((command, *restarts, *learnt, *doubts))
         if group is None:
             self._checked.pop(ident, None)
             return planner.VolumePlan()

@@ -2,11 +2,11 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.volumes import notes, protection, saved_log
+from swarmlet.control.volumes import notes, planner, protection, saved_log
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.databases import DatabaseFinding, ServerSetup
 from swarmlet.model.volumes.log_pieces import END_OF_LOG
-from swarmlet.model.volumes.records import OperationKind
+from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup
 from swarmlet.state import formats
 
 from tests.fakes.volumes import with_volumes
@@ -124,6 +124,15 @@ def test_a_backup_is_tried_again_after_its_restore_has_failed():
     world = started(**BACKUPS)
     world.failing.add(OperationKind.RESTORE)
     change_group(world, requested=operation(OperationKind.RESTORE, "n1", request_id="mine"))
+    world.rest()
+    assert len(world.trials) == 2
+
+
+def test_a_backup_is_tried_again_after_its_restore_under_another_name_has_failed():
+    world = started(**BACKUPS)
+    backup = BackupSpec(repository="/b", sources={"old": "data"})
+    op = replace(operation(OperationKind.RESTORE, "n1", ("old",)), backup=backup)
+    world.ok(*planner.doubt_originals(world.store, VolumeGroup(names=("old",)), op, FAILED))
     world.rest()
     assert len(world.trials) == 2
 
