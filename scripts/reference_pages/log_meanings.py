@@ -237,6 +237,8 @@ MEANINGS: Final = {
     "unreachable-leader-cannot-step-down": "Nodes cannot reach this leader, and no manager takes over.",
     "usage-not-counted": "An internal error interrupted the measuring of tasks' usage.",
     "usage-unavailable": "The usage of a node's tasks could not be fetched for the dashboard.",
+    "version-trial-passed": "A database's new image has another major version, and may open its data.",
+    "version-trial-undecided": "A database's new image could not be tried, so its update goes on.",
     "volume-data-set-aside": "The data of a volume was replaced, and kept under another name.",
     "volume-ledger-not-read": "This node's records of managed volumes are unreadable.",
     "volume-ledger-not-saved": "This node's records of managed volumes could not be written to disk.",

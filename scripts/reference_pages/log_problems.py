@@ -167,6 +167,7 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "tunnel-unreachable": Kind.SERVICE_UNREACHABLE,
     "unreachable-leader-cannot-step-down": Kind.MANAGER_UNREACHABLE,
     "usage-not-counted": Fault.USAGE_COUNTS,
+    "version-trial-undecided": Unlisted.ONE_LOSS,
     "volume-data-set-aside": Unlisted.INTENDED,
     "volume-ledger-not-read": Unlisted.ONE_LOSS,
     "volume-ledger-not-saved": Fault.STATE_FILES,

@@ -12,7 +12,6 @@ from swarmlet.control.filters import (
     matches_platform,
     would_run_wrongly,
 )
-from swarmlet.control.network_policies.records import is_guarded
 from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.constraints import node_matches, parse_constraint
 from swarmlet.model.objects import Node, NodeState, Service
@@ -57,7 +56,7 @@ def of_service(view: StoreView, service: Service, node: Node) -> Iterator[Exclus
         yield Exclusion("is a manager, where a deployer's tasks need an admin's grant", (grant,))
     for member in (service, *map(version_to_start, sidecars_of(view, service))):
         yield from _of_spec(member.spec, node)
-    if node.is_older and (sidecars_of(view, service) or is_guarded(view, service)):
+    if node.is_older and sidecars_of(view, service):
         yield _too_old(service.spec)
     if not can_encrypt(node) and _has_encrypted_network(view, service.spec):
         yield Exclusion(f"cannot encrypt the networks of service {service.spec.name}")

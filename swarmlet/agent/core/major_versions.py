@@ -95,7 +95,7 @@ def cannot_open(version: str, servers: Collection[str], end: TrialEnd) -> bool:
     return bool(end.exit_code) or end.serves_other_data
 
 
-class Refusal(NamedTuple):
+class VersionRefusal(NamedTuple):
     """The facts about an update that is refused."""
 
     service: str

@@ -25,7 +25,7 @@ from swarmlet.agent.volumes import other_writers
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.agent.volumes.postgres_servers import InspectedTask, require_only_server
 from swarmlet.agent.volumes.stamps import read_stamp, wrong_volume
-from swarmlet.agent.volumes.version_trial import NewTask, VersionTrials
+from swarmlet.agent.volumes.version_trial import UncreatedTask, VersionTrials
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core import volumes as core_volumes
@@ -276,7 +276,9 @@ class TaskExecutor:
             return  # the creation fails too, and is repeated after a pull
         files = await self._payloads.prepare(handle.task, self._templates.for_task)
         _, files = await self._mounts.before_create(task, files, image)
-        if refusal := await self._version_trials.refusal(NewTask(task, image, files), running):
+        if refusal := await self._version_trials.refusal(
+            UncreatedTask(task, image, files), running
+        ):
             raise PreparationFailed(refusal.message(self._watcher.secrets_of(handle)))
 
     async def _volume_warnings(self, task: Assignment, container_id: str) -> str:

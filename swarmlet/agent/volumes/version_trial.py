@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core import major_versions
-from swarmlet.agent.core.major_versions import Refusal, SamplePlace, TrialEnd
+from swarmlet.agent.core.major_versions import SamplePlace, TrialEnd, VersionRefusal
 from swarmlet.agent.volumes import postgres_servers
 from swarmlet.agent.volumes.postgres_servers import InspectedTask
 from swarmlet.engine.client import Engine, OutputReader
@@ -50,7 +50,7 @@ _KEPT_SETTINGS: Final = frozenset(
 )
 
 
-class NewTask(NamedTuple):
+class UncreatedTask(NamedTuple):
     """A task that has no container yet. Its templates are filled in."""
 
     task: Assignment
@@ -101,7 +101,7 @@ class VersionTrials:
         self._engine = engine
         self._turn = trio.Lock()
 
-    async def refusal(self, new: NewTask, running: InspectedTask) -> Refusal | None:
+    async def refusal(self, new: UncreatedTask, running: InspectedTask) -> VersionRefusal | None:
         """Why a task must not replace a server; None unless that is proven.
 
         Raises EngineUnavailable.
@@ -112,7 +112,9 @@ class VersionTrials:
             log.warning("version-trial-undecided", task=new.task.name, reason=str(exc))
             return None
 
-    async def _find_refusal(self, new: NewTask, running: InspectedTask) -> Refusal | None:
+    async def _find_refusal(
+        self, new: UncreatedTask, running: InspectedTask
+    ) -> VersionRefusal | None:
         image = await self._engine.image(new.image)
         old_image = (await self._engine.inspect(running.container.id))["Image"]
         if image["Id"] == old_image and _starts_alike(new.task, running.task):
@@ -134,7 +136,7 @@ class VersionTrials:
             volume = await self._make_sample(running, old_image, data, place)
             end = await self._start_on_sample(new, place, volume, pgdata)
         if major_versions.cannot_open(data.version, servers, end):
-            return Refusal(new.task.service_name, data.name, data.version, servers, end)
+            return VersionRefusal(new.task.service_name, data.name, data.version, servers, end)
         log.info("version-trial-passed", task=new.task.name, has_used_sample=end.has_used_sample)
         return None
 
@@ -170,7 +172,7 @@ class VersionTrials:
 
     # --- the steps ------------------------------------------------------------------------------
 
-    async def _servers_in(self, new: NewTask) -> frozenset[str]:
+    async def _servers_in(self, new: UncreatedTask) -> frozenset[str]:
         """The major versions of all servers in a task's image."""
         body = _script_body(new.task, new.image, major_versions.LIST_SERVERS)
         listing = await self._run_to_end(await self._create("servers", body))
@@ -197,7 +199,7 @@ class VersionTrials:
         return next(str(mount["Name"]) for mount in mounts if mount["Destination"] == _SAMPLE)
 
     async def _start_on_sample(
-        self, new: NewTask, place: SamplePlace, volume: str, pgdata: str
+        self, new: UncreatedTask, place: SamplePlace, volume: str, pgdata: str
     ) -> TrialEnd:
         """Start a task's own command on the sample, and watch it until its intention shows."""
         top = Path((await self._engine.volume(volume))["Mountpoint"])

@@ -60,7 +60,7 @@ LIMITS_OF_MANAGERS: Final = frozenset({Cause.NO_MAJORITY, Cause.NO_REFEREE})
 _PASSING: Final = frozenset({Cause.LACKS_COMMITS, Cause.OUTDATED, Cause.TOO_OLD})
 
 
-class Obstacle(NamedTuple):
+class FailoverObstacle(NamedTuple):
     cause: Cause
     reason: str
     advice: str = ""
@@ -73,7 +73,7 @@ class Candidate(NamedTuple):
     """A copy, with all that is against a failover to it. The lasting obstacles come first."""
 
     copy: VolumeCopy
-    obstacles: tuple[Obstacle, ...]
+    obstacles: tuple[FailoverObstacle, ...]
 
     @property
     def causes(self) -> set[Cause]:
@@ -85,7 +85,7 @@ class Candidate(NamedTuple):
         return self.causes <= _DOUBTS
 
     @property
-    def lasting(self) -> list[Obstacle]:
+    def lasting(self) -> list[FailoverObstacle]:
         """The obstacles that a refresh of the copy does not remove."""
         return [obstacle for obstacle in self.obstacles if obstacle.cause not in _PASSING]
 
@@ -185,7 +185,7 @@ def is_good_place(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
     return settings.is_usable(view, group, node_id)
 
 
-def describe(view: StoreView, copy: VolumeCopy, obstacles: Sequence[Obstacle]) -> str:
+def describe(view: StoreView, copy: VolumeCopy, obstacles: Sequence[FailoverObstacle]) -> str:
     """The sentence about a copy that would not bring the tasks back, with the cures."""
     only_lacks_room = all(obstacle.cause is Cause.NO_ROOM for obstacle in obstacles)
     verb = "be enough" if only_lacks_room else "take over"
@@ -198,16 +198,16 @@ def describe(view: StoreView, copy: VolumeCopy, obstacles: Sequence[Obstacle]) -
 
 def _of_place(
     view: StoreView, group: VolumeGroup, copy: VolumeCopy, is_capable: Callable[[str], bool]
-) -> Iterator[Obstacle]:
+) -> Iterator[FailoverObstacle]:
     """What the settings, the managers and the copy's node have against a failover."""
     if labels.COPIES.get(volumes.group_labels(view, group), 1) < 2:
         # Copies may be left, but the owner no longer accepts the loss of a failover.
         advice = f"set {labels.COPIES.name} to 2"
-        yield Obstacle(Cause.NOT_WANTED, "no service asks for copies", advice)
+        yield FailoverObstacle(Cause.NOT_WANTED, "no service asks for copies", advice)
         return
     node = view.node(copy.node_id)
     if node is None:
-        yield Obstacle(Cause.NODE_AWAY, "its node was removed")
+        yield FailoverObstacle(Cause.NODE_AWAY, "its node was removed")
         return
     # On a node that the tasks may not use, writes would be given up for nothing.
     unusable = list(_of_node(view, group, node))
@@ -215,39 +215,41 @@ def _of_place(
     if obstacle := _of_managers(view, group, copy):
         yield obstacle
     if copy.obstacle:
-        yield Obstacle(Cause.FAILED_CHECK, copy.obstacle)
+        yield FailoverObstacle(Cause.FAILED_CHECK, copy.obstacle)
     if not unusable and (obstacle := _of_other_tasks(view, group, node, is_capable)):
         yield obstacle
 
 
-def _of_node(view: StoreView, group: VolumeGroup, node: Node) -> Iterator[Obstacle]:
+def _of_node(view: StoreView, group: VolumeGroup, node: Node) -> Iterator[FailoverObstacle]:
     for found in exclusions.of_node(node):
-        yield Obstacle(Cause.NODE_AWAY, f"its node {found.reason}", found.advice)
+        yield FailoverObstacle(Cause.NODE_AWAY, f"its node {found.reason}", found.advice)
     for found in settings.service_exclusions(view, group, node):
-        yield Obstacle(Cause.EXCLUDED, f"its node {found.reason}", found.advice)
+        yield FailoverObstacle(Cause.EXCLUDED, f"its node {found.reason}", found.advice)
     if foreign := architectures.exclusion(view, group, settings.services_of(view, group), node):
-        yield Obstacle(Cause.OTHER_ARCHITECTURE, f"its node {foreign.reason}", foreign.advice)
+        yield FailoverObstacle(
+            Cause.OTHER_ARCHITECTURE, f"its node {foreign.reason}", foreign.advice
+        )
 
 
-def _of_managers(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> Obstacle | None:
+def _of_managers(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> FailoverObstacle | None:
     if settings.is_lost(view, group.primary):
         return None  # whoever asks now has a leader, and the copy's record says what it has
     advice = "that takes three managers that are up, or the data and its copy on workers"
     is_on_manager = is_manager(view.node(group.primary))
     if is_on_manager and not settings.has_majority_without(view, group.primary):
         reason = f"the managers would lose their majority with {node_name(view, group.primary)}"
-        return Obstacle(Cause.NO_MAJORITY, reason, advice)
+        return FailoverObstacle(Cause.NO_MAJORITY, reason, advice)
     # Not ``copy.may_take_over``: that follows only with the next report of the database's node.
     needs_referee = databases.service_of(view, group) and not has_all_writes(group, copy)
     if needs_referee and not settings.has_referee(view, group.primary, copy.node_id):
         reason = "commits cannot rely on it, since the managers' majority depends on its node"
-        return Obstacle(Cause.NO_REFEREE, reason, advice)
+        return FailoverObstacle(Cause.NO_REFEREE, reason, advice)
     return None
 
 
 def _of_other_tasks(
     view: StoreView, group: VolumeGroup, node: Node, is_capable: Callable[[str], bool]
-) -> Obstacle | None:
+) -> FailoverObstacle | None:
     if settings.can_start_on(view, group, node.id):
         return None
     if settings.choose_target(view, group, Kind.MOVE, is_capable):
@@ -255,8 +257,8 @@ def _of_other_tasks(
     # Preemption may make room, but it brings no partner.
     if not settings.has_partners(view, group, node.id):
         reason = "the failover waits for a node that meets the affinities of the service"
-        return Obstacle(Cause.NO_PARTNERS, reason)
-    return Obstacle(
+        return FailoverObstacle(Cause.NO_PARTNERS, reason)
+    return FailoverObstacle(
         Cause.NO_ROOM,
         "no other node has room for the tasks, or their host ports free",
         f"lower their reservations, or make room on {node.display_name}",
@@ -287,14 +289,16 @@ def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
 
 def _of_data(
     view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant
-) -> Obstacle | None:
+) -> FailoverObstacle | None:
     """What a failover to a copy would lose, beyond what the labels accept."""
     if group.anchor:
         reason = f"it lacks the node's folder that volume {group.anchor} stands for"
-        return Obstacle(Cause.LACKS_FOLDER, reason)
+        return FailoverObstacle(Cause.LACKS_FOLDER, reason)
     needed = {*group.names, *_unreported_volumes(view, group)}
     if missing := needed - set(copy.names):
-        return Obstacle(Cause.OUTDATED, f"it lacks volume {min(missing)}")  # it would start empty
+        return FailoverObstacle(
+            Cause.OUTDATED, f"it lacks volume {min(missing)}"
+        )  # it would start empty
     if not lacking_volumes(group, copy):
         return None  # nothing is lost, however old it is
     if databases.service_of(view, group) and not copy.has_all_commits:
@@ -302,19 +306,21 @@ def _of_data(
         reason = "it is not known to have all commits"
         if copy.is_complete:
             reason = "it has all commits, unless the database has gone on while it was cut off"
-        return Obstacle(Cause.LACKS_COMMITS, reason)
+        return FailoverObstacle(Cause.LACKS_COMMITS, reason)
     if copy.snapshot < group.restored_as:
         # The data that a user has replaced would come back.
-        return Obstacle(Cause.OUTDATED, "it has the data from before the last restore")
+        return FailoverObstacle(Cause.OUTDATED, "it has the data from before the last restore")
     primary = view.node(group.primary)
     if primary and primary.is_drained and not group.lost_in_service:
         # A drained node was probably switched off on purpose, and still has those writes.
         reason = f"node {primary.hostname} was drained, and the copy lacks its last writes"
-        return Obstacle(Cause.OUTDATED, reason)
+        return FailoverObstacle(Cause.OUTDATED, reason)
     return _of_age(view, group, copy, now)
 
 
-def _of_age(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant) -> Obstacle | None:
+def _of_age(
+    view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant
+) -> FailoverObstacle | None:
     primary = view.node(group.primary)
     is_undated = not view.supports(capabilities.VOLUME_STAMPS)
     if is_undated and primary and settings.is_lost(view, primary.id):
@@ -326,7 +332,7 @@ def _of_age(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant)
     limit = labels.max_age(volumes.group_labels(view, group))
     if lacking <= limit:
         return None
-    return Obstacle(
+    return FailoverObstacle(
         Cause.TOO_OLD,
         f"it lacks the writes of {format_duration(lacking // NANOS * NANOS)}, "
         f"and {labels.MAX_AGE.name} allows {format_duration(limit)}",

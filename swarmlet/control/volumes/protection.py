@@ -412,7 +412,7 @@ def _copy_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator
             yield Problem(failover.describe(view, copy, obstacles))
 
 
-def _is_problem(group: VolumeGroup, obstacle: failover.Obstacle) -> bool:
+def _is_problem(group: VolumeGroup, obstacle: failover.FailoverObstacle) -> bool:
     if obstacle.cause in failover.LIMITS_OF_MANAGERS:
         return False  # a small cluster is a choice, and ``service why`` says what it costs
     # While the primary is up, the database has a problem of its own for that.

@@ -7,11 +7,11 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from swarmlet.control.images.logins import is_same_registry
 from swarmlet.control.volumes import databases
 from swarmlet.control.volumes.settings import is_ready
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.features.volumes.messages import SHIP_LOG, ImageNeeded, RequestRefused
+from swarmlet.manager.core.assignments import with_other_image
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
@@ -62,7 +62,7 @@ async def fetch(
             raise
         refusal = exc
     try:
-        pulled = await pull(_with_image(service or _NO_SERVICE, refusal.image))
+        pulled = await pull(with_other_image(service or _NO_SERVICE, refusal.image))
     except FailedPrecondition as exc:
         if service is None:  # the node then leaves the log out, and says how to get it
             return await call(replace(request, database=None))
@@ -71,13 +71,3 @@ async def fetch(
         ) from exc
     database = replace(request.database, image=pulled.image)
     return await call(replace(request, database=database))
-
-
-def _with_image(service: Service, image: str) -> Service:
-    service = service.stable
-    template = service.spec.task_template
-    template = replace(template, container_spec=replace(template.container, image=image))
-    spec = replace(service.spec, task_template=template)
-    # Anybody may have written the backup, and must not get the login sent to a registry of theirs.
-    login = service.registry_auth if is_same_registry(service.spec, spec) else ""
-    return replace(service, spec=spec, registry_auth=login)

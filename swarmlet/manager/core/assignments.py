@@ -166,6 +166,17 @@ def service_assignment(view: StoreView, service: Service, slot: int, node_id: st
     )
 
 
+def with_other_image(service: Service, image: str) -> Service:
+    """A service with an image that somebody else has named, for :func:`service_assignment`."""
+    service = service.stable
+    template = service.spec.task_template
+    template = replace(template, container_spec=replace(template.container, image=image))
+    spec = replace(service.spec, task_template=template)
+    # Whoever has named it must not get the login sent to a registry of theirs.
+    login = service.registry_auth if is_same_registry(service.spec, spec) else ""
+    return replace(service, spec=spec, registry_auth=login)
+
+
 def one_off_assignment(
     view: StoreView, service: Service, draft: Task, *, by_deployer: bool
 ) -> Assignment:

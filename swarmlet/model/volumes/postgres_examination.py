@@ -238,7 +238,7 @@ class Examination(msgspec.Struct, frozen=True, kw_only=True):
 # --- sessions keep the settings with which they began -----------------------------------------
 
 
-class ClientSession(msgspec.Struct, frozen=True, kw_only=True):
+class DatabaseSession(msgspec.Struct, frozen=True, kw_only=True):
     database_id: int
     role_id: int
     began_at: float
@@ -252,7 +252,7 @@ class UnfitPeriod(msgspec.Struct, frozen=True, kw_only=True):
     #: None while the value is still set.
     until: float | None = None
 
-    def covers(self, session: ClientSession) -> bool:
+    def covers(self, session: DatabaseSession) -> bool:
         if self.setting.database_id not in {0, session.database_id}:
             return False
         if self.setting.role_id not in {0, session.role_id}:
@@ -286,7 +286,7 @@ def unfit_periods(
 
 
 def still_felt(
-    periods: Sequence[UnfitPeriod], sessions: Collection[ClientSession]
+    periods: Sequence[UnfitPeriod], sessions: Collection[DatabaseSession]
 ) -> list[UnfitPeriod]:
     """The periods that last, or from which a session is left."""
     return [p for p in periods if p.until is None or any(map(p.covers, sessions))]

@@ -2,7 +2,7 @@
 
 import pytest
 from swarmlet.agent.core import major_versions
-from swarmlet.agent.core.major_versions import Refusal, SamplePlace, TrialEnd
+from swarmlet.agent.core.major_versions import SamplePlace, TrialEnd, VersionRefusal
 from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
 
 INCOMPATIBLE = """\
@@ -80,7 +80,9 @@ def test_a_trial_can_change_no_real_data():
 
 def test_a_refusal_has_the_servers_own_words_and_the_way_out_but_no_secret():
     end = TrialEnd(exit_code=1, output=f"{INCOMPATIBLE}with the password sesame")
-    message = Refusal("app_db", "app_data", "15", frozenset({"9.6", "18"}), end).message(["sesame"])
+    message = VersionRefusal("app_db", "app_data", "15", frozenset({"9.6", "18"}), end).message(
+        ["sesame"]
+    )
     assert "has PostgreSQL 18, and does not open the data of version 15 in app_data" in message
     assert "swarmlet stop app_db" in message
     assert message.endswith(

@@ -10,7 +10,7 @@ import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node.postgres.server import PostgresServer, SqlSession
 from swarmlet.model.volumes import postgres_settings
-from swarmlet.model.volumes.postgres_examination import ClientSession, Examination
+from swarmlet.model.volumes.postgres_examination import DatabaseSession, Examination
 from swarmlet.runtime.wakeup import Wakeup
 
 #: Seconds between two examinations, and for the answer to one.
@@ -61,7 +61,7 @@ SELECT ARRAY(SELECT json_build_object('database_id', datid::bigint, 'role_id', u
 
 
 class _Sessions(msgspec.Struct):
-    sessions: list[ClientSession]
+    sessions: list[DatabaseSession]
 
 
 async def _examine(session: SqlSession) -> Examination:
@@ -71,7 +71,7 @@ async def _examine(session: SqlSession) -> Examination:
     raise FailedPrecondition("it does not answer")
 
 
-async def client_sessions(session: SqlSession) -> list[ClientSession]:
+async def client_sessions(session: SqlSession) -> list[DatabaseSession]:
     """The sessions of all clients but swarmlet. Raises FailedPrecondition."""
     with trio.move_on_after(_TIMEOUT):
         return (await session.row(_SESSIONS, _Sessions)).sessions
