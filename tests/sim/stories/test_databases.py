@@ -15,6 +15,7 @@ from swarmlet.model.volumes.databases import DatabaseReport
 from swarmlet.model.volumes.records import OperationKind, OperationPhase
 from swarmlet.model.volumes.requests import SNAPSHOTS
 
+from tests.sim.cluster.postgres.data import PAGE, RECORD
 from tests.sim.cluster.postgres.user import LABEL, VOLUME
 from tests.sim.cluster.story import story
 
@@ -302,6 +303,26 @@ async def test_a_copy_with_a_gap_in_its_log_does_not_take_over(world, n2, n3):
         return result and result.failures >= 2
 
     await world.until(has_failed_twice)
+    n2.power_on()
+
+
+@story(**THREE)
+async def test_a_copy_with_a_damaged_commit_in_its_last_page_does_not_take_over(world, n2, n3):
+    database = await start(world, n2, n3)
+    database.clients.avoided.add(n2)
+    await trio.sleep(20.0)
+    server = database.clients.server
+    for _ in range(2):
+        server.commit()
+    while server.data.end % PAGE != 4 * RECORD:  # a header and three commits
+        server.commit()
+    await world.until(lambda: not server.waiting)
+    n2.power_off()
+    last = max(received_log(n3).iterdir())
+    data = last.read_bytes()
+    last.write_bytes(data[: -2 * RECORD + 24] + b" " * (RECORD - 24) + data[-RECORD:])
+    await world.until(lambda: database.group.result(OperationKind.FAILOVER))
+    assert "the copy lacks commits" in database.group.result(OperationKind.FAILOVER).message
     n2.power_on()
 
 
