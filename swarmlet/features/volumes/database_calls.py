@@ -27,11 +27,16 @@ PullImage = Callable[[Service], Awaitable[DatabaseAccess]]
 _NO_SERVICE: Final = Service(id="", spec=ServiceSpec(name="restore"))
 
 
-async def ship_log(view: StoreView, nodes: NodeCalls, group: VolumeGroup, seconds: float) -> None:
-    """Ask a database to save its latest log. If it does not, its restore says how far that goes."""
+async def ship_log(view: StoreView, nodes: NodeCalls, group: VolumeGroup, seconds: float) -> bool:
+    """Ask a database to save its latest log, and return whether it has.
+
+    If it has not, its restore says how far the log goes.
+    """
     if group.database and is_ready(view, group.primary):
         with trio.move_on_after(seconds), suppress(SwarmletError):
             await nodes.call(group.primary, SHIP_LOG, volume_of(group.database.path))
+            return True
+    return False
 
 
 async def with_opener(

@@ -29,7 +29,12 @@ from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError, Unavail
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes import database_calls
 from swarmlet.features.volumes.client import VolumeClient
-from swarmlet.features.volumes.messages import PrefetchImages, VerifyBackup, error_reply
+from swarmlet.features.volumes.messages import (
+    PrefetchImages,
+    RequestRefused,
+    VerifyBackup,
+    error_reply,
+)
 from swarmlet.features.volumes.searches import DataSearch
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
@@ -388,7 +393,14 @@ class VolumeController(LeaderTask):
         request = await database_calls.with_opener(view, group, request, pull)
         service = node_requests.replaying_service(view, group, op)
         call = partial(self._client.call, op.target)
-        return await database_calls.fetch(request, service, pull, call)
+        try:
+            return await database_calls.fetch(request, service, pull, call)
+        except FailedPrecondition as exc:
+            if request.is_trial:
+                # A store that is away has a problem of its own, which no new backup would mend.
+                if not await database_calls.ship_log(view, self._nodes, group, _SHIP_TIMEOUT):
+                    raise RequestRefused(exc.message) from exc
+            raise
 
     async def _pull_image(self, view: StoreView, node_id: str, service: Service) -> DatabaseAccess:
         # The image of a refused update cannot read the log of the server that goes on running.
