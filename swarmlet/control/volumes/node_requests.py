@@ -266,6 +266,7 @@ def _backup_request(
         last=last,
         repository_id=repository_id,
         inherits=not view.supports(capabilities.BACKUP_RECORDS),
+        is_first=not (group.backups or group.replaced_backups),
         is_scheduled=not is_by_hand(group, op),
         verified_id=group.verified_id,
         new_since=group.new_since,

@@ -139,6 +139,8 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     max_pause: float
     last: BackupRecord | None = None
     inherits: bool = True
+    #: The cluster has recorded no backup of these volumes anywhere. Since 0.7.
+    is_first: bool = False
     is_scheduled: bool = False
     #: The last backup that was verified. It does not expire.
     verified_id: str = ""

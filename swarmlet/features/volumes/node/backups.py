@@ -265,9 +265,13 @@ def _series_start(
         )
     if last:
         return last.since, ""
-    # A first backup may have been saved although it gave way before it was recorded.
-    known_since = max(request.new_since.get(name, math.inf) for name in request.names)
-    earlier = [b for b in earlier if b.cluster_id != request.cluster_id or b.data_at < known_since]
+    if request.is_first:  # an earlier try may have been saved, although it then gave way
+        known_since = max(request.new_since.get(name, math.inf) for name in request.names)
+        earlier = [
+            backup
+            for backup in earlier
+            if backup.cluster_id != request.cluster_id or backup.data_at < known_since
+        ]
     if earlier and not request.inherits:
         # Its backups must not push out the ones with other data.
         return Instant(earlier[-1].rank + 1), (

@@ -657,8 +657,10 @@ async def _restore_as(
     backup = _restore_spec(call, source, body)
     wanted = await _require_backup(call, source, backup, body)
     sources = {body.name: name} | {f"{body.name}-{n}": n for n in wanted.backup.names if n != name}
-    # Not a whole command, which would drop the options that choose the backup.
-    way = f"choose another name; to replace its data, write --into {body.name} in place of --as"
+    command = f"swarmlet volume restore --into {body.name} {name}"
+    way = f"choose another name; to replace its data: {command}"
+    if body.backup or body.until:
+        way += ", with the same --backup or --at"  # else it would take the latest backup
     for new in sources:
         await _require_vacant(call, new, advice=way)
     target = node_id or _reading_node(call, source, body)

@@ -46,6 +46,7 @@ class Node:
     async def back_up(self, *, stamp=0, verified_id="", is_scheduled=False, **spec):
         stored = {"last": self.last, "inherits": False, "stamp": stamp, "verified_id": verified_id}
         stored |= {"is_scheduled": is_scheduled, "new_since": self.new_since}
+        stored |= {"is_first": self.last is None}
         request = rpc.BackUpVolumes(container="", max_pause=60, **stored, **self._common(**spec))
         reply = await self.server.handle(request)
         self.last = reply.record
