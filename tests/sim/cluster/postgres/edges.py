@@ -186,7 +186,7 @@ async def _receive_log(name: str, folder: Path, listener: _Listener) -> None:
     timeline = int(last[:8], 16)
     first = start_of(last) + (0 if last.endswith(_PARTIAL) else SEGMENT)
     machine.world.database.clients.receivers[name] = machine
-    flushed = 0
+    flushed = first  # it vouches for all before that, also if nothing more comes
     ours, theirs = _socket_pair()
     listener.callers.send_nowait(theirs)
 
