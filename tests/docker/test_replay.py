@@ -22,16 +22,16 @@ pytestmark = pytest.mark.skipif(not postgres.HOME.exists(), reason="needs Postgr
 #: The server still runs then, so the log ends with the last statement.
 HISTORY = """\
 set -e
-export PGDATA=/work/live
+export PGDATA=/lab/live
 sql() { psql -Xq -v ON_ERROR_STOP=1 -c "$1"; }
 initdb -A trust -N --wal-segsize="$3" >/dev/null
 eval "$1"
-postgres -c shared_buffers=8MB -c wal_keep_size=100 -c autovacuum=off 2>/work/server.log &
+postgres -c shared_buffers=8MB -c wal_keep_size=100 -c autovacuum=off 2>/lab/server.log &
 until pg_isready -q; do kill -0 $!; sleep 0.1; done
 sql 'create table t (id int)'
-pg_basebackup -D /work/base -c fast -N -X fetch
+pg_basebackup -D /lab/base -c fast -N -X fetch
 eval "$2"
-cp -r /work/live/pg_wal /work/log
+cp -r /lab/live/pg_wal /lab/log
 """
 
 
@@ -44,7 +44,7 @@ class History:
         os.chown(top, 70, 70)
 
     def _run(self, *words):
-        options = ("--rm", "-i", "--network=none", f"--volume={self.top}:/work")
+        options = ("--rm", "-i", "--network=none", f"--volume={self.top}:/lab")
         done = self.host.docker("run", *options, postgres.IMAGE, *words, check=False)
         assert not done.returncode, done.stderr.decode()
         return done.stdout.decode()
@@ -60,7 +60,7 @@ class History:
         return await run.run(self.log, moment, is_streamed=not moment)
 
     def rows(self, database="postgres", table="t"):
-        script = 'echo "select count(*) from $2" | postgres --single -D /work/base "$1"'
+        script = 'echo "select count(*) from $2" | postgres --single -D /lab/base "$1"'
         return int(self._run("sh", "-c", script, "sh", database, table).split('count = "')[1][0])
 
     def moment(self):
@@ -68,7 +68,7 @@ class History:
 
 
 NOTE_MOMENT = (
-    "psql -XAtc 'select (extract(epoch from clock_timestamp()) * 1e6)::bigint' >/work/moment"
+    "psql -XAtc 'select (extract(epoch from clock_timestamp()) * 1e6)::bigint' >/lab/moment"
 )
 THREE_COMMITS = 'for n in 1 2 3; do sql "insert into t values ($n)"; done'
 
@@ -172,7 +172,7 @@ async def test_a_replay_to_before_drop_database_gives_a_database_that_opens(hist
         f"sql 'create database shop'; {THREE_COMMITS}; {NOTE_MOMENT}; sql 'drop database shop'"
     )
     if not is_dropped:
-        dump = ("pg_waldump", "-p", "/work/log", "-r", "Database", "-s", first_position(history))
+        dump = ("pg_waldump", "-p", "/lab/log", "-r", "Database", "-s", first_position(history))
         script = '"$@" 2>/dev/null | sed -n "s/.* lsn: \\([^,]*\\),.*desc: DROP.*/\\1/p"'
         cut_log_at(history.log, wal.parse_position(history._run("sh", "-c", script, "sh", *dump)))
     assert await history.replay(history.moment()) == ""
