@@ -39,6 +39,10 @@ class SamplePlace(NamedTuple):
     target: str
     path: str
 
+    def is_at(self, folder: str) -> bool:
+        """Whether this is the place that a path in the container names."""
+        return posixpath.normpath(f"{self.target}/{self.path}") == posixpath.normpath(folder)
+
 
 class TrialEnd(NamedTuple):
     """What a new task has done with the sample."""

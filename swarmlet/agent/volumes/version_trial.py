@@ -124,9 +124,7 @@ class VersionTrials:
         if data is None or place is None:
             return None
         pgdata = _pgdata([*((image.get("Config") or {}).get("Env") or ()), *_env(new.task)])
-        is_moved = posixpath.normpath("/".join(place)) != posixpath.normpath(
-            running.container.pgdata
-        )
+        is_moved = not place.is_at(running.container.pgdata)
         if await self._leaves_data(new.task, pgdata, data, is_moved=is_moved):
             return None
         async with self._cleaned_turn():
@@ -218,7 +216,7 @@ class VersionTrials:
             # In this order, or a server that has just opened the sample would count as another.
             serves = process.exit_code is None and await self._has_server(process, pgdata)
             has_used_sample = await _fingerprint(control_file) != untouched
-        is_elsewhere = posixpath.normpath(pgdata) != posixpath.normpath("/".join(place))
+        is_elsewhere = not place.is_at(pgdata)
         return TrialEnd(has_used_sample, process.exit_code, serves and is_elsewhere, process.output)
 
     async def _has_server(self, process: _Process, pgdata: str) -> bool:

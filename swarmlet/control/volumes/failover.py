@@ -296,9 +296,8 @@ def _of_data(
         return FailoverObstacle(Cause.LACKS_FOLDER, reason)
     needed = {*group.names, *_unreported_volumes(view, group)}
     if missing := needed - set(copy.names):
-        return FailoverObstacle(
-            Cause.OUTDATED, f"it lacks volume {min(missing)}"
-        )  # it would start empty
+        # That volume would start empty.
+        return FailoverObstacle(Cause.OUTDATED, f"it lacks volume {min(missing)}")
     if not lacking_volumes(group, copy):
         return None  # nothing is lost, however old it is
     if databases.service_of(view, group) and not copy.has_all_commits:
