@@ -46,7 +46,8 @@ from swarmlet.state.store import StoreView
 STEADY: Final = 2 * SECOND
 PATIENCE: Final = 20 * SECOND
 
-#: A plan that has been stuck this long gives way to the next one, which may bring the correction.
+#: A plan that has been stuck, or has waited for a task's health, this long gives way to the next
+#: one, which may bring the correction. If it were sooner, a good one would fail for being followed.
 GIVES_WAY_AFTER: Final = 30 * SECOND
 #: A plan without a timeout fails when it has been stuck this long.
 STUCK_LIMIT: Final = 120 * SECOND
@@ -361,10 +362,8 @@ class PlanRunner:
             return self._give_way("another command began during the steps of its release")
 
         stuck_for = self._stuck_for(awaited)
-        blocks_correction = worst.is_stuck and another_waits and stuck_for > GIVES_WAY_AFTER
-        # An atomic deployment would be taken back before its time is up.
-        if blocks_correction and not self._judge.is_atomic:
-            return self._fail(worst.with_ending("; another command waits for the stack"))
+        if ending := self._make_room(awaited, worst, stuck_for):
+            return ending
 
         if timeout := self._plan.timeout:
             is_late = self._time_used(is_releasing=is_releasing) > timeout
@@ -375,6 +374,41 @@ class PlanRunner:
         if self._hindered_for(awaited) > DEFAULT_TIMEOUT:
             return self._time_out(worst, DEFAULT_TIMEOUT)
         return None
+
+    def _make_room(
+        self, awaited: Sequence[Verdict], worst: Verdict, stuck_for: int
+    ) -> EndPlan | None:
+        """End a plan that gets no further, so that its correction does not wait behind it."""
+        unhealthy = self._long_unhealthy(awaited)
+        waiting = open_plans(self._view, self._stack)[1:]
+        is_corrected = any(plan.kind is PlanKind.DEPLOYMENT for plan in waiting)
+        # For a mere restart, an atomic deployment must not be taken back before its time is up.
+        is_pressed = is_corrected or (bool(waiting) and not self._judge.is_atomic)
+        if is_pressed and worst.is_stuck and stuck_for > GIVES_WAY_AFTER:
+            return self._fail(worst.with_ending("; another command waits for the stack"))
+        if not (is_corrected and unhealthy) or self._runs_job():
+            return None
+        reason = f"it gave way to the next deployment, while {unhealthy} was not healthy yet"
+        failure = PlanFailure(FailureCause.OVERTAKEN, reason)
+        if self._judge.is_atomic:
+            # Else half of it would stay if the next command never sent its plan.
+            return self._end(DeploymentState.FAILED, failure)
+        # Its version is not to blame: it may only have been slow.
+        return self._end(DeploymentState.SUPERSEDED if self._judge.pending else None, failure)
+
+    def _long_unhealthy(self, awaited: Sequence[Verdict]) -> str:
+        """An awaited service with a task that has long run without serving; "" if there is none.
+
+        The time is that of one task, so a rolling update that makes progress does not count.
+        """
+        services = filter(None, (self._view.service_by_name(each.service) for each in awaited))
+        names = [
+            service.spec.name
+            for service in services
+            for task in turns.tasks_awaiting_health(self._view, service)
+            if self._timers.lasted(f"health of {task.id}", self._now, holds=True) > GIVES_WAY_AFTER
+        ]
+        return min(names, default="")
 
     def _stuck_for(self, awaited: Sequence[Verdict]) -> int:
         """How long all awaited services have been stuck or running since the plan's last step."""

@@ -14,6 +14,7 @@ from swarmlet.api.routes import admission, failovers, service_history
 from swarmlet.control import updater
 from swarmlet.control.access import client_rights
 from swarmlet.control.sidecars.admission import Planned
+from swarmlet.control.stacks.addresses import require_addresses
 from swarmlet.control.stacks.conditions import abandoned_migrations
 from swarmlet.control.stacks.turns import brings_version
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
@@ -66,6 +67,8 @@ async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
         steps.append(admitted)
     for name in request.obsolete:
         policy.require_changeable(call, _member(call, name))
+    removals = (PlanStep(service=name, action=StepAction.REMOVE) for name in request.obsolete)
+    require_addresses(call.unfiltered.view(), (*steps, *removals), call.backend.now())
     warnings += failovers.of_services(call, written)
     plan = Plan(
         id=call.params["id"],

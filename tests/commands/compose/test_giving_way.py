@@ -1,0 +1,76 @@
+"""Nobody waits for what is known: an outdated wait, a harmless command, or a stack too large."""
+
+import pytest
+
+from tests.commands.compose.test_plans import Site
+from tests.commands.stacks.shop import error_of
+
+CHECK = {"test": "check", "interval": "2s", "start_period": "5m"}
+APP = {"image": "app:1", "pull_policy": "never"}
+CORRECT = ("stack", "deploy", "--resolve-image=never", "--as-compose", "-c", "compose.yml", "shop")
+
+
+def with_database(image, **more):
+    web = APP | {"depends_on": {"db": {"condition": "service_healthy"}}}
+    return {"services": {"db": APP | {"image": image, "healthcheck": CHECK}, "web": web, **more}}
+
+
+def never_healthy(shop, *options, **more):
+    command = shop.start_deploying(with_database("deaf:1", **more), "--as-compose", *options)
+    shop.cluster.until(lambda: shop.containers("db"))
+    return command
+
+
+@pytest.mark.parametrize(
+    ("option", "state"), [("--no-atomic", "superseded"), ("--atomic", "failed")]
+)
+def test_a_deployment_that_only_waits_for_health_gives_way_to_its_correction(shop, option, state):
+    mistake = never_healthy(shop, option)
+    shop.deploy(with_database("app:1"), "--timeout=1m")
+    assert shop.running() == ["db", "web"]
+    assert "gave way to the next deployment" in error_of(shop.cluster.finish(mistake))
+    assert shop.history()[-1]["State"] == state
+
+
+def test_a_deployment_does_not_give_way_while_its_job_runs(shop):
+    job = APP | {"deploy": {"mode": "replicated-job"}}
+    never_healthy(shop, job=job)
+    correction = shop.start_deploying(with_database("app:1", job=job))
+    shop.cluster.sleep(40)
+    assert shop.images()["db"] == "deaf:1"
+    shop.engine.end(shop.containers("job")[0]["Id"], 0)
+    shop.cluster.until(lambda: "web" in shop.running())
+    correction.kill()
+
+
+def test_a_deployment_that_waits_for_health_does_not_give_way_to_a_restart(shop):
+    never_healthy(shop)
+    assert "was busy" in error_of(shop.run("restart --timeout 40s shop", 9))
+
+
+def test_an_up_that_only_runs_a_job_again_does_not_reject_a_slower_release(cluster):
+    site = Site(cluster)
+    release = site.hold_before_its_first_change("compose", "up", "-d", env={"V": "2"})
+    cluster.sleep(6)
+    watchdog = site.up(1)
+    site.end_migration()
+    assert site.status_of(watchdog) == 0
+    release.resume()
+    site.end_migration()
+    assert site.status_of(release) == 0, release.err
+    assert site.versions() == {"web": 2, "worker": 2}
+
+
+def in_small_network(**replicas):
+    """A stack in a network with five addresses."""
+    services = {name: APP | {"deploy": {"replicas": count}} for name, count in replicas.items()}
+    network = {"ipam": {"config": [{"subnet": "10.77.0.0/29"}]}}
+    return {"services": services, "networks": {"default": network}}
+
+
+def test_a_stack_with_more_services_than_addresses_is_refused_before_any_change(shop):
+    shop.deploy(in_small_network(a=1, b=2))
+    with shop.unchanged():
+        refused = shop.deploy(in_small_network(a=1, b=2, c=1), status=1)
+    assert "need 2 further addresses in network shop_default, which has 0 free" in refused.err
+    shop.deploy(in_small_network(a=2, b=1), "--detach")
