@@ -5,16 +5,21 @@ and report success the next time, so a failed fsync must never be retried. The n
 may read data that is not on the disk. So after a start, appended data counts only once it has been
 rewritten (:mod:`swarmlet.consensus.core.wal`). A replaced file is safe: it is renamed after its
 sync, and a journaling file system that cannot write a directory refuses all further writes.
+
+Only a write that finds the disk full is repeated, with space from the reserve: that of a whole new
+file, or of the zeros ahead of a log. Neither relies on anything that the failed attempt wrote.
 """
 
 import os
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
 from swarmlet.errors import DiskFailed
 from swarmlet.runtime import durable
+from swarmlet.runtime.disk_reserve import DiskReserve
 
 #: A log is extended with zeros ahead of the writes, so that fdatasync has no new file size to
 #: commit (half the latency on ext4). At first by little: a restart loop must not fill the disk.
@@ -55,8 +60,9 @@ class _OpenLog:
 
 
 class FileDisk:
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, reserve: DiskReserve | None = None) -> None:
         self.directory = directory
+        self._reserve = reserve
         self._logs: dict[str, _OpenLog] = {}
         self._failed: DiskFailed | None = None
         with self._disk_errors("open"):
@@ -98,12 +104,16 @@ class FileDisk:
         """Replace a file: write a temporary one, sync it, rename it, and sync the directory."""
         with self._disk_errors(f"write {name}"):
             self._close(name)
-            durable.replace_file(self.directory / name, data)
+            self._write(partial(durable.replace_file, self.directory / name, data), len(data))
 
     def remove(self, name: str) -> None:
         with self._disk_errors(f"remove {name}"):
             self._close(name)
-            (self.directory / name).unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                size = (self.directory / name).stat().st_size
+                (self.directory / name).unlink()
+                if self._reserve is not None:
+                    self._reserve.take_back(size)
 
     def close(self) -> None:
         for name in list(self._logs):
@@ -116,9 +126,15 @@ class FileDisk:
 
     def _grow(self, log: _OpenLog, min_size: int) -> None:
         grown = max(min_size, min(FULL_GROWTH, max(FIRST_GROWTH, log.size)))
-        durable.write_at(log.fd, bytes(grown), log.size)
+        self._write(partial(durable.write_at, log.fd, bytes(grown), log.size), grown)
         os.fsync(log.fd)
         log.size += grown
+
+    def _write(self, attempt: Callable[[], None], size: int) -> None:
+        if self._reserve is None:
+            attempt()
+        else:
+            self._reserve.write(attempt, size)
 
     def _close(self, name: str) -> None:
         log = self._logs.pop(name, None)

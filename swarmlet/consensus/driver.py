@@ -62,6 +62,7 @@ from swarmlet.errors import (
 )
 from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng
+from swarmlet.runtime.disk_reserve import DiskReserve
 from swarmlet.runtime.pacing import StepAlarm
 from swarmlet.runtime.wakeup import Wakeup
 
@@ -82,6 +83,9 @@ LATE: Final = 0.02
 #: The longest time in seconds after an entry for which proposals wait for its acknowledgement.
 #: They then share the next entry, whose message also carries the new commit index.
 BATCH_DELAY: Final = 0.01
+
+#: The most bytes of a command that the only manager accepts on the last of its disk's reserve.
+SMALL_COMMAND: Final = 32 << 10
 
 _DISK_HANGS: Final = (
     "dmesg shows the cause; this manager takes no part in the cluster until its disk answers"
@@ -112,6 +116,7 @@ class SyncObjConsensus:
         alone: bool = False,
         known_generation: int = 0,
         directory: Path,
+        reserve: DiskReserve | None = None,
         key: bytes,
         former_key: bytes | None = None,
         state_machine: StateMachine,
@@ -123,7 +128,8 @@ class SyncObjConsensus:
         if problems := settings.problems():
             raise InvalidInput("; ".join(problems))
         self.settings = settings
-        self._disk = FileDisk(directory)
+        self._disk = FileDisk(directory, reserve)
+        self._reserve = reserve
         if former_key is not None:
             reseal(self._disk, old=former_key, new=key)
         self._core = RaftCore(
@@ -244,6 +250,8 @@ class SyncObjConsensus:
                 f"a command has {len(command)} bytes, but the limit is {MAX_COMMAND_BYTES}"
             )
         self._rounds.require_leader()
+        if len(command) > SMALL_COMMAND:
+            self._require_disk_space()
         while self._proposals.queued >= MAX_WAITING:
             await self._rounds.wait_round()
             self._rounds.require_leader()
@@ -256,6 +264,18 @@ class SyncObjConsensus:
             return await self._submit(Proposal(self._client, sequence, floor, command))
         finally:
             del self._open_sequences[sequence]
+
+    def _require_disk_space(self) -> None:
+        """Keep the last of the reserve for the change that frees the disk.
+
+        One of several managers may use it up: it then stops, and another one leads.
+        """
+        is_alone = len(self._core.configuration.members) == 1
+        if is_alone and self._reserve is not None and self._reserve.is_nearly_spent():
+            raise FailedPrecondition(
+                "the disk of the only manager is full, so it accepts only small changes",
+                advice="swarmlet system df -v shows what fills it; removals still work",
+            )
 
     async def _submit(self, proposal: Proposal) -> ApplyResult:
         waiter = self._proposals.queue(proposal)

@@ -66,6 +66,9 @@ ROLE_COMPLETE_WITHIN: Final = 20.0
 #: Seconds between two checks whether this manager was removed from Raft.
 STRANDED_CHECK: Final = 1.0
 
+#: Seconds between two checks whether the reserve of disk space is complete.
+RESERVE_CHECK: Final = 60.0
+
 #: The reason for the halt of a manager whose disk is a copy from its time as a worker.
 _NO_STATE: Final = "its state directory was replaced by a copy without the cluster's state"
 
@@ -286,13 +289,15 @@ class RoleManager:
             alone=self._node_file.file.alone,
             known_generation=self._node_file.last_leader.generation,
             directory=self._state.raft,
+            reserve=self._state.reserve,
             key=keyring.keys.raft,
             former_key=keyring.previous_keys.raft if keyring.previous_keys else None,
             state_machine=replica,
             dial=lambda peer: self.addresses.dial(self._transport.dial_raft, peer),
             rng=self._rng,
         )
-        self._node_file.update(voted=True)  # its files exist by now, and it has not voted yet
+        if not self._node_file.file.voted:  # a needless write would fail on a full disk
+            self._node_file.commit(voted=True)  # its files exist by now, and it has not voted yet
         manager = self.manager = manager_modules.manager.Manager(
             self._node_file.node_id,
             replica=replica,
@@ -334,6 +339,7 @@ class RoleManager:
                 async with trio.open_nursery() as nursery:
                     if self._autolock is not None:
                         nursery.start_soon(self._autolock.run)
+                    nursery.start_soon(self._keep_reserve)
                     nursery.start_soon(self._reset_when_needed, manager)
                     nursery.start_soon(self._become_member, manager)
                     nursery.start_soon(self.addresses.announce, manager)
@@ -348,6 +354,12 @@ class RoleManager:
                 self.addresses.problem = ""
                 manager.replica.close()
                 self.manager_gone.set()
+
+    async def _keep_reserve(self) -> None:
+        """Keep the disk's reserve as large as the log needs, and fill it again after its use."""
+        while True:
+            await trio.to_thread.run_sync(self._state.reserve.fill)
+            await trio.sleep_until(coarse_deadline(RESERVE_CHECK))
 
     def _halt(self, manager: Manager, reason: RolledBack | None) -> None:
         """Keep the manager stopped until an operator acts, even across restarts. Keeps the log."""

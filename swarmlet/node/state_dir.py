@@ -5,6 +5,7 @@
     identity/     key, certificate, CA                (security.identity)
     raft.key      keys of raft/ and of identity/      (security.keyring)
     raft/         log and snapshots, sealed           (consensus)
+    reserve/      space for raft/ on a full disk      (runtime.disk_reserve)
     set-aside/    logs that this node once had as a manager, with their keys; damaged files
     tasks/        assignments, and the last leader    (agent)
     forwarding/   saved kernel settings, DNS names    (net)
@@ -35,6 +36,7 @@ from swarmlet.model.specs import Role
 from swarmlet.obs.audit_log import AuditLog
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime import durable, fallback
+from swarmlet.runtime.disk_reserve import DiskReserve
 from swarmlet.security.identity import Identity, IdentityFiles, identity_errors
 from swarmlet.security.keyring import Keyring
 
@@ -82,6 +84,7 @@ class StateDir:
         self.keyring = Keyring(root / "raft.key")
         self.identity = IdentityFiles(root / "identity", self.keyring.passwords)
         self.raft = root / "raft"
+        self.reserve = DiskReserve(root / "reserve", self.raft)
         self._former_raft = root / f"raft{durable.TEMPORARY}"
         self.set_aside = root / "set-aside"
         self.damaged = self.set_aside / "damaged"
@@ -290,6 +293,7 @@ class StateDir:
         durable.sync_directory(self.root)
         shutil.rmtree(self._former_raft, ignore_errors=True)
         shutil.rmtree(self.raft, ignore_errors=True)
+        self.reserve.remove()
 
     def wipe_set_aside(self) -> None:
         shutil.rmtree(self.set_aside, ignore_errors=True)

@@ -55,7 +55,7 @@ def fill(folder: Path) -> None:
 
 
 def fill_disk(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
-    """Fill a host's disk. A manager stops then; it is started again once there is room."""
+    """Fill a host's disk. A manager may stop then; it is started again once there is room."""
     folder = cluster.playground.layout.host(host).state_dir
     fill(folder)
 

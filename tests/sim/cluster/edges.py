@@ -45,7 +45,7 @@ from swarmlet.rpc import listener
 from swarmlet.rpc.calls import JoinRaftRequest
 from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.messages import Hello
-from swarmlet.runtime import clock, durable, fallback, log, pacing, polling
+from swarmlet.runtime import clock, disk_reserve, durable, fallback, log, pacing, polling
 from swarmlet.security import tls
 
 from tests.logs import entry_of
@@ -221,6 +221,8 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (os, "statvfs", partial(_half_empty_disk, os.statvfs)),
         (fallback, "mirror", _in_memory),
         (fallback, "_copy_of", _copy_in_memory),
+        (disk_reserve.DiskReserve, "fill", lambda _: None),  # a full disk here has no size
+        (disk_reserve.DiskReserve, "take_back", lambda *_: None),
         (disk, "FIRST_GROWTH", 4096),
         (disk, "FULL_GROWTH", 16_384),
         (

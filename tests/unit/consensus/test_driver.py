@@ -99,6 +99,24 @@ async def test_proposals_wait_briefly_for_the_entry_in_flight_and_share_the_next
     nursery.cancel_scope.cancel()
 
 
+async def test_the_only_manager_keeps_the_last_of_its_disk_for_small_changes(
+    tmp_path, autojump_clock
+):
+    async with running(tmp_path, "a") as cluster:
+        leader = await cluster.leader()
+        leader._reserve = mock.Mock(is_nearly_spent=lambda: True)
+        with pytest.raises(FailedPrecondition, match="is full"):
+            await leader.propose(bytes(driver.SMALL_COMMAND + 1))
+        await leader.propose(b"remove")
+        assert cluster.journals["a"].items == [b"remove"]
+
+
+async def test_one_of_several_managers_refuses_no_change_for_its_disk(three, autojump_clock):
+    leader = await three.leader()
+    leader._reserve = mock.Mock(is_nearly_spent=lambda: True)
+    await leader.propose(bytes(driver.SMALL_COMMAND + 1))
+
+
 async def test_consecutive_proposals_are_not_delayed(three, autojump_clock):
     leader = await three.leader()
     await leader.propose(b"first")

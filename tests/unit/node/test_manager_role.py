@@ -86,6 +86,12 @@ async def make_manager(root: Path, unlock_key: str = "") -> RootCa:
     return authority
 
 
+@pytest.fixture(autouse=True)
+def _no_reserve(monkeypatch):
+    """Its thread would take some of the faults that are meant for the log's files."""
+    monkeypatch.setattr(RoleManager, "_keep_reserve", mock.AsyncMock())
+
+
 class Daemon:
     """The parts of a node that follow its role, started from a state directory."""
 
