@@ -122,7 +122,11 @@ class StackWorld(World):
             self.settle()
             self.obey()
             self.ok(*self.supervisor.decide(self.store, {"shop"}, self.now).commands)
-            self.ok(*self.plan_supervisor.decide(self.store, self.store.plans, self.now).commands)
+            self.ok(
+                *self.plan_supervisor.decide(
+                    self.store, {"shop", *self.store.plans}, self.now
+                ).commands
+            )
             self.pass_time(1)
 
     def conclude(self) -> None:

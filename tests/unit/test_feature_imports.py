@@ -73,6 +73,8 @@ def optional_features_of(module: str) -> set[str]:
         return set()
     if module.startswith("swarmlet.cli.compose."):  # the commands of stacks, in Compose's words
         return {"stacks"}
+    if module.startswith("swarmlet.model.stack_planning."):  # ``model.stacks`` is a module
+        return {"stacks"}
     if module.startswith("swarmlet.features.encryption."):  # only turns it on and off
         return {"encryption"}
     return OPTIONAL & set(module.split("."))

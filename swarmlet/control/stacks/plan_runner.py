@@ -3,8 +3,7 @@
 All progress is in the plan's record, so a new leader goes on where the last one has stopped.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -12,32 +11,28 @@ from msgspec.structs import replace
 from swarmlet.control.releases.status import awaits_promotion
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.control.stacks import cleanup, conditions, pulls, turns
+from swarmlet.control.stacks.executor import StepExecutor
 from swarmlet.control.stacks.files import unused_files
 from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
+from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.verdict import Readiness, Verdict
-from swarmlet.errors import SwarmletError
-from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in, reachable
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.service_health import SlotProblemCause
-from swarmlet.model.sidecars import main_name
 from swarmlet.model.stack_plans import (
     FailureCause,
     Goal,
     Plan,
     PlanFailure,
     PlanKind,
-    PlanState,
     PlanStep,
     StepAction,
     StepEffect,
-    TakenStep,
 )
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state.commands import AnyCommand, EndPlan, ServiceWrite, SetStopped, TakeSteps
-from swarmlet.state.dependencies import with_all_needed
+from swarmlet.state.commands import AnyCommand, EndPlan, TakeSteps
 from swarmlet.state.plans import open_plans
 from swarmlet.state.store import StoreView
 
@@ -51,23 +46,6 @@ PATIENCE: Final = 20 * SECOND
 GIVES_WAY_AFTER: Final = 30 * SECOND
 #: A plan without a timeout fails when it has been stuck this long.
 STUCK_LIMIT: Final = 120 * SECOND
-
-
-@dataclass
-class PlanTimers:
-    """The timers of one plan: since when each condition has been true, by this leader's clock."""
-
-    plan_id: str
-    state: PlanState
-    began: Instant
-    _since: dict[str, Instant] = field(default_factory=dict[str, Instant])
-
-    def lasted(self, what: str, now: Instant, *, holds: bool) -> int:
-        """Record whether something holds now, and return for how long it has; -1 if it does not."""
-        if not holds:
-            self._since.pop(what, None)
-            return -1
-        return now - self._since.setdefault(what, now)
 
 
 class PlanRunner:
@@ -99,7 +77,7 @@ class PlanRunner:
             return self._wait([restoring.of(names[0])])
         if awaited := list(pulls.unfinished(self._view, self._plan, pulled)):
             return self._wait(awaited)
-        return self._take_steps(new_id) or self._await_dependencies()
+        return self._take_steps(new_id)
 
     def _reason_to_end(self) -> EndPlan | None:
         """End a plan that must take no further step."""
@@ -139,110 +117,22 @@ class PlanRunner:
     # --- steps ------------------------------------------------------------------------------------
 
     def _take_steps(self, new_id: Callable[[], str]) -> AnyCommand | None:
-        """Take the steps that are due, up to the first that writes a service.
-
-        Later steps wait for that write, since it may free a port.
-        """
-        taken: list[TakenStep] = []
-        for step in self._due_steps():
-            # An old program must not work on data that this step's job is changing.
-            bystanders = self._bystanders(step)
-            if running := [s for s in bystanders if s.id not in self._view.stopped]:
-                taken += (TakenStep(service.spec.name, StepEffect.HELD) for service in running)
-                stops = [SetStopped(id=s.id, is_stopped=True, for_job=True) for s in running]
-                return self._record(taken, stops)
-            if any(map(self._is_still_stopping, bystanders)):
-                continue  # their tasks may write until they have ended
-            try:
-                effect, writes = self._writes_of(step, new_id)
-            except SwarmletError as error:
-                # The cluster has changed since the handover. Each further try would be refused too.
-                refusal = PlanFailure(
-                    FailureCause.REFUSED, error.message, step.service, code=error.code
-                )
-                return self._end(DeploymentState.FAILED, refusal)
-            taken.append(TakenStep(step.service, effect, self._failed_dependencies(step)))
-            if writes:
-                return self._record(taken, writes)
-        return self._record(taken, ()) if taken else None
-
-    def _is_still_stopping(self, service: Service) -> bool:
-        return self._judge.of_ending(service.id).progress > Readiness.RUNNING
-
-    def _failed_dependencies(self, step: PlanStep) -> tuple[str, ...]:
-        """The optional dependencies of a due step that have failed, and are skipped."""
-        verdicts = {need.service: self._judge.of_dependency(need) for need in step.after}
-        return tuple(name for name in verdicts if verdicts[name].progress is Readiness.FAILED)
-
-    def _due_steps(self) -> Iterator[PlanStep]:
-        for position, step in enumerate(self._judge.pending.values()):
-            # The old versions of the services before it may still need the one that is pruned.
-            if self._is_pruning(step) and position:
-                continue
-            if not any(self._unmet_dependencies(step)):
-                yield step
-
-    def _is_pruning(self, step: PlanStep) -> bool:
-        return step.action is StepAction.REMOVE and self._plan.kind is PlanKind.DEPLOYMENT
-
-    def _unmet_dependencies(self, step: PlanStep) -> Iterator[Verdict]:
-        if self._is_pruning(step) and self._plan.goal is not Goal.WRITTEN:
-            yield from self._former_clients(step.service)
-        for need in (*step.after, *self._needs_of_bystanders(step)):
-            verdict = self._judge.of_dependency(need)
-            may_fail = not need.required and not self._judge.is_atomic
-            is_given_up = may_fail and verdict.progress is Readiness.FAILED
-            if verdict.progress is not Readiness.RUNNING and not is_given_up:
-                yield verdict.of(need.service)
-
-    def _former_clients(self, obsolete: str) -> Iterator[Verdict]:
-        """Yield the status of each service whose old version may still use a pruned service."""
-        for service in self._judge.services():
-            specs = filter(None, (service.spec, service.previous_spec))
-            direct = {need.service for spec in specs for need in dependencies_in(spec.labels)}
-            needed = filter(None, map(self._view.service_by_name, direct))
-            if all(obsolete not in with_all_needed(self._view, each) for each in needed):
-                continue
-            if self._judge.lacks_room(service.spec.name):
-                continue  # it may need the room of the obsolete service
-            verdict = self._judge.of_step(service.spec.name).of(service.spec.name)
-            if self._plan.goal is Goal.STARTED and self._has_had_its_time(service, verdict):
-                continue
-            if verdict.progress > Readiness.IN_RELEASE:
-                yield verdict
-
-    def _needs_of_bystanders(self, job: PlanStep) -> Iterator[Dependency]:
-        """The dependencies that must have started before services are stopped for a job.
-
-        Without them, those services could not start again after the job.
-        """
-        steps = self._judge.steps
-        held = [step for step in steps.values() if step.stops_for]
-        around_jobs = {name for step in held for name in (step.service, *step.stops_for)}
-
-        def awaited_by(name: str) -> Iterator[str]:
-            if name in steps:
-                yield from (need.service for need in steps[name].after)
-            service = self._view.service_by_name(name)
-            main = main_name(service.spec) if service else ""
-            if main:
-                yield main  # a sidecar starts only with its main service
-
-        for step in held:
-            if job.service not in step.stops_for:
-                continue
-            for need in step.after:
-                before = reachable([need.service], awaited_by)
-                if any(map(self._judge.lacks_room, before)):
-                    continue  # it may need the room of the services that stop
-                if need.required and around_jobs.isdisjoint(before):
-                    # Not its health, which may come only with the new schema.
-                    yield replace(need, condition=DependencyCondition.STARTED)
-
-    def _bystanders(self, job: PlanStep) -> list[Service]:
-        """The services whose old version must not run while this job changes their data."""
-        steps = (step for step in self._judge.pending.values() if job.service in step.stops_for)
-        return list(filter(None, (self._view.service(step.service_id) for step in steps)))
+        executor = StepExecutor(
+            self._view, self._plan, self._judge, has_had_its_time=self._has_had_its_time
+        )
+        progress = executor.take_due_steps(lambda step: self._writes_of(step, new_id))
+        if isinstance(progress, PlanFailure):
+            return self._end(DeploymentState.FAILED, progress)
+        if not progress.taken:
+            awaited = (verdict for _, verdict in executor.unmet_dependencies())
+            return self._wait(list(awaited))
+        return TakeSteps(
+            stack=self._stack,
+            id=self._plan.id,
+            expect=len(self._plan.taken),
+            taken=progress.taken,
+            writes=progress.writes,
+        )
 
     def _writes_of(self, step: PlanStep, new_id: Callable[[], str]) -> StepWrites:
         service = self._view.service_by_name(step.service)
@@ -250,20 +140,6 @@ class PlanRunner:
             # The stack ends as if the other client had come after the whole plan.
             return StepWrites(StepEffect.SKIPPED)
         return writes_of(self._view, self._plan, step, "" if service else new_id(), self._now)
-
-    def _record(self, taken: Sequence[TakenStep], writes: Sequence[ServiceWrite]) -> TakeSteps:
-        return TakeSteps(
-            stack=self._stack,
-            id=self._plan.id,
-            expect=len(self._plan.taken),
-            taken=tuple(taken),
-            writes=tuple(writes),
-        )
-
-    def _await_dependencies(self) -> EndPlan | None:
-        pending = self._judge.pending
-        unmet = (each for step in pending.values() for each in self._unmet_dependencies(step))
-        return self._wait([verdict for verdict in unmet if verdict.service not in pending])
 
     # --- the goal ---------------------------------------------------------------------------------
 

@@ -8,8 +8,10 @@ from msgspec.structs import replace
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.stacks import turns
 from swarmlet.control.stacks.conditions import running_migrations
-from swarmlet.control.stacks.plan_runner import PlanRunner, PlanTimers
+from swarmlet.control.stacks.plan_runner import PlanRunner
+from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.pulls import PullResults
+from swarmlet.control.stacks.rollback_plan import RunningRollback, rollback_with_steps
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service
 from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanState
@@ -22,6 +24,8 @@ from swarmlet.state.task_claims import has_completed
 
 #: The interval at which an open plan is checked. Each level of ``depends_on`` may wait this long.
 CHECK_INTERVAL: Final = SECOND // 5
+#: That for a rollback, whose plan is computed anew each time.
+ROLLBACK_INTERVAL: Final = SECOND // 2
 
 #: A command whose turn has come has this long to hand its plan over if another one waits, and the
 #: second time in any case. After that it counts as gone, so that it locks nothing.
@@ -39,10 +43,12 @@ class PlanSupervisor:
         self._pulled = pulled
         self._new_id = new_id
         self._timers: dict[str, PlanTimers] = {}
+        #: A rollback takes no place in line, so it has timers of its own.
+        self._rollback_timers: dict[str, PlanTimers] = {}
 
     @staticmethod
     def dirty(view: StoreView, change: ChangeSet) -> set[str]:
-        return set(change.of(view.plans))
+        return {*change.of(view.plans), *change.of(view.deployments)}
 
     def decide(
         self,
@@ -58,13 +64,22 @@ class PlanSupervisor:
             if held and _may_start_again(view, stack):
                 starts = [SetStopped(id=s.id, is_stopped=False, for_job=True) for s in held]
                 commands += list(_end_further_tries(view, stack, held)) or starts
+            if version := rollback_with_steps(view, stack):
+                timers = _timers_of(self._rollback_timers, stack, version.id, now, steady_since)
+                commands.append(
+                    RunningRollback(view, stack, version, now).decide(timers, self._new_id)
+                )
+                wakeups[stack] = Instant(now + ROLLBACK_INTERVAL)
+            else:
+                self._rollback_timers.pop(stack, None)
             line = open_plans(view, stack)
             if line or held:
                 wakeups[stack] = Instant(now + CHECK_INTERVAL)
             if not line:
                 self._timers.pop(stack, None)
                 continue
-            timers = self._timers_of(stack, line[0], now, steady_since)
+            phase = f"{line[0].id} {line[0].state}"
+            timers = _timers_of(self._timers, stack, phase, now, steady_since)
             if line[0].state is PlanState.RUNNING:
                 runner = PlanRunner(view, stack, line[0], timers, now)
                 commands.append(runner.decide(self._new_id, self._pulled))
@@ -72,12 +87,14 @@ class PlanSupervisor:
                 commands.append(_end_if_gone(view, stack, line, timers, now))
         return build_decision(list(filter(None, commands)), wakeups)
 
-    def _timers_of(self, stack: str, plan: Plan, now: Instant, steady_since: Instant) -> PlanTimers:
-        timers = self._timers.get(stack)
-        is_own = timers is not None and (timers.plan_id, timers.state) == (plan.id, plan.state)
-        if timers is None or not is_own or not steady_since <= timers.began <= now:
-            timers = self._timers[stack] = PlanTimers(plan.id, plan.state, now)
-        return timers
+
+def _timers_of(
+    by_stack: dict[str, PlanTimers], stack: str, phase: str, now: Instant, steady_since: Instant
+) -> PlanTimers:
+    timers = by_stack.get(stack)
+    if timers is None or timers.phase != phase or not steady_since <= timers.began <= now:
+        timers = by_stack[stack] = PlanTimers(phase, now)
+    return timers
 
 
 def _end_if_gone(

@@ -1,7 +1,4 @@
-"""Plans the return of a stack to an earlier version: which services get which spec.
-
-The plan follows from the history and the current services, so a new leader can continue it.
-"""
+"""What a stack's return to an earlier version wants: which service gets which stored spec."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
@@ -14,15 +11,16 @@ from swarmlet.control.access.denials import Denial
 from swarmlet.control.autoscaling.edits import initial_spec, keep_replicas
 from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.images.logins import login_for
+from swarmlet.control.stacks.running import running_stack
 from swarmlet.control.volumes.takers import takers
 from swarmlet.errors import NotFound, SwarmletError
+from swarmlet.model.api.plan_routes import StepRequest
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import update_policy
+from swarmlet.model.dependencies import Dependency
 from swarmlet.model.https.routes import (
     RouteRecord,
-    has_routes,
-    published_proxy_port,
     route_secrets,
     with_guards_of,
 )
@@ -31,13 +29,16 @@ from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
+from swarmlet.model.stack_planning.planner import ComputedPlan, compute_plan
+from swarmlet.model.stack_planning.running import Target, WantedState
+from swarmlet.model.stack_plans import StepAction
 from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange, write_together
 from swarmlet.model.validate.specs import service_change_problems
 from swarmlet.model.volumes import rivals
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
 from swarmlet.state.access import grants_of
-from swarmlet.state.commands import AnyCommand, DeleteService, PutService
+from swarmlet.state.commands import DeleteService, PutService, ServiceWrite
 from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.https.routes import is_leftover
 from swarmlet.state.stacks.deployments import changed_since
@@ -47,6 +48,8 @@ from swarmlet.state.tables import NamedTable
 from swarmlet.state.task_claims import has_completed
 
 _T = TypeVar("_T")
+
+Needs = Mapping[str, Sequence[Dependency]]
 
 #: A deployment that has been open this long is in use, and a later one does not roll it back.
 ESTABLISHED_AFTER: Final = 300 * SECOND
@@ -324,6 +327,32 @@ def confined(view: StoreView, steps: Sequence[Step], *, by_deployer: bool) -> li
     ]
 
 
+def ordered(
+    view: StoreView, stack: str, steps: Sequence[Step], needs: Needs | None = None
+) -> ComputedPlan:
+    """The plan towards the specs that these steps restore. ``needs`` has their ``depends_on``."""
+    held = {service.spec.name for service in held_for_job(view, stack)}
+    targets = []
+    # Jobs go first, or they would start further tasks.
+    for step in sorted(steps, key=lambda step: step.action not in JOB_WRITES):
+        if step.spec is None or not (step.action in WRITES or step.name in held):
+            continue
+        request = StepRequest(service=step.name)
+        if step.action in JOB_WRITES:
+            request = replace(request, action=StepAction.IDLE)
+        elif not stays_sidecar(step):  # or new main tasks would start beside the undone version
+            request = replace(request, after=tuple((needs or {}).get(step.name, ())))
+        targets.append(Target(step.spec, request))
+    wanted = WantedState(
+        targets,
+        dropped=[step.name for step in steps if step.action is Action.REMOVE],
+        prunes=True,
+        prunes_after_success=True,
+        must_go_through=True,
+    )
+    return compute_plan(running_stack(view, stack), wanted)
+
+
 # --- obstacles ----------------------------------------------------------------------------------
 
 
@@ -347,6 +376,7 @@ def obstacles(
 ) -> Iterator[Obstacle]:
     """The reasons why a rollback plan cannot be carried out as a whole."""
     planned = planned_specs(steps)
+    takers = {claim.taker for claim in ordered(view, stack, steps).handovers if not claim.volume}
     for step in steps:
         if step.restored is None:
             continue
@@ -356,7 +386,7 @@ def obstacles(
             admission.check(view, step.restored, step.service, planned)
         except SwarmletError as exc:
             reasons.append(exc.message)
-        if not reasons and not port_holders(view, step) & planned.keys():
+        if not reasons and step.name not in takers:
             reasons += filter(None, [allocation_problem(view, step, steps, now)])
         yield from (Obstacle(step.name, reason) for reason in reasons)
 
@@ -410,35 +440,6 @@ def _volume_obstacles(
             )
 
 
-def port_holders(view: StoreView, step: Step) -> set[str]:
-    """The names of the other services that hold ports which this step's service needs."""
-    ports = step.spec.ports if step.spec else ()
-    holders = [view.publisher(port.key) for port in ports]
-    if step.spec and published_proxy_port(step.spec):
-        holders += map(view.service, view.routes)
-    if step.spec and has_routes(step.spec) and not view.routes:
-        holders += (other for other in view.services() if published_proxy_port(other.spec))
-    return {holder.spec.name for holder in holders if holder} - {step.name}
-
-
-def volume_holders(step: Step, steps: Sequence[Step]) -> list[Step]:
-    """The ``steps`` that must precede a step, as when it undoes a service's rename.
-
-    They take a service off a volume to which the step's service would begin to write. Two databases
-    on the same files destroy them.
-    """
-    present = step.service.spec if step.service else None
-    return [
-        other
-        for other in steps
-        if other.service and other.name != step.name
-        if other.action in {Action.REMOVE, Action.UPDATE}
-        if write_together(step.restored, other.service.spec)
-        if not write_together(present, other.service.spec)
-        if not write_together(step.restored, other.restored)
-    ]
-
-
 def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: Instant) -> str:
     """Why the service cannot have its ports, networks and routes now; "" if it can.
 
@@ -461,7 +462,7 @@ def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: 
 
 def command(
     view: StoreView, step: Step, rollback: Deployment, new_id: str, now: Instant
-) -> AnyCommand:
+) -> ServiceWrite:
     old = step.service
     spec = step.spec
     if spec is None:

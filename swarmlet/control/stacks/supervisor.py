@@ -1,10 +1,10 @@
-"""The leader's part in deployments: it records how they end, and carries out rollbacks.
+"""Records how the versions of stacks end, and begins the rollback of a failed atomic one.
 
-So an atomic deployment is rolled back, and a rollback is completed, even if its client is gone.
+It writes no service. It only removes those that had to outlast a version's success.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 from swarmlet.control import restart
@@ -14,7 +14,7 @@ from swarmlet.control.sidecars.versions import is_broken
 from swarmlet.control.stacks import rollback, verdict
 from swarmlet.control.stacks.repetition import unproven_recovery
 from swarmlet.control.stacks.rollback import Step
-from swarmlet.control.stacks.rollback_order import RollbackOrder
+from swarmlet.control.stacks.rollback_plan import REST_AFTER_WRITE
 from swarmlet.control.stacks.rollback_target import history_as_reported
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model import capabilities
@@ -31,7 +31,6 @@ from swarmlet.state.commands import (
     BeginDeployment,
     DeleteDeployments,
     SetDeploymentState,
-    SetStopped,
 )
 from swarmlet.state.plans import running_plan
 from swarmlet.state.stacks.deployments import (
@@ -41,7 +40,6 @@ from swarmlet.state.stacks.deployments import (
     is_removed,
     latest,
 )
-from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The interval at which an open deployment is checked.
@@ -53,13 +51,6 @@ CRASH_LOOP_GRACE: Final = 30 * SECOND
 #: A failure that began in a version's first minute may take this long to become certain: by further
 #: crashes, or by the time that a task has to serve. After that, a deployment's success is final.
 FINAL_AFTER: Final = 600 * SECOND
-#: A rollback goes on without a dependency that is stuck, or that only does not come up, after these
-#: times. To give up instead would leave a mix of versions.
-STUCK_DEPENDENCY: Final = 30 * SECOND
-SLOW_DEPENDENCY: Final = 300 * SECOND
-#: A rollback rests this long after somebody else's write. Docker's client may be about to write the
-#: next service, and would fail if that had changed.
-REST_AFTER_WRITE: Final = 5 * SECOND
 
 
 @dataclass
@@ -72,8 +63,6 @@ class _Timers:
     version: int = 0
     running_since: Instant | None = None
     settled_since: Instant | None = None
-    #: Since when a rollback has waited for each dependency, by name.
-    awaited_since: dict[str, Instant] = field(default_factory=dict[str, Instant])
 
 
 def begin_rollback(  # noqa: PLR0913 - the fields of the new deployment
@@ -185,6 +174,10 @@ class _OpenDeployment:
                 return []
             return [DeleteDeployments(stack=self._stack, expect=self._timers.version)]
         is_written = self._deployment.state is not DeploymentState.APPLYING
+        if self._deployment.is_rollback and not is_written:
+            # Its plan is at work. A long migration must not use up the time of its services.
+            self._timers.started = self._now
+            return []
         if self._spared:
             if is_written and not self._rollback_removals():
                 return self._give_way()
@@ -194,11 +187,7 @@ class _OpenDeployment:
         if plan is not None and plan.id == self._deployment.id:
             # The plan has its own verdict. An atomic deployment also fails by the stricter one.
             return self._watch_services() if is_written and self._deployment.atomic else []
-        if is_written:
-            return self._watch_services()
-        if not self._deployment.is_rollback:
-            return self._watch_client()
-        return self._roll_back()
+        return self._watch_services() if is_written else self._watch_client()
 
     def _give_way(self) -> list[AnyCommand]:
         """End a rollback as superseded, because others have changed some of its services."""
@@ -308,100 +297,6 @@ class _OpenDeployment:
         if not limit or self._now - self._timers.started <= limit:
             return []
         return self._fail(awaited.with_ending(f", after {format_duration(limit)}"))
-
-    def _roll_back(self) -> list[AnyCommand]:
-        """Roll back the next service; one at a time, for small log entries and to free ports."""
-        view = self._view
-        order = RollbackOrder(view, self._stack, self._deployment)
-        steps = order.steps
-        writes = [step for step in steps if step.action in rollback.WRITES]
-        if writes and (failure := self._fail_if_impossible(steps)):
-            return failure
-
-        # Jobs go first, or they would start further tasks. Then sidecars, or new main tasks would
-        # start beside the version that is undone.
-        writes.sort(
-            key=lambda s: (s.action not in rollback.JOB_WRITES, not rollback.stays_sidecar(s))
-        )
-        if due := [step for step in writes if self._is_due(order, step)]:
-            return self._write_next(order, due, steps)
-
-        held = held_for_job(view, self._stack)
-        if startable := [s for s in held if self._may_start(order, s.spec.name)]:
-            return [SetStopped(id=s.id, is_stopped=False, for_job=True) for s in startable]
-        removed = (step.name for step in steps if step.action is Action.REMOVE)
-        if writes or held or any(map(order.awaited_job, removed)):
-            return self._wait_in_order()
-        return self._set_state(DeploymentState.CONVERGING)
-
-    def _fail_if_impossible(self, steps: Sequence[Step]) -> list[AnyCommand]:
-        if failure := self._fail_if_denied(steps):
-            return failure
-        # A rollback that cannot be completed must not begin: it would leave a mix of versions.
-        has_begun = bool(self._deployment.changes)
-        if not has_begun:
-            obstacle = next(rollback.obstacles(self._view, self._stack, steps, self._now), None)
-            if obstacle:
-                return self._fail(_failure(obstacle.reason).of(obstacle.service))
-        return []
-
-    def _is_due(self, order: RollbackOrder, step: Step) -> bool:
-        if step.action in rollback.JOB_WRITES:
-            return True
-        if rollback.stays_sidecar(step):
-            return not order.awaited_job(step.name)
-        return self._may_start(order, step.name)
-
-    def _may_start(self, order: RollbackOrder, name: str) -> bool:
-        if order.awaited_job(name) or order.follows_another(name):
-            return False
-        # A list, so that the times of all dependencies run side by side.
-        awaited = list(filter(self._is_worth_waiting_for, order.starting_dependencies(name)))
-        return not awaited
-
-    def _is_worth_waiting_for(self, dependency: Verdict) -> bool:
-        since = self._timers.awaited_since.setdefault(dependency.service, self._now)
-        return self._now - since < (STUCK_DEPENDENCY if dependency.is_stuck else SLOW_DEPENDENCY)
-
-    def _wait_in_order(self) -> list[AnyCommand]:
-        """Restart the rollback's timeout while a service waits for a job or a dependency.
-
-        Otherwise a long migration would use up the time of the services.
-        """
-        self._timers.started = self._now
-        return []
-
-    def _write_next(
-        self, order: RollbackOrder, due: Sequence[Step], steps: Sequence[Step]
-    ) -> list[AnyCommand]:
-        """Roll back the next due service that can get its ports, or else free those ports."""
-        view = self._view
-        holders = set[str]().union(*(rollback.port_holders(view, step) for step in due))
-        in_the_way = [s for s in steps if s.name in holders and not order.awaited_job(s.name)]
-        for step in due:
-            if not rollback.allocation_problem(view, step, steps, self._now):
-                # Without the timeout, a write that is always refused would be proposed for ever.
-                timed_out = self._time_out(_failure("not written").of(step.name))
-                return timed_out or self._write(step, steps)
-
-        # No write fits. Services are otherwise removed last, but these hold the ports in question.
-        if removals := [step for step in in_the_way if step.action is Action.REMOVE]:
-            return list(map(self._command, removals))
-        if any(map(order.awaited_job, holders)):
-            return self._wait_in_order()
-        if further := [s for s in in_the_way if s.action in rollback.WRITES and s not in due]:
-            return self._write_next(order, [*due, *further], steps)
-        problem = rollback.allocation_problem(view, due[0], steps, self._now)
-        return self._fail(_failure(problem).of(due[0].name))
-
-    def _write(self, step: Step, steps: Sequence[Step]) -> list[AnyCommand]:
-        """Roll back a service, or first those that must give up its volume."""
-        untaken = rollback.untaken_steps(self._view, self._stack, self._deployment)
-        holders = rollback.volume_holders(step, untaken)
-        if spared := [holder.name for holder in holders if holder not in steps]:
-            reason = f"it would write to the volume of {spared[0]}, which a newer change needs"
-            return self._fail(_failure(reason).of(step.name))
-        return list(map(self._command, holders or [step]))
 
     def _command(self, step: "Step") -> AnyCommand:
         return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)

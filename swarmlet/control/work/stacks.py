@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.stacks import turns, verdict
 from swarmlet.control.stacks.plan_verdict import PlanJudge
-from swarmlet.control.stacks.rollback_order import RollbackOrder
+from swarmlet.control.stacks.rollback_plan import RunningRollback
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.control.work.remainders import Remainder, find_remainder, undoing_of
 from swarmlet.model.api import plan_routes
@@ -202,11 +202,11 @@ def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
     if is_written:
         details = worst.plain_reason or _MONITORING
     elif version.is_rollback:
-        order = RollbackOrder(view, stack, version)
+        order = RunningRollback(view, stack, version, version.written_at)
         details = order.describe_wait() or details
-        if held := order.first_held_by_job():
+        if jobs := order.awaited_jobs:
             overdue_at = Instant(version.started_at + OVERDUE_BEHIND_JOB)
-            advice = f"wait, or end the job: swarmlet stop {order.awaited_job(held)}"
+            advice = f"wait, or end the job: swarmlet stop {jobs[min(jobs)]}"
     return replace(
         work,
         state=WorkState.RUNNING,

@@ -19,7 +19,7 @@ from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.export import stack_export
 from swarmlet.control.stacks.files import needed_files
 from swarmlet.control.stacks.rollback import Step
-from swarmlet.control.stacks.rollback_order import RollbackOrder
+from swarmlet.control.stacks.rollback_plan import RunningRollback
 from swarmlet.control.stacks.rollback_target import default_target, halfway_versions
 from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import (
@@ -208,7 +208,7 @@ async def inspect_deployment(call: ApiCall, _: Nothing) -> DeploymentProgress:
         awaits_start=verdict.progress is Readiness.STOPPED,
     )
     if deployment.state is DeploymentState.APPLYING and deployment.returns_to is not None:
-        order = RollbackOrder(view, stack, deployment)
+        order = RunningRollback(view, stack, deployment, call.backend.now())
         progress = replace(progress, next_waits_for=order.describe_wait())
     return progress
 

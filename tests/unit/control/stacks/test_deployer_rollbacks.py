@@ -60,7 +60,7 @@ def test_a_rollback_stops_when_a_grant_that_it_needs_is_withdrawn(world):
     world.deploy(service(**PORT))
     world.deploy(service(image="app:2"))
     start_rollback(world, 1)
-    (decided,) = world.supervisor.decide(world.store, {"shop"}, world.now).commands
+    (decided,) = world.plan_supervisor.decide(world.store, {"shop"}, world.now).commands
     world.ok(withdraw_all(world.store))
     assert world.do(decided) == [STALE]
     world.conclude()

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.problems.services import _way_out_of_pause
-from swarmlet.control.stacks.supervisor import SLOW_DEPENDENCY
+from swarmlet.control.stacks.rollback_plan import SLOW_DEPENDENCY
 from swarmlet.control.stacks.turns import unfinished_version
 from swarmlet.control.work.remainders import find_remainder
 from swarmlet.model.dependencies import DEPENDS_ON
