@@ -30,7 +30,7 @@ from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stack_planning.planner import ComputedPlan, compute_plan
-from swarmlet.model.stack_planning.running import Target, WantedState
+from swarmlet.model.stack_planning.running import ServiceTarget, WantedState
 from swarmlet.model.stack_plans import StepAction
 from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange, write_together
 from swarmlet.model.validate.specs import service_change_problems
@@ -342,7 +342,7 @@ def ordered(
             request = replace(request, action=StepAction.IDLE)
         elif not stays_sidecar(step):  # or new main tasks would start beside the undone version
             request = replace(request, after=tuple((needs or {}).get(step.name, ())))
-        targets.append(Target(step.spec, request))
+        targets.append(ServiceTarget(step.spec, request))
     wanted = WantedState(
         targets,
         dropped=[step.name for step in steps if step.action is Action.REMOVE],

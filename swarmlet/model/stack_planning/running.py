@@ -30,7 +30,7 @@ class RunningStack(NamedTuple):
         return [*self.services.values(), *self.neighbours]
 
 
-class Target(NamedTuple):
+class ServiceTarget(NamedTuple):
     """The spec that a service is to have, and its step, which waits only for ``depends_on``."""
 
     spec: ServiceSpec
@@ -40,7 +40,7 @@ class Target(NamedTuple):
 class WantedState(NamedTuple):
     """What a stack is to become. Services that it does not name are left alone."""
 
-    targets: Sequence[Target]
+    targets: Sequence[ServiceTarget]
     #: The services that this version lacks, and whether they go.
     dropped: Collection[str] = ()
     prunes: bool = False
