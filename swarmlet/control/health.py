@@ -29,7 +29,7 @@ from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.paths import name_some
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
-from swarmlet.model.service_health import ServiceState, SlotProblemCause
+from swarmlet.model.service_health import RESTART_CAUSES, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import Resources, stack_of
 from swarmlet.runtime.clock import Instant
@@ -174,7 +174,7 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     steady, slots = yield from _split_slots(view, service)
     counts = yield from _count_slots(view, service, len(steady), slots)
     slots = yield from _counted_slots(view, service, slots, counts.wanted - len(steady))
-    others, reasons = yield from _explain_slots(service, slots)
+    others, reasons = yield from _explain_slots(view, service, slots)
     del others["running"]
 
     if is_sidecar(service.spec):
@@ -216,6 +216,17 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         unreachable=unreachable,
         failing_checks=failing_checks,
     )
+
+
+def health_of(view: StoreView, service: Service) -> ServiceHealth:
+    """The result of :func:`evaluate_health`, found in one step."""
+    steps = evaluate_health(view, service)
+    try:
+        while True:
+            next(steps)
+    except StopIteration as stop:
+        health: ServiceHealth = stop.value
+        return health
 
 
 def _stopped_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
@@ -263,16 +274,28 @@ def _check_cause(template: TaskTemplate, task: Task) -> SlotProblemCause:
 
 
 def _explain_slots(
-    service: Service, slots: _Slots
+    view: StoreView, service: Service, slots: _Slots
 ) -> Steps[tuple[Counter[str], list[SlotProblem]]]:
     """Count slots by state, and collect the reasons why they do not run."""
     state_counts = Counter[str]()
     reasons = list[SlotProblem]()
     for tasks in slots:
         state_counts[_slot_state(service, tasks)] += 1
-        reasons += _slot_problems(service, tasks)
+        reasons += (_with_all_crashes(view, found) for found in _slot_problems(service, tasks))
         yield None
     return state_counts, reasons
+
+
+def _with_all_crashes(view: StoreView, problem: SlotProblem) -> SlotProblem:
+    """A slot's problem with the count of its incident, whose earlier tasks have been deleted."""
+    task = problem.task
+    outcome = view.outcomes.get(task.service_id)
+    incident = outcome.incident_in(task.slot_key) if outcome else None
+    if incident is None or problem.cause not in RESTART_CAUSES:
+        return problem
+    is_counted = task.id == incident.last.task_id or task.version < incident.last.index
+    times = incident.count if is_counted else incident.count + 1
+    return SlotProblem(problem.cause, task, max(problem.times, times))
 
 
 def _survey_serving_tasks(
@@ -545,7 +568,7 @@ def _schedule_health(view: StoreView, service: Service) -> ServiceHealth:
 def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     """The health of a job: converged when a task of each slot has completed."""
     counts, open_slots = yield from _count_execution(view, service)
-    others, reasons = yield from _explain_slots(service, open_slots)
+    others, reasons = yield from _explain_slots(view, service, open_slots)
     others["waiting"] += max(
         0, total_completions(service, counts) - counts.completed - len(open_slots)
     )

@@ -1,9 +1,11 @@
-"""Keeps an update from failing by crashes that an outage may have caused.
+"""Keeps an update from failing by crashes that an outage or a later change may have caused.
 
 After a boot, a good version also crashes until its database is up. So if a node of the new tasks
 was lost or has booted during the update, failed tasks do not pause or roll it back at once. The
 update stands still for a *grace period*. If a task proves the version meanwhile (:mod:`.proof`),
 the crashes are excused. Otherwise the update fails when the period ends.
+
+The same holds while a later change of the stack takes another service away (:mod:`.siblings`).
 """
 
 import math
@@ -12,7 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import proof
+from swarmlet.control import proof, siblings, trial
 from swarmlet.model import capabilities
 from swarmlet.model.defaults import progress_timeout
 from swarmlet.model.objects import Service, Task
@@ -46,8 +48,10 @@ def find(
     period = progress_timeout(service.spec.task_template)
     # A time in the future is from before the clock was set back.
     outage = max((at for at in _outages(view, service) if at <= now), default=0)
-    until = Instant(outage + period)
-    if outage and until > status.grace_until:
+    absences = (a for task in failed for a in siblings.later_changes(view, service, task))
+    ends = [outage and outage + period, *(_end_of(absence, period, now) for absence in absences)]
+    until = Instant(max(ends))
+    if until > status.grace_until:
         extended = replace(status, grace_until=until)
         command = SetUpdateStatus(id=service.id, expect=service.version, update_status=extended)
         return Grace(next_look, command)
@@ -61,6 +65,25 @@ def find(
     if is_over and not _has_chance(view, service, status.grace_until):
         return None
     return Grace(min(next_look, found.due_at or next_look))
+
+
+def _end_of(absence: siblings.Absence, period: int, now: Instant) -> int:
+    """Until when another service's absence is known to excuse crashes."""
+    # In whole minutes, or each decision would write a new end.
+    next_minute = now - now % trial.FIRST_MINUTE + trial.FIRST_MINUTE
+    # A service that never comes back must not keep the update open for ever.
+    return min(absence.ends_at or next_minute, absence.began_at + period)
+
+
+def is_running(service: Service) -> bool:
+    """Whether an update is in its grace period, at whose end it decides by itself."""
+    return _end_of_grace(service) is not None
+
+
+def end_after_outages(view: StoreView, service: Service) -> Instant:
+    """Until when the outages of a version's nodes may explain its crashes; 0 if it has had none."""
+    outage = max(_outages(view, service), default=0)
+    return Instant(outage and outage + progress_timeout(service.spec.task_template))
 
 
 def is_undecided(service: Service, now: Instant) -> bool:
@@ -91,8 +114,8 @@ def notes(_view: StoreView, service: Service, now: Instant) -> Iterator[str]:
     minutes = math.ceil((end - now) / (60 * SECOND))
     limit = f"up to {format_duration(minutes * 60 * SECOND)} more " if minutes > 0 else ""
     yield (
-        "the new version may crash only because a node has had an outage, so the update has not "
-        f"failed yet: it waits {limit}for {proof.awaited_run(service)}"
+        "the new version may crash only because of an outage or a later change, so the update has "
+        f"not failed yet: it waits {limit}for {proof.awaited_run(service)}"
     )
 
 

@@ -94,12 +94,31 @@ def find(
             continue
         if restart.ended_by_itself(task) and not trial.has_crashed(service.spec, task):
             return Proof(is_given=True)  # a program that ends sooner would never be proven
-        end = _end_of_run(view, task, period, steady_since)
+        end = end_of_run(view, task, period, steady_since)
         if end is not None and has_come(end, period, now):
             return Proof(is_given=True)
         if task.slot_key not in failed_slots and _runs_again(view, service, task, now):
             due_times.append(end or next_look)
     return Proof(due_at=min(due_times, default=None))
+
+
+def has_proven_itself(
+    view: StoreView, service: Service, now: Instant, steady_since: Instant
+) -> bool:
+    """Whether the version of a service that serves has run for its whole watched time.
+
+    A creation is an update from nothing, and is watched for as long.
+    """
+    if can_fail(service):
+        return False
+    tasks = view.active_tasks(service.id)
+    period = watched_time(service)
+    if not tasks:
+        # It has done its work, or is not asked to run. But a new global service looks the same
+        # until the leader has made its first task.
+        return has_come(Instant(service.updated_at + period), period, now)
+    ends = (end_of_run(view, task, period, steady_since) for task in tasks)
+    return any(end is not None and has_come(end, period, now) for end in ends)
 
 
 def is_missed(service: Service, found: Proof) -> bool:
@@ -140,7 +159,7 @@ def _is_own_run(service: Service, task: Task) -> bool:
     return is_own and bool(task.running_at)
 
 
-def _end_of_run(view: StoreView, task: Task, period: int, steady_since: Instant) -> Instant | None:
+def end_of_run(view: StoreView, task: Task, period: int, steady_since: Instant) -> Instant | None:
     """When a task will be known to have run for a period; None if it is not known to run."""
     node = view.node(task.node_id)
     if node is None or node.status.state is not NodeState.READY or not task.is_up:

@@ -20,6 +20,7 @@ from swarmlet.control.liveness import (
     LivenessTimeouts,
     has_newer_certificate,
 )
+from swarmlet.control.outcomes.recorder import OutcomeRecorder
 from swarmlet.control.placer import Placer
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
 from swarmlet.manager.dispatcher import PING_TIMEOUT, Dispatcher
@@ -366,6 +367,7 @@ def _core_loops(leader: LeaderContext) -> list[LoopSpec]:
     """The reconcile loops that create, stop, delete and schedule tasks."""
     services = orchestrator.Orchestrator(leader.new_id, STEP_ITEMS)
     placer = Placer(leader.new_id, STEP_ITEMS)
+    recorder = OutcomeRecorder(STEP_ITEMS)
 
     def orchestrate(view: StoreView, service_ids: set[str], now: Instant) -> Decision:
         return services.decide(view, service_ids, now, leader.now.steady_since)
@@ -373,7 +375,17 @@ def _core_loops(leader: LeaderContext) -> list[LoopSpec]:
     def enforce(view: StoreView, node_ids: set[str], now: Instant) -> Decision:
         return enforcer.decide(view, node_ids, now, leader.now.steady_since)
 
+    def record(view: StoreView, service_ids: set[str], now: Instant) -> Decision:
+        return recorder.decide(view, service_ids, now, leader.now.steady_since)
+
     return [
+        LoopSpec(
+            "outcomes",
+            recorder.dirty,
+            record,
+            batch=SERVICES_PER_STEP,
+            wakes_for=dirty.concerns_tasks,
+        ),
         LoopSpec(
             "orchestrator",
             services.update,

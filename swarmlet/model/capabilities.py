@@ -115,6 +115,7 @@ RISKS_OF_STACKS: Final = Capability("0.6", "cannot accept a risk for one stack")
 RESTORES_TO_A_TIME: Final = Capability("0.6", "does not support volume restore --at")
 STAGED_ENCRYPTION: Final = Capability("0.6", "cannot go through the stages itself")
 
+OUTCOMES: Final = Capability("0.7", "cannot store the outcome of a service's version")
 DATA_ARCHITECTURES: Final = Capability("0.7", "cannot store which architecture wrote a volume")
 DATABASE_FINDINGS: Final = Capability("0.7", "cannot store that a database's commits hang")
 TRIAL_REPLAYS: Final = Capability("0.7", "does not try whether a database's log can be replayed")

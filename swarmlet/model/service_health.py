@@ -115,6 +115,15 @@ class ServiceVerdict(msgspec.Struct, frozen=True, rename="pascal"):
     budget_wait: str = ""
 
 
+class OutcomeReport(msgspec.Struct, frozen=True, rename="pascal"):
+    """The outcome of the present version, in the words of :mod:`.outcomes` or a newer manager's."""
+
+    state: str
+    #: Why it is pending or has failed; "" if it serves.
+    cause: str = ""
+    reason: str = ""
+
+
 class HealthReport(Part, frozen=True):
     """A :class:`swarmlet.control.health.ServiceHealth` as sent. Older managers omit some fields."""
 
@@ -134,6 +143,8 @@ class HealthReport(Part, frozen=True):
     remarks: tuple[Remark, ...] = always(())
     #: None up to swarmlet 0.4.
     verdict: ServiceVerdict | None = None
+    #: None up to swarmlet 0.6.
+    outcome: OutcomeReport | None = None
     #: The number of tasks that may still run on each node that is down, by host name.
     unheard_nodes: dict[str, int] = always({})
     failing_checks: tuple[SlotReport, ...] = ()

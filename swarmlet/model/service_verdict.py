@@ -1,60 +1,50 @@
-"""Decides whether a service has failed for good or was rolled back, and says so in words."""
+"""Says in words that a service has failed for good, was rolled back, or waits for a budget."""
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from swarmlet.model import causes
 from swarmlet.model.objects import UpdateCause, UpdateState, UpdateStatus, WaitCause
+from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.service_health import NOT_UPDATED, ServiceState, ServiceVerdict
-
-_PAUSED_OPERATIONS: Final = {UpdateState.PAUSED: "update", UpdateState.ROLLBACK_PAUSED: "rollback"}
 
 
 class Findings(NamedTuple):
-    """The facts of a service's health that decide whether it has failed or was rolled back."""
+    """What the sentences about a service are made from."""
 
     state: str
-    is_job: bool
-    converged: bool
+    #: That of its outcome.
+    cause: OutcomeCause | None
     #: The tasks that the service needs; for a job, all that must complete.
     wanted: int
-    running: int
-    updated: int
     #: The slots whose task has failed, and is not started again.
     failed: int
     rolled_back_by_itself: bool
 
 
 def verdict_on(findings: Findings, update: UpdateStatus | None) -> ServiceVerdict:
-    if findings.state == ServiceState.STOPPED:
-        return ServiceVerdict()  # its update is judged after its start
-    if findings.state == ServiceState.SCHEDULED:
-        return ServiceVerdict()  # a failed run is not final: the schedule starts the next one
+    if findings.state in {ServiceState.STOPPED, ServiceState.SCHEDULED}:
+        return ServiceVerdict()  # its update stands still, or has no tasks to replace
+    failure = _describe_failure(findings, update)
     if update is None:
-        return ServiceVerdict(failure=_lost_tasks(findings))
+        return ServiceVerdict(failure=failure)
     return ServiceVerdict(
-        failure=_failed_update(findings, update) or _lost_tasks(findings),
+        failure=failure,
         rollback=_describe_rollback(update) if findings.rolled_back_by_itself else "",
         update_reason=causes.update_reason(update),
         budget_wait=_budget_wait(update),
     )
 
 
-def _failed_update(findings: Findings, update: UpdateStatus) -> str:
-    if operation := _PAUSED_OPERATIONS.get(update.state):
+def _describe_failure(findings: Findings, update: UpdateStatus | None) -> str:
+    """A failure that only a user can end. A crash loop is none: the cluster keeps trying."""
+    if findings.cause is OutcomeCause.UPDATE_PAUSED and update is not None:
+        operation = "update" if update.state is UpdateState.PAUSED else "rollback"
         return f"the {operation} was paused: {causes.update_reason(update)}"
-    # An update that goes on after failures completes even if every old task has kept its slot.
-    # The service has then converged, and would pass for updated.
-    has_completed = update.state is UpdateState.COMPLETED and findings.converged
-    has_only_old_tasks = findings.running > 0 and findings.updated == 0
-    if has_completed and has_only_old_tasks and not findings.is_job:
+    if findings.cause is OutcomeCause.NOT_UPDATED:
         return NOT_UPDATED
+    if findings.cause is OutcomeCause.NOT_RESTARTED:
+        return f"{findings.failed} of {findings.wanted} tasks failed and will not be started again"
     return ""
-
-
-def _lost_tasks(findings: Findings) -> str:
-    if not findings.failed:
-        return ""
-    return f"{findings.failed} of {findings.wanted} tasks failed and will not be started again"
 
 
 def _describe_rollback(update: UpdateStatus) -> str:

@@ -39,6 +39,7 @@ from swarmlet.model.objects import (
     UpdateStatus,
 )
 from swarmlet.model.origins import Origin
+from swarmlet.model.outcomes import VersionOutcome
 from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
@@ -137,6 +138,16 @@ class SetUpdateStatus(Command, frozen=True, kw_only=True):
     id: str
     expect: int
     update_status: UpdateStatus
+
+
+class PutOutcome(Command, frozen=True, kw_only=True):
+    """Store the outcome of a service's version. Since format 11.
+
+    Refused if the service has another version by now, or the stored outcome another ``version``.
+    """
+
+    service_id: str
+    outcome: VersionOutcome
 
 
 class ScaleService(Command, frozen=True, kw_only=True):

@@ -106,6 +106,7 @@ V0_6: Final = FORMATS["0.6"]
 #: A volume group knows the processor architecture of its data.
 #: A database's record has its system ID, a warning about its settings, and why its commits hang.
 #: The record of a backup says whether it was made without a pause.
+#: The present version of a service has an outcome, with the incidents of its replicas.
 #: A database knows its setup, the results of its trial replays, and whether it has unlogged tables.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.

@@ -47,6 +47,7 @@ from swarmlet.state import (
     images,
     ingress,
     notifications,
+    outcomes,
     recovery,
     repositories,
     schedules,
@@ -79,6 +80,7 @@ FEATURES: Final = (
     encryption,
     images,
     notifications,
+    outcomes,
     plan_commands,
     recovery,
     repositories,
@@ -111,12 +113,12 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
     store.format = max(store.format, batch.format)
     # The commands after a refused stop may build on it, so they are refused too.
     allowed = takewhile(lambda command: not budgets.overdraws(store, command), batch.commands)
-    outcomes = [APPLY_FUNCTIONS[type(c)](store, c, batch.at) for c in allowed]
+    results = [APPLY_FUNCTIONS[type(c)](store, c, batch.at) for c in allowed]
     store.effective_format = store.format
     if batch.format < formats.V0_5:
         # Snapshots hold the latest outcomes, and those of older managers lack this field.
-        outcomes = [outcome and replace(outcome, about=None) for outcome in outcomes]
-    return outcomes + [STALE] * (len(batch.commands) - len(outcomes))
+        results = [result and replace(result, about=None) for result in results]
+    return results + [STALE] * (len(batch.commands) - len(results))
 
 
 def _metadata(store: Store, old: StoreObject | None, now: Instant) -> dict[str, Any]:

@@ -39,6 +39,7 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
 )
+from swarmlet.model.outcomes import VersionOutcome
 from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.labels import CRONJOB_ENABLE, is_cronjob_tool
 from swarmlet.model.schedules.runs import ScheduleStatus
@@ -197,6 +198,8 @@ class StoreView:
         self.held_for_jobs = KeyedTable(Instant, since=formats.V0_6, watched=False)
         #: One row, once an admin has asked to turn the encryption of all traffic on or off.
         self.encryption_changes = KeyedTable(EncryptionChange, since=formats.V0_6)
+        #: By service. Read it through :func:`swarmlet.control.outcomes.judge.outcome_of`.
+        self.outcomes = KeyedTable(VersionOutcome, since=formats.V0_7)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():
@@ -623,6 +626,7 @@ class Store(StoreView):
         self.delete(self.exclusive_ports, service_id)
         self.delete(self.confined, service_id)
         self.delete(self.held_for_jobs, service_id)
+        self.delete(self.outcomes, service_id)
         self._index_cronjob_tool(service_id, is_tool=False)
         self.record_write(old, None)
         self.service_names.release(old.spec.name)

@@ -1,8 +1,11 @@
 """A world whose leader also supervises the deployments of the stack ``shop``."""
 
+from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
+from swarmlet.control.decision import Decision
+from swarmlet.control.outcomes.recorder import OutcomeRecorder
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.plan_supervisor import PlanSupervisor
 from swarmlet.control.stacks.rollback_target import default_target
@@ -47,6 +50,13 @@ class StackWorld(World):
         """Simulate a new leader, which has only the store."""
         self.supervisor = DeploymentSupervisor(self.new_id)
         self.plan_supervisor = PlanSupervisor(self.new_id, {})
+
+    def record_outcomes(self) -> Decision:
+        services = [service.id for service in self.store.services()]
+        return OutcomeRecorder(10_000).decide(self.store, services, self.now, self.steady_since)
+
+    def deciders(self) -> tuple[Callable[[], Decision], ...]:
+        return (self.record_outcomes, *super().deciders())
 
     @property
     def history(self) -> tuple[Deployment, ...]:

@@ -42,6 +42,7 @@ from swarmlet.model.objects import (
     UpdateStatus,
 )
 from swarmlet.model.origins import Origin
+from swarmlet.model.outcomes import OutcomeState, VersionOutcome
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
@@ -112,6 +113,7 @@ from swarmlet.state.commands import (
     PutImage,
     PutNetwork,
     PutNode,
+    PutOutcome,
     PutRecovery,
     PutRepositoryCheck,
     PutSecret,
@@ -613,6 +615,16 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
         gone_from=_some(node_ids),
     ),
     st.builds(SetStopped, id=service_ids, is_stopped=st.booleans()),
+    st.builds(
+        PutOutcome,
+        service_id=service_ids,
+        outcome=st.builds(
+            VersionOutcome,
+            version=expects,
+            spec_version=expects,
+            state=st.sampled_from(OutcomeState),
+        ),
+    ),
     st.builds(PutImage, image=_images),
     st.builds(ChangeImages, changes=_some(_image_changes)),
     st.builds(DeleteImages, ids=_some(_image_ids), decided_at=st.integers(0, 12)),

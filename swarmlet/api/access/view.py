@@ -165,6 +165,7 @@ class ScopedView(StoreView):
             "deployments": self._deployments,
             "plans": self._plans,
             "held_for_jobs": self._row_of_service,
+            "outcomes": self._row_of_service,
             "certificates": self._certificate,
             "certificate_issuers": lambda _, issuers: replace(
                 issuers, root=replace(issuers.root, key=""), account_key=""

@@ -7,15 +7,18 @@ from swarmlet.api.core.json_stream import Fragments, json_array, json_struct
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import connectivity, health, serving
 from swarmlet.control.health import SlotProblem, unmet_requirements
+from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.control.releases.status import awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import causes
 from swarmlet.model.api.docker.services import ApiTaskCounts
 from swarmlet.model.objects import Service, Task, TaskCause
+from swarmlet.model.outcomes import VersionOutcome
 from swarmlet.model.service_health import (
     HealthReport,
     Note,
+    OutcomeReport,
     ReleaseReport,
     Remark,
     ServiceState,
@@ -49,6 +52,7 @@ def health_to_json(
     It reads the ``unfiltered`` view, because the reservations of all stacks count.
     """
     status = yield from health.evaluate_health(view, service)
+    outcome = outcome_of(view, service, status)
     report = HealthReport(
         state=status.state,
         running_tasks=status.counts.running,
@@ -61,7 +65,8 @@ def health_to_json(
         rolled_back_by_itself=status.automatic,
         release_aborted=bool(service.update_status and service.update_status.aborted),
         since=rfc3339(status.since) if status.since else "",
-        verdict=verdict_on(_findings(service, status), service.update_status),
+        verdict=verdict_on(_findings(service, status, outcome), service.update_status),
+        outcome=OutcomeReport(outcome.state, outcome.cause or "", outcome.reason),
         unheard_nodes=Counter(_host(task, view) for task in status.unreachable),
         release=_release(release_owner(view, service)),
         notes=_grouped_by_topic(service_notes(view, service) + live_notes) if detailed else (),
@@ -90,15 +95,12 @@ def _grouped_by_topic(notes: tuple[tuple[str, str], ...]) -> tuple[Note, ...]:
     return tuple(Note(topic, line) for topic, line in grouped)
 
 
-def _findings(service: Service, status: health.ServiceHealth) -> Findings:
+def _findings(service: Service, status: health.ServiceHealth, outcome: VersionOutcome) -> Findings:
     counts = status.counts
     return Findings(
         state=status.state,
-        is_job=service.spec.is_job,
-        converged=status.converged,
+        cause=outcome.cause,
         wanted=health.total_completions(service, counts) if service.spec.is_job else counts.wanted,
-        running=counts.running,
-        updated=status.updated,
         failed=sum(reason.cause is SlotProblemCause.FAILED for reason in status.reasons),
         rolled_back_by_itself=status.automatic,
     )

@@ -81,7 +81,13 @@ def _find_failing(app: App, services: Mapping[str, str], deadline: float) -> dic
         before = len(troubles.given_up)
         try:
             wait.wait_for_convergence(
-                app, ids, timeout=None, follow="", ends_with=troubles.has_hopeless, unchanged=ids
+                app,
+                ids,
+                timeout=None,
+                follow="",
+                ends_with=troubles.has_hopeless,
+                unchanged=ids,
+                outlasts_crashes=True,
             )
         except wait.ServiceDidNotConverge as error:
             if error.service not in services:

@@ -11,6 +11,7 @@ from swarmlet.client.objects import get_editable, list_editable
 from swarmlet.model import autoscaling
 from swarmlet.model.api.docker.services import SERVICES, WITH_SHORTAGES, ApiService, EditableService
 from swarmlet.model.objects import TaskState
+from swarmlet.model.outcomes import REPEATED_FAILURES, OutcomeCause
 from swarmlet.model.service_health import (
     HealthReport,
     ServiceState,
@@ -92,6 +93,14 @@ class ServiceProgress(NamedTuple):
         """Whether a command has nothing left to wait for."""
         is_done = self.health.converged or self.scheduled
         return not self.failed and (is_done or self.accepts_partial or self.ends_in_step)
+
+    @property
+    def repeated_failure(self) -> OutcomeCause | None:
+        """Why the outcome has failed, if that is because tasks keep ending or are refused."""
+        outcome = self.health.outcome
+        if outcome is None or outcome.cause not in REPEATED_FAILURES:
+            return None
+        return OutcomeCause(outcome.cause)
 
     @property
     def updating(self) -> bool:

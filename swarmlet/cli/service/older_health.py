@@ -11,6 +11,7 @@ from swarmlet.client.typed import decode
 from swarmlet.model import older_texts
 from swarmlet.model.api.docker.services import ApiService, EditableService
 from swarmlet.model.objects import UpdateCause, UpdateState, UpdateStatus
+from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.service_health import HealthReport, ServiceVerdict, SlotProblemCause, SlotReport
 from swarmlet.model.service_verdict import Findings, verdict_on
 from swarmlet.runtime.clock import Instant
@@ -44,15 +45,26 @@ def _verdict(service: ApiService) -> ServiceVerdict:
     health = service.health
     findings = Findings(
         state=health.state,
-        is_job=service.spec.is_job,
-        converged=health.converged,
+        cause=_cause_of_failure(service),
         wanted=service.wanted_tasks,
-        running=health.running_tasks,
-        updated=health.updated_tasks,
         failed=sum(reason.cause == SlotProblemCause.FAILED for reason in health.reasons),
         rolled_back_by_itself=health.rolled_back_by_itself,
     )
     return verdict_on(findings, _update_status(service))
+
+
+def _cause_of_failure(service: ApiService) -> OutcomeCause | None:
+    health = service.health
+    update = service.update_status.state
+    if update in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}:
+        return OutcomeCause.UPDATE_PAUSED
+    has_completed = update == UpdateState.COMPLETED and health.converged
+    has_only_old_tasks = health.running_tasks > 0 and health.updated_tasks == 0
+    if has_completed and has_only_old_tasks and not service.spec.is_job:
+        return OutcomeCause.NOT_UPDATED
+    if any(reason.cause == SlotProblemCause.FAILED for reason in health.reasons):
+        return OutcomeCause.NOT_RESTARTED
+    return None
 
 
 def _update_status(service: ApiService) -> UpdateStatus | None:

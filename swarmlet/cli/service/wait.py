@@ -15,7 +15,6 @@ from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.cli.service import one_shots
 from swarmlet.cli.service.convergence import (
     ServiceProgress,
     TaskProblem,
@@ -24,9 +23,11 @@ from swarmlet.cli.service.convergence import (
     with_failing_checks,
     without_placed,
 )
+from swarmlet.cli.service.older_one_shots import RepeatedRuns
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.defaults import MONITOR, longest_monitor
+from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import CRASH_LOOP, RESTART_CAUSES, SlotProblemCause
 from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT, is_optional
@@ -44,6 +45,12 @@ NO_NODE: Final = 5.0
 PROGRESS_DEADLINE: Final = 120.0
 #: The same limit for an update, which skips tasks without a node while it replaces the others.
 UPDATE_DEADLINE: Final = 600.0
+
+#: What to do about a service that ends with status 0, and is started again for ever.
+ENDLESS_ADVICE: Final = (
+    "if it should run once, deploy with --as-compose, or give it deploy.mode: replicated-job; "
+    "if it should repeat, give it restart: always"
+)
 
 
 class ServiceDidNotConverge(DidNotConverge):
@@ -111,6 +118,28 @@ class ProgressView(Protocol):
     def print_line(self, text: str) -> None: ...
 
 
+class CrashLogs:
+    """Prints the log of each service once, as soon as its tasks keep ending.
+
+    The wait may go on for long, since the service may only lack one that still starts.
+    """
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self._printed: set[str] = set()
+
+    def show(self, view: ProgressView, statuses: Sequence[ServiceProgress]) -> None:
+        for status in statuses:
+            looping = [p.task_id for p in status.problems if p.task_id and p.times >= CRASH_LOOP]
+            has_failed = status.failed or status.repeated_failure  # its error comes with the log
+            if looping and not has_failed and status.name not in self._printed:
+                self._printed.add(status.name)
+                if lines := failure_log_tail(self._app, looping):
+                    view.print_line(f"the tasks of {status.name} keep ending:")
+                for line in lines:
+                    view.print_line(line)
+
+
 def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     app: App,
     ids: Sequence[str],
@@ -123,6 +152,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     scaling: bool = False,
     is_default_timeout: bool = False,
     check: Callable[[], None] = lambda: None,
+    outlasts_crashes: bool = False,
 ) -> list[ServiceProgress]:
     """Wait until all services have converged and stayed so. Raises DidNotConverge.
 
@@ -131,12 +161,15 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     Services in ``unchanged`` count as stable if their tasks are old enough, and
     their earlier rollbacks are ignored. Unless ``scaling``, a canary release is awaited until it
     ends or needs a manual promotion. Unschedulable replicas are awaited too if the user gave a
-    timeout. ``check`` is called after each poll, and may raise DidNotConverge.
+    timeout. ``check`` is called after each poll, and may raise DidNotConverge. With
+    ``outlasts_crashes``, the wait goes on although tasks keep ending: for services that are known
+    to work, and may need others that are no part of their stack.
     """
     if not ids:
         return []
     needs_all = timeout is not None and not is_default_timeout
     watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling, needs_all=needs_all)
+    watch.outlasts_crashes = outlasts_crashes
     try:
         with progress_view(app) as view:
             statuses = watch.run(view, timeout, check, ends_with)
@@ -285,7 +318,12 @@ class _ProgressDeadline:
         is_unplaced = all_wait and all(problem.unschedulable for problem in status.problems)
         is_stuck = self._is_crash_looping(service, status) or is_unplaced
         seconds = now - self._failing_since
-        limit = _update_deadline(service.spec) if status.updating else PROGRESS_DEADLINE
+        limit = PROGRESS_DEADLINE
+        if status.updating:
+            limit = _update_deadline(service.spec)
+        elif status.health.outcome is not None and not is_unplaced:
+            # The outcome fails as soon as that is known. While it is pending, it has a reason.
+            limit = UPDATE_DEADLINE + TIMEOUT.get(service.spec.labels, 0) / NANOS
         return seconds if is_stuck and seconds > limit else 0.0
 
     def _observe_release(self, status: ServiceProgress, now: float, *, is_blocked: bool) -> None:
@@ -376,7 +414,9 @@ class _ConvergenceWatcher:
         self._shortages = Shortages(app)
         self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
         self._specs: dict[str, ServiceSpec] = {}
-        self._runs = one_shots.RepeatedRuns()
+        self._runs = RepeatedRuns()
+        self._crash_logs = CrashLogs(app)
+        self.outlasts_crashes = False
 
     def run(
         self,
@@ -406,7 +446,8 @@ class _ConvergenceWatcher:
                 self._run_check(check, statuses)
                 if is_stable:
                     return statuses
-                self._refuse_endless_runs(statuses)
+                self._refuse_repeated_failures(statuses)
+                self._crash_logs.show(view, statuses)
             if timeout is None:
                 self._require_progress(statuses)
             elif now - self._started > timeout:
@@ -429,16 +470,20 @@ class _ConvergenceWatcher:
                     error.why = describe_obstacle(status, earlier)
             raise
 
-    def _refuse_endless_runs(self, statuses: Sequence[ServiceProgress]) -> None:
-        if self._until is not None:
-            return  # such a wait does not need the tasks to keep running
-        if name := self._runs.endless([(self._specs[each.name], each) for each in statuses]):
-            self._culprit = name
-            raise ServiceDidNotConverge(
-                name,
-                f"{name} ends with status 0, and is started again for ever",
-                advice=one_shots.ADVICE,
-            )
+    def _refuse_repeated_failures(self, statuses: Sequence[ServiceProgress]) -> None:
+        """Raise if the outcome of a service that is still waited for has failed by its crashes."""
+        endless = ""
+        if self._until is None:  # the other waits do not need the tasks to keep running
+            older = (each for each in statuses if each.health.outcome is None)
+            endless = self._runs.endless([(self._specs[each.name], each) for each in older])
+        for status in statuses:
+            cause = OutcomeCause.ENDLESS if status.name == endless else status.repeated_failure
+            if cause is None or (self._until is not None and self._until(status)):
+                continue
+            if self.outlasts_crashes and cause is not OutcomeCause.ENDLESS:
+                continue
+            self._culprit = status.name
+            raise repeated_failure_error(status, cause, self._problems.get(status.name))
 
     def _require_progress(self, statuses: Sequence[ServiceProgress]) -> None:
         for status in statuses:
@@ -590,6 +635,19 @@ def failure_error(
         why=describe_obstacle(status, earlier),
         advice=f"swarmlet service why {status.name}",
     )
+
+
+def repeated_failure_error(
+    status: ServiceProgress, cause: OutcomeCause, earlier: TaskProblem | None
+) -> ServiceDidNotConverge:
+    name = status.name
+    if cause is OutcomeCause.ENDLESS:
+        message = f"{name} ends with status 0, and is started again for ever"
+        return ServiceDidNotConverge(name, message, advice=ENDLESS_ADVICE)
+    trouble = "cannot start" if cause is OutcomeCause.NEVER_STARTS else "keep ending"
+    error = failure_error(status, f"its tasks {trouble}", earlier)
+    error.advice += "; the cluster keeps trying"
+    return error
 
 
 def service_to_blame(

@@ -9,7 +9,7 @@ from swarmlet.cli.common.output import print_notices
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
-from swarmlet.cli.service import one_shots, wait
+from swarmlet.cli.service import wait
 from swarmlet.cli.service.convergence import (
     ServiceProgress,
     TaskProblem,
@@ -73,6 +73,7 @@ class PlanWatcher:
         self._troubles: dict[str, TaskProblem] = {}
         self._rollbacks: dict[str, str] = {}
         self._shortages = wait.Shortages(app)
+        self._crash_logs = wait.CrashLogs(app)
         self._waits: list[str] = []
         self._all_run_since: float | None = None
         #: The latest report on the plan.
@@ -116,6 +117,8 @@ class PlanWatcher:
                 if shown := list(filter(self._is_shown, self._statuses)):
                     view = view or screen.enter_context(wait.progress_view(self._app))
                     view.show(shown, stable_in=self._stable_in(progress))
+                    if progress.state == PlanState.RUNNING:
+                        self._crash_logs.show(view, shown)
                 if progress.state != PlanState.RUNNING:
                     break
                 self._troubles = without_placed(self._troubles, self._statuses)
@@ -207,7 +210,7 @@ class PlanWatcher:
         name = failure.service
         status = next((each for each in self._statuses if each.name == name), None)
         if failure.cause == FailureCause.ENDLESS:
-            return ServiceDidNotConverge(name, failure.message, advice=one_shots.ADVICE)
+            return ServiceDidNotConverge(name, failure.message, advice=wait.ENDLESS_ADVICE)
         if failure.cause == FailureCause.TIMEOUT and self._request.timeout and (status or not name):
             return self._timeout_error(name)
         trouble = self._trouble_of(name)

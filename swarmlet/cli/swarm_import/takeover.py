@@ -194,7 +194,9 @@ def wait_for_start(sides: MachineSides, idents: list[str]) -> list[ServiceProgre
     timeout = sides.timeout
     while True:
         try:
-            return wait_for_convergence(sides.app, idents, timeout=timeout, follow="")
+            return wait_for_convergence(
+                sides.app, idents, timeout=timeout, follow="", outlasts_crashes=True
+            )
         except StillStarting as error:
             if timeout is None:  # the user has asked for no limit
                 continue

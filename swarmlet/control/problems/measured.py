@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from swarmlet.control import forwarding
 from swarmlet.control.evictions import slot_name
-from swarmlet.control.problems.services import CRASH_GAP, absent_nodes, pushed_image
+from swarmlet.control.outcomes.incidents import CRASH_GAP
+from swarmlet.control.problems.services import absent_nodes, pushed_image
 from swarmlet.control.problems.subjects import fault_id, node_problem, service_problem
 from swarmlet.control.roles import quorum
 from swarmlet.model import causes

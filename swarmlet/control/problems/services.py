@@ -22,6 +22,7 @@ from swarmlet.control.health import (
 )
 from swarmlet.control.https.route_notes import inactive_notes, lacks_guards
 from swarmlet.control.images.store import live_holders
+from swarmlet.control.outcomes.incidents import CRASH_GAP, stored_incident
 from swarmlet.control.problems.subjects import fault_id, open_problem, service_problem
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
@@ -66,7 +67,6 @@ LONG_WAIT: Final = 600 * SECOND
 
 #: This many failures of one slot, each at most CRASH_GAP after the last, are repeated crashes.
 CRASHES: Final = 3
-CRASH_GAP: Final = 900 * SECOND
 
 #: How long a rollback is listed even if something was deployed since.
 ROLLBACK_SHOWN_AT_LEAST: Final = 120 * SECOND
@@ -168,6 +168,8 @@ def _missing_tasks(
         if is_down:
             # Otherwise each new attempt would make the outage look new.
             since = _unserved_since(view, service, task.slot_key, since)
+        if incident := stored_incident(view, task.slot_key):
+            since = min(since, incident.began_at)
     reason = yield from _why_missing(view, service, fault or health.main_reason, task)
     problem = service_problem(kind, service, reason, since)
     if is_short:
@@ -421,10 +423,16 @@ def _repeated_crashes(
         uptimes.append(last.ended_at - last.running_at)
         severity = Severity.OUTAGE if max(uptimes) < BROKEN_AFTER else Severity.DEGRADED
 
-        span = format_age(last.ended_at - first.ended_at)
+        times = CRASHES
+        since = first.ended_at
+        # The cluster keeps only the last few tasks, so they would make the crashes look new.
+        if (incident := stored_incident(view, key)) and incident.count >= CRASHES:
+            times = incident.count
+            since = incident.began_at
+        span = format_age(last.ended_at - since)
         error = failure_texts.without_docker_prefix(last).status.reason or "exit code 0"
-        reason = f"{CRASHES} times within {span}; {error}"
-        problem = service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason, first.ended_at)
+        reason = f"{times} times within {span}; {error}"
+        problem = service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason, since)
         return replace(problem, headline=f"{slot_name(last)} keeps crashing", severity=severity)
     return None
 

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 
 from swarmlet.control import running_jobs
-from swarmlet.control.problems.services import CRASH_GAP
+from swarmlet.control.outcomes.incidents import CRASH_GAP
 from swarmlet.control.stacks.turns import services_with_one_offs
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.stacks import ExportedReplica, ExportedService, StackExport

@@ -18,6 +18,7 @@ from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.objects import Service
+from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.stack_plans import (
@@ -167,14 +168,7 @@ class PlanRunner:
 
     def _await_serving(self, awaited: dict[str, Verdict], *, is_released: bool) -> EndPlan | None:
         judge = self._judge
-        endless = [s.spec.name for s in judge.services() if judge.is_endless(s)]
-        # While another service still starts, a one-shot may only be waiting for it.
-        if endless and awaited.keys() <= set(endless):
-            reason = "it ends with status 0, and is started again for ever"
-            return self._fail(
-                Verdict(Readiness.FAILED, reason).of(endless[0]), FailureCause.ENDLESS
-            )
-        if not awaited and (unproven := judge.unproven_recovery(self._timers.began)):
+        if not awaited and (unproven := judge.unproven_recovery()):
             awaited = {unproven.service: unproven}
         # A task that crashes soon after its start also counts as running for a moment.
         running_for = self._timers.lasted("all run", self._now, holds=not awaited)
@@ -216,6 +210,8 @@ class PlanRunner:
         health = self._judge.health(service)
         is_undone = health.automatic and service.written > self._plan.began_index
         has_started = conditions.has_had_processes(self._view, service, health) and not is_undone
+        if verdict.cause in {OutcomeCause.CRASH_LOOP, OutcomeCause.ENDLESS}:
+            return True
         if verdict.progress is Readiness.FAILED:
             final = {SlotProblemCause.ENDED, SlotProblemCause.FAILED}
             return has_started and any(reason.cause in final for reason in health.reasons)
@@ -317,6 +313,8 @@ class PlanRunner:
         return self._fail(late, FailureCause.TIMEOUT)
 
     def _fail(self, verdict: Verdict, cause: FailureCause = FailureCause.SERVICE) -> EndPlan:
+        if verdict.cause is OutcomeCause.ENDLESS:
+            cause = FailureCause.ENDLESS
         if self._is_overtaken():
             # To repeat the command, as after another failure, would undo a colleague's work.
             cause = FailureCause.OVERTAKEN

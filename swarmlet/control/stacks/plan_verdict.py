@@ -1,15 +1,15 @@
-"""Judges whether each service of a running plan has reached the state that it should."""
+"""Compares the outcomes of a running plan's services with what the plan waits for."""
 
 from typing import Final
 
 from swarmlet.control.filters import is_eligible
-from swarmlet.control.health import ServiceHealth, SlotProblem
+from swarmlet.control.health import ServiceHealth, health_of
 from swarmlet.control.stacks import conditions, repetition, verdict
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.dependencies import Dependency
-from swarmlet.model.objects import Service, TaskState
-from swarmlet.model.service_health import CRASH_LOOP, ServiceState, SlotProblemCause
+from swarmlet.model.objects import Service
+from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.specs import Resources
 from swarmlet.model.stack_plans import Goal, Plan, PlanKind, StepAction
 from swarmlet.runtime.clock import SECOND, Instant
@@ -41,7 +41,7 @@ class PlanJudge:
 
     def health(self, service: Service) -> ServiceHealth:
         if service.id not in self._health:
-            self._health[service.id] = verdict.health_of(self._view, service)
+            self._health[service.id] = health_of(self._view, service)
         return self._health[service.id]
 
     def services(self) -> list[Service]:
@@ -71,9 +71,6 @@ class PlanJudge:
             if own.progress is Readiness.RUNNING and not self.has_run_for(service, MONITOR):
                 return Verdict(Readiness.STARTING, "it must keep running")
             return own
-        if self._plan.kind is PlanKind.START and not need.required:
-            if own.progress is Readiness.CRASH_LOOP:
-                return own._replace(progress=Readiness.FAILED)  # else its clients would stay down
         health = self.health(service)
         return conditions.judge_condition(self._view, need.condition, service, health, own)
 
@@ -131,9 +128,6 @@ class PlanJudge:
         if service.is_stopped and not health.converged and not health.counts.running:
             return Verdict(Readiness.FAILED, "a rollback or a failure has ended the job's tries")
         for problem in health.reasons:
-            # An update decides by its own settings, and may be about to roll back.
-            if self._can_never_start(problem) and not service.is_updating:
-                return Verdict(Readiness.FAILED, problem.message, problem.plain_message)
             # Who gives a timeout expects room to appear within it.
             needs_all = self._plan.timeout and not self._plan.is_default_timeout
             if needs_all and problem.cause is SlotProblemCause.NO_PLACE:
@@ -144,15 +138,6 @@ class PlanJudge:
         if is_global and has_no_task and abs(self._now - service.updated_at) < NO_NODE:
             return Verdict(Readiness.STARTING, "it has no task yet")
         return None
-
-    def _can_never_start(self, problem: SlotProblem) -> bool:
-        # Its cause may have been mended since a failure from before the plan.
-        if problem.task.version <= self._plan.began_index:
-            return False
-        # One attempt may fail for a port that is about to be free, and two for a busy registry.
-        if conditions.never_started(problem):
-            return problem.times > 1
-        return problem.task.status.state is TaskState.REJECTED and problem.times >= CRASH_LOOP
 
     def lacks_room(self, name: str) -> bool:
         """Whether a service with reservations finds no node, although one meets its constraints."""
@@ -179,16 +164,9 @@ class PlanJudge:
                 return period
         return 0
 
-    def unproven_recovery(self, began_at: Instant) -> Verdict | None:
+    def unproven_recovery(self) -> Verdict | None:
         """The crashing service that a repeated deployment must wait for, although it runs now."""
         if self._plan.kind is not PlanKind.DEPLOYMENT:
             return None
         services = self.services()
-        return repetition.unproven_recovery(self._view, self._stack, services, began_at, self._now)
-
-    def is_endless(self, service: Service) -> bool:
-        """Whether a service without a restart policy keeps exiting and being started again."""
-        if service.spec.task_template.restart_policy is not None:
-            return False
-        exits = (r for r in self.health(service).reasons if r.cause is SlotProblemCause.RESTARTING)
-        return any(reason.times >= CRASH_LOOP for reason in exits)
+        return repetition.unproven_recovery(self._view, self._stack, services, self._now)

@@ -46,8 +46,6 @@ from swarmlet.state.store import ChangeSet, StoreView
 CHECK_INTERVAL: Final = SECOND // 2
 #: A client that writes the services itself reports every 10 s. After this time it counts as gone.
 CLIENT_SILENCE: Final = 30 * SECOND
-#: A crash loop is a failure when nothing else has been starting for this long.
-CRASH_LOOP_GRACE: Final = 30 * SECOND
 #: A failure that began in a version's first minute may take this long to become certain: by further
 #: crashes, or by the time that a task has to serve. After that, a deployment's success is final.
 FINAL_AFTER: Final = 600 * SECOND
@@ -62,7 +60,6 @@ class _Timers:
     written: Instant
     version: int = 0
     running_since: Instant | None = None
-    settled_since: Instant | None = None
 
 
 def begin_rollback(  # noqa: PLR0913 - the fields of the new deployment
@@ -100,7 +97,9 @@ class DeploymentSupervisor:
         stacks = {*change.of(view.deployments), *change.of(view.plans)}
         # These may fail a deployment that has succeeded. An open one is checked by its timer.
         ended = {t.service_id for t in change.tasks.values() if restart.ended_by_itself(t)}
-        for service in filter(None, map(view.service, change.services | ended)):
+        for service in filter(
+            None, map(view.service, change.services | ended | change.of(view.outcomes))
+        ):
             last = latest(view, stack_of(service.spec))
             if last is not None and not last.state.is_open:
                 stacks.add(stack_of(service.spec))
@@ -185,7 +184,7 @@ class _OpenDeployment:
                 return []
         plan = running_plan(self._view, self._stack)
         if plan is not None and plan.id == self._deployment.id:
-            # The plan has its own verdict. An atomic deployment also fails by the stricter one.
+            # The plan ends its version, but leaves the obsolete services of an atomic one to this.
             return self._watch_services() if is_written and self._deployment.atomic else []
         return self._watch_services() if is_written else self._watch_client()
 
@@ -231,25 +230,17 @@ class _OpenDeployment:
             timers.started = now
 
         # A task that crashes seconds after its start runs for a moment. So success needs an
-        # unbroken time of running. Such moments do not break the time without a start, though, or
-        # a crash loop would never use up its grace.
+        # unbroken time of running.
         is_running = progress is Readiness.RUNNING
-        nothing_starts = progress <= Readiness.CRASH_LOOP
         timers.running_since = (timers.running_since or now) if is_running else None
-        timers.settled_since = (timers.settled_since or now) if nothing_starts else None
         if timers.running_since is not None:
             return self._finish(is_monitored=now - timers.running_since >= self._monitor_period())
-
-        # A service may crash only because another one, such as its database, is not up yet.
-        settled_for = now - (timers.settled_since or now)
-        if progress is Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
-            return self._fail(worst.with_ending("; its tasks keep ending"))
         return self._time_out(worst) or self._set_state(DeploymentState.CONVERGING)
 
     def _unproven_recovery(self) -> Verdict | None:
         deployment = self._deployment
         services = filter(None, map(self._view.service_by_name, deployment.services))
-        return unproven_recovery(self._view, self._stack, services, deployment.began_at, self._now)
+        return unproven_recovery(self._view, self._stack, services, self._now)
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""

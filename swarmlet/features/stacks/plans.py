@@ -283,7 +283,7 @@ def _with_last_wait(progress: PlanProgress, call: ApiCall, plan: Plan) -> PlanPr
         return progress
     if any(judge.of_step(name).progress is not Readiness.RUNNING for name in judge.steps):
         return progress
-    if unproven := judge.unproven_recovery(plan.began_at):
+    if unproven := judge.unproven_recovery():
         return replace(progress, awaited_recovery=unproven.service)
     return replace(progress, monitor=judge.monitor_period())
 

@@ -52,7 +52,7 @@ def test_promote_waits_through_a_long_canary_step_unless_it_is_blocked(
 def test_a_crash_loop_ends_the_wait(cluster, image):
     result = run(cluster, f"{CREATE} --restart-condition any --restart-delay 25s {image}")
     assert result.status == 9
-    assert "web made no progress for " in result.err
+    assert "web did not converge: its tasks keep ending" in result.err
 
 
 def test_a_slow_start_after_one_failure_is_waited_for(cluster):

@@ -226,6 +226,7 @@ def test_while_a_manager_is_older_a_completed_update_is_final(world):
 @pytest.mark.parametrize(("crashes", "outcome"), [(2, "succeeded"), (3, "failed")])
 def test_a_new_service_fails_its_deployment_at_its_third_early_crash(world, crashes, outcome):
     world.deploy(web())
+    world.tick(60)
     world.deploy(web(), member("api", replicas=1), atomic=True)
     for _ in range(crashes):
         end_task(world, "api")

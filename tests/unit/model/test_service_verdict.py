@@ -2,19 +2,13 @@
 
 import pytest
 from swarmlet.model.objects import UpdateCause, UpdateState, UpdateStatus, UpdateWait, WaitCause
-from swarmlet.model.service_health import NOT_UPDATED, ServiceState, ServiceVerdict
+from swarmlet.model.outcomes import OutcomeCause
+from swarmlet.model.service_health import ServiceState, ServiceVerdict
 from swarmlet.model.service_verdict import Findings, verdict_on
 from swarmlet.runtime.clock import Instant
 
 RUNS = Findings(
-    state=ServiceState.RUNNING,
-    is_job=False,
-    converged=True,
-    wanted=2,
-    running=2,
-    updated=2,
-    failed=0,
-    rolled_back_by_itself=False,
+    state=ServiceState.RUNNING, cause=None, wanted=2, failed=0, rolled_back_by_itself=False
 )
 TASK_FAILED = {"cause": UpdateCause.TASK_FAILED, "failed_task": "t1", "reason": "has failed"}
 STEP_FAILED = {"cause": UpdateCause.STEP_FAILED, "reason": "in step 1: too slow", "aborted": True}
@@ -29,27 +23,13 @@ def update(state: UpdateState, message: str = "other words", **fields) -> Update
     [(UpdateState.PAUSED, "update"), (UpdateState.ROLLBACK_PAUSED, "rollback")],
 )
 def test_a_paused_update_or_rollback_is_reported_as_a_failure_with_its_reason(state, operation):
-    failure = verdict_on(RUNS, update(state, **TASK_FAILED)).failure
+    paused = RUNS._replace(cause=OutcomeCause.UPDATE_PAUSED)
+    failure = verdict_on(paused, update(state, **TASK_FAILED)).failure
     assert failure == f"the {operation} was paused: task t1 has failed"
 
 
-@pytest.mark.parametrize(
-    ("changes", "failure"),
-    [
-        ({"updated": 0}, NOT_UPDATED),
-        ({"updated": 1}, ""),
-        ({"updated": 0, "running": 0}, ""),
-        ({"updated": 0, "is_job": True}, ""),
-        ({"updated": 0, "converged": False}, ""),
-    ],
-)
-def test_a_completed_update_has_failed_if_only_old_tasks_run(changes, failure):
-    completed = update(UpdateState.COMPLETED, cause=UpdateCause.REQUESTED)
-    assert verdict_on(RUNS._replace(**changes), completed).failure == failure
-
-
 def test_a_task_that_is_not_started_again_is_a_failure_except_on_a_schedule():
-    lost = RUNS._replace(failed=1, converged=False)
+    lost = RUNS._replace(failed=1, cause=OutcomeCause.NOT_RESTARTED)
     assert verdict_on(lost, None).failure == "1 of 2 tasks failed and will not be started again"
     assert verdict_on(lost._replace(state=ServiceState.SCHEDULED), None) == ServiceVerdict()
 

@@ -1,18 +1,15 @@
-"""Detects a stack's service that exits successfully each time, and so never converges."""
+"""Detects a stack's service that exits successfully each time, and so never converges.
+
+Only managers up to swarmlet 0.6 need this. Later ones report it as the service's outcome.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Final
 
 from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.service_health import CRASH_LOOP, SlotProblemCause
 from swarmlet.model.specs import ServiceSpec
-
-ADVICE: Final = (
-    "if it should run once, deploy with --as-compose, or give it deploy.mode: replicated-job; "
-    "if it should repeat, give it restart: always"
-)
 
 
 class RepeatedRuns:

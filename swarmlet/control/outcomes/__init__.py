@@ -1,0 +1,1 @@
+"""Decides and records the outcome of each service's present version."""

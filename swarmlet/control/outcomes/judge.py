@@ -1,0 +1,248 @@
+"""The one judge of a service's version: whether it is pending, serves, is proven or has failed.
+
+It continues the stored outcome with what the tasks show now, so no reader acts on an outdated one.
+It needs no clock: a version fails by a crash, never by waiting. What takes time, the proof of a
+version and the end of an incident, is left to :mod:`.recorder`.
+
+A running update has rules of its own, which the user has set (:mod:`swarmlet.control.updater`). It
+is pending here until it completes or pauses.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.control import failure_texts, outage_grace, siblings
+from swarmlet.control.health import ServiceHealth, SlotProblem, health_of
+from swarmlet.control.outcomes import incidents
+from swarmlet.control.sidecars.versions import release_owner
+from swarmlet.model import serving
+from swarmlet.model.defaults import restart_policy
+from swarmlet.model.objects import Service
+from swarmlet.model.outcomes import (
+    REPEATED_FAILURES,
+    CrashKind,
+    Incident,
+    OutcomeCause,
+    OutcomeState,
+    VersionOutcome,
+)
+from swarmlet.model.service_health import (
+    CRASH_LOOP,
+    NOT_UPDATED,
+    RESTART_CAUSES,
+    ServiceState,
+    SlotProblemCause,
+)
+from swarmlet.model.specs import stack_of
+from swarmlet.runtime.clock import Instant
+from swarmlet.state.store import StoreView
+
+#: How often in a row a task's start must be refused. One attempt may fail for a port that is about
+#: to be free, and two for a busy registry.
+_REFUSALS: Final = {CrashKind.NOT_STARTED: 2, CrashKind.REJECTED: CRASH_LOOP}
+
+
+def outcome_of(
+    view: StoreView, service: Service, health: ServiceHealth | None = None
+) -> VersionOutcome:
+    """The outcome of a service's present version. Pass its ``health`` if that is at hand."""
+    health = health or health_of(view, service)
+    known = _known_outcome(view, service)
+    if health.state is ServiceState.STOPPED:
+        return _pending(replace(known, incidents=()), OutcomeCause.STOPPED, "it is stopped")
+    if health.state is ServiceState.SCHEDULED:
+        # Its last run may have failed, and its next one may be days away.
+        return _serving(replace(known, incidents=()))
+
+    known = replace(known, incidents=incidents.present(view, service, health, known))
+    if known.incidents and not known.was_proven:
+        grace_until = max(known.grace_until, outage_grace.end_after_outages(view, service))
+        known = replace(known, grace_until=grace_until)
+
+    status = service.update_status
+    if status is not None and service.is_paused:
+        plain_reason = failure_texts.of_update(view, status)
+        paused = _failed(known, OutcomeCause.UPDATE_PAUSED, status.message, plain_reason)
+        if known.cause is OutcomeCause.UPDATE_PAUSED:
+            return replace(paused, is_blamed=known.is_blamed)  # its incident may be over
+        crashes = (incident.last for incident in known.incidents)
+        is_excused = any(c.follows_change for c in crashes if c.task_id == status.failed_task)
+        return replace(paused, is_blamed=not is_excused)
+
+    # The steps of a release take as long as their author chose. A release that waits for tasks is
+    # judged like any other update.
+    release = release_owner(view, service).release
+    if status is not None and release and not release.waiting:
+        return _pending(known, OutcomeCause.IN_RELEASE, status.message)
+
+    # With failure_action continue, a start-first update completes even if every new task has
+    # failed. The old tasks then make the service look converged.
+    has_only_old_tasks = health.counts.running and not health.updated
+    if status is not None and health.converged and has_only_old_tasks and not service.spec.is_job:
+        return _failed(known, OutcomeCause.NOT_UPDATED, NOT_UPDATED)
+
+    for problem in health.reasons:
+        # An update replaces such a task, or fails by it.
+        if problem.cause is SlotProblemCause.FAILED and not service.is_updating:
+            return _not_restarted(known, problem)
+    if failure := _repeated_failure(view, service, health, known):
+        return failure
+    if health.converged:
+        return _serving(replace(known, was_proven=known.was_proven or service.spec.is_job))
+    return _awaited(service, health, known)
+
+
+def _known_outcome(view: StoreView, service: Service) -> VersionOutcome:
+    """The stored outcome of the present version, or the one with which a version begins."""
+    new = VersionOutcome(spec_version=service.spec_version, state=OutcomeState.PENDING)
+    stored = view.outcomes.get(service.id)
+    if stored is None:
+        return new
+    if stored.spec_version == service.spec_version:
+        return stored
+    # A correction must not be blamed for the crashes of the version that it corrects.
+    going_on = tuple(replace(incident, streak=0) for incident in stored.incidents)
+    return replace(new, version=stored.version, incidents=going_on)
+
+
+# --- failures -------------------------------------------------------------------------------------
+
+
+def _not_restarted(known: VersionOutcome, problem: SlotProblem) -> VersionOutcome:
+    failure = _failed(known, OutcomeCause.NOT_RESTARTED, problem.message, problem.plain_message)
+    incident = known.incident_in(problem.task.slot_key)
+    return replace(failure, is_blamed=incident is not None and _is_blamed(known, incident))
+
+
+def _repeated_failure(
+    view: StoreView, service: Service, health: ServiceHealth, known: VersionOutcome
+) -> VersionOutcome | None:
+    """The failure of a service whose tasks keep ending, once nothing is left to wait for."""
+    if service.is_updating or outage_grace.is_running(service):
+        return None  # the update decides by its own settings, and may be about to roll back
+    if service.spec.is_job and health.counts.running:
+        return None  # this attempt may be the good one
+    for incident in known.incidents:
+        if cause := _cause_of_failure(view, service, known, incident):
+            crash = incident.last
+            if cause is OutcomeCause.ENDLESS:
+                reason = "it ends with status 0, and is started again for ever"
+                failure = _failed(known, cause, reason)
+            else:
+                ending = "; its tasks keep ending" if cause is OutcomeCause.CRASH_LOOP else ""
+                failure = _failed(
+                    known, cause, crash.message + ending, crash.plain_message + ending
+                )
+            return replace(failure, failed_at=crash.ended_at, is_blamed=_is_blamed(known, incident))
+    return None
+
+
+def _cause_of_failure(
+    view: StoreView, service: Service, known: VersionOutcome, incident: Incident
+) -> OutcomeCause | None:
+    crash = incident.last
+    if incident.streak < _REFUSALS.get(crash.kind, CRASH_LOOP):
+        return None
+    # The cause may have been mended since, so whoever asks again gets new attempts.
+    asked_at = _asked_at(view, service)
+    if crash.kind in _REFUSALS:
+        return OutcomeCause.NEVER_STARTS if crash.ended_at > asked_at else None
+
+    # A failure stands until somebody asks again, or it would come and go with each restart.
+    has_failed = known.cause in REPEATED_FAILURES and known.failed_at > asked_at
+    if not has_failed:
+        policy = restart_policy(service.spec.task_template)
+        if policy.attempts and not policy.window:
+            return None  # its author has said how many attempts it gets
+        patience = serving.TIMEOUT.get(service.spec.labels, siblings.PATIENCE)
+        if crash.started_at < asked_at + patience:
+            return None
+        if siblings.may_have_lacked_one(view, service, crash.started_at):
+            return None
+
+    has_no_policy = service.spec.task_template.restart_policy is None
+    if crash.kind is CrashKind.COMPLETED and has_no_policy and stack_of(service.spec):
+        return OutcomeCause.ENDLESS
+    return OutcomeCause.CRASH_LOOP
+
+
+def _asked_at(view: StoreView, service: Service) -> Instant:
+    """When somebody last changed or started a service, or deployed its stack."""
+    stack = stack_of(service.spec)
+    times = [service.updated_at]
+    times += (deployment.written_at for deployment in view.deployments.get(stack, ())[-1:])
+    times += (plan.began_at for plan in view.plans.get(stack, ()) if plan.steps)
+    return max(times)
+
+
+def _is_blamed(known: VersionOutcome, incident: Incident) -> bool:
+    """Whether the last crash of an incident shows that the version is bad."""
+    crash = incident.last
+    follows_outage = crash.ended_at <= known.grace_until
+    is_excused = known.was_proven or follows_outage or crash.follows_change
+    return incident.streak > 0 and not is_excused
+
+
+# --- the other outcomes ---------------------------------------------------------------------------
+
+
+def _awaited(service: Service, health: ServiceHealth, known: VersionOutcome) -> VersionOutcome:
+    """The outcome of a service that has neither converged nor failed."""
+    problem = health.main_reason
+    if problem is None:
+        return _pending(known, OutcomeCause.STARTING, _describe_wait(service, health))
+    return _pending(known, _obstacle(health), problem.message, problem.plain_message)
+
+
+def _obstacle(health: ServiceHealth) -> OutcomeCause:
+    causes = {reason.cause for reason in health.reasons}
+    if causes & RESTART_CAUSES:
+        return OutcomeCause.CRASHING
+    if SlotProblemCause.NO_PLACE in causes:
+        return OutcomeCause.NO_PLACE
+    return OutcomeCause.HINDERED
+
+
+def _describe_wait(service: Service, health: ServiceHealth) -> str:
+    if service.update_status is not None and service.is_updating:
+        return service.update_status.message
+    if service.spec.is_job:
+        return "the job has not completed"
+    return f"{health.counts.running} of {health.counts.wanted} tasks run"
+
+
+def _serving(known: VersionOutcome) -> VersionOutcome:
+    state = OutcomeState.PROVEN if known.was_proven else OutcomeState.SERVING
+    return _in_state(known, state, None, "", "")
+
+
+def _pending(
+    known: VersionOutcome, cause: OutcomeCause, reason: str, plain_reason: str = ""
+) -> VersionOutcome:
+    return _in_state(known, OutcomeState.PENDING, cause, reason, plain_reason)
+
+
+def _failed(
+    known: VersionOutcome, cause: OutcomeCause, reason: str, plain_reason: str = ""
+) -> VersionOutcome:
+    failure = _in_state(known, OutcomeState.FAILED, cause, reason, plain_reason)
+    return replace(failure, is_blamed=True)
+
+
+def _in_state(
+    known: VersionOutcome,
+    state: OutcomeState,
+    cause: OutcomeCause | None,
+    reason: str,
+    plain_reason: str,
+) -> VersionOutcome:
+    return replace(
+        known,
+        state=state,
+        cause=cause,
+        reason=reason,
+        plain_reason=plain_reason,
+        failed_at=Instant(0),
+        is_blamed=False,
+    )

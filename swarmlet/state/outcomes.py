@@ -1,0 +1,22 @@
+"""Applies the command that stores the outcome of a service's version."""
+
+from msgspec.structs import replace
+
+from swarmlet.runtime.clock import Instant
+from swarmlet.state import formats
+from swarmlet.state.commands import STALE, Outcome, PutOutcome
+from swarmlet.state.store import Store, applies
+
+
+@applies
+def _put_outcome(store: Store, command: PutOutcome, _now: Instant) -> Outcome:
+    if store.effective_format < formats.V0_7:
+        return STALE
+    service = store.service(command.service_id)
+    if service is None or service.spec_version != command.outcome.spec_version:
+        return STALE  # it was decided on another version
+    old = store.outcomes.get(service.id)
+    if command.outcome.version != (old.version if old else 0):
+        return STALE  # it would count crashes twice, or forget some
+    store.put(store.outcomes, service.id, replace(command.outcome, version=store.index))
+    return None

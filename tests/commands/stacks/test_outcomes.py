@@ -1,0 +1,115 @@
+"""Every command that waits reads the same outcome of a version, and ends when that has failed."""
+
+import json
+
+import pytest
+
+from tests.commands.outages import crash_for
+from tests.commands.stacks.shop import DEPLOY, error_of
+from tests.sim.cluster.engine import LISTENS_AFTER
+
+CRASHES = {"image": "crashes:1", "restart": "always"}
+STACK_DEPLOY = " ".join((*DEPLOY, "shop"))
+UP = "compose -p shop up"
+LOG = "DATABASE_URL is not set"
+#: With a longer interval, the agent also checks by exec, which always passes in the simulation.
+CHECK = {"test": "true", "interval": "5s", "start_period": "1h"}
+
+
+@pytest.fixture(autouse=True)
+def _last_words(shop):
+    for image in ("crashes:1", "app:1"):
+        shop.engine.logs.greetings[image] = f"{LOG}\n"
+
+
+def within_a_minute(shop, line, status):
+    """Run a command that must end within a minute of the simulated time."""
+    command = shop.cluster.start(*line.split())
+    shop.cluster.sleep(60)
+    errors_by_then = command.err
+    result = shop.cluster.finish(command)
+    assert (result.status, result.err) == (status, errors_by_then)
+    return result
+
+
+def states(shop):
+    return [version.state.value for version in shop.cluster.world.view.deployments["shop"]]
+
+
+@pytest.mark.parametrize(
+    ("line", "status"),
+    [
+        (STACK_DEPLOY, 9),
+        (f"{STACK_DEPLOY} --atomic", 9),
+        (f"{STACK_DEPLOY} --timeout 1h", 9),
+        (f"{UP} --wait", 9),
+        (f"{UP} -d", 0),
+        ("service create --no-resolve-image --name shop_web crashes:1", 9),
+    ],
+)
+def test_each_command_shows_a_crash_loop_with_its_log_and_ends_within_a_minute(shop, line, status):
+    shop.write({"services": {"web": CRASHES}})
+    result = within_a_minute(shop, line, status)
+    assert LOG in result.err
+
+
+def test_services_that_all_keep_crashing_do_not_excuse_each_other(shop):
+    shop.write({"services": {"web": CRASHES, "api": CRASHES, "worker": CRASHES}})
+    result = within_a_minute(shop, STACK_DEPLOY, 9)
+    assert "keep ending" in error_of(result)
+
+
+@pytest.mark.parametrize("options", ["", "--atomic"])
+def test_an_application_that_crashes_until_its_database_is_up_is_deployed_and_its_log_shown(
+    shop, monkeypatch, options
+):
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 150)
+    crash_for(shop.cluster, "app:1", 160)
+    file = {
+        "services": {"db": {"image": "slow:1", "healthcheck": CHECK}, "web": {"image": "app:1"}}
+    }
+    command = shop.start_deploying(file, *options.split())
+    shop.cluster.until(lambda: LOG in command.err, within=60)
+    assert shop.cluster.finish(command).status == 0
+    shop.cluster.sleep(120)
+    assert states(shop) == ["succeeded"]
+
+
+def test_a_database_without_a_check_gets_its_first_minute_to_come_up(shop):
+    crash_for(shop.cluster, "app:1", 55)
+    shop.deploy({"services": {"db": {"image": "app:2"}, "web": {"image": "app:1"}}})
+
+
+def test_a_ready_timeout_gives_an_application_time_for_a_database_outside_its_stack(shop):
+    crash_for(shop.cluster, "app:1", 150)
+    labels = {"swarmlet.ready.timeout": "3m"}
+    shop.deploy({"services": {"web": {"image": "app:1", "deploy": {"labels": labels}}}})
+
+
+@pytest.mark.parametrize("line", [STACK_DEPLOY, f"{UP} --wait"])
+def test_a_command_that_is_repeated_after_the_cause_was_mended_succeeds(shop, line):
+    shop.engine.programs["app:1"] = "crashes"
+    shop.write({"services": {"web": {"image": "app:1", "restart": "always"}}})
+    shop.run(line, 9)
+    del shop.engine.programs["app:1"]
+    shop.run(line)
+
+
+def test_an_outage_keeps_its_beginning_and_its_count_also_if_a_correction_does_not_help(shop):
+    def outage():
+        shop.cluster.until(
+            lambda: shop.cluster.get("/services/shop_web?health=true")["Health"]["Reasons"]
+        )
+        lines = shop.cluster.run("--format", "json", "status").out.splitlines()
+        rows = [row for row in map(json.loads, lines) if row.get("Service") == "shop_web"]
+        return min(row["Since"] for row in rows)
+
+    shop.deploy({"services": {"web": CRASHES}}, status=9)
+    began = outage()
+    shop.cluster.sleep(200)
+    assert outage() == began
+    shop.deploy({"services": {"web": CRASHES | {"environment": ["A=1"]}}}, status=9)
+    shop.cluster.sleep(100)
+    assert outage() == began
+    [reason] = shop.cluster.get("/services/shop_web?health=true")["Health"]["Reasons"]
+    assert reason["Times"] > 40

@@ -1,0 +1,209 @@
+"""The stored outcome of a version: when it is proven, when it fails, and who is blamed."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.outcomes.judge import outcome_of
+from swarmlet.control.outcomes.recorder import OutcomeRecorder
+from swarmlet.control.stacks.rollback_target import default_target
+from swarmlet.model.objects import TaskState
+from swarmlet.model.outcomes import OutcomeCause, OutcomeState
+from swarmlet.model.specs import RestartPolicy, UpdateConfig
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state import formats, fsm
+from swarmlet.state.commands import STALE, PutOutcome, decode, encode
+
+from tests.fakes.stacks import StackWorld, member
+from tests.unit.control.test_proof import keep_crashing, lose, start_containers_again
+
+NOT_RESTARTED = RestartPolicy(condition="none")
+ROLLS_BACK = UpdateConfig(parallelism=1, failure_action="rollback")
+
+
+@pytest.fixture
+def world():
+    world = StackWorld()
+    world.fates["slow"] = TaskState.STARTING
+    return world
+
+
+def write_format(world, level):
+    """Let a new world's managers write an older format."""
+
+    def do(*commands):
+        batch = decode(encode(commands, world.now, level))
+        return fsm.apply(world.store, batch, world.store.index + 1)
+
+    world.store.format = world.store.effective_format = level
+    world.do = do
+
+
+def web(image="app:1", **how):
+    return member("web", image, **({"replicas": 1} | how))
+
+
+def db(image="db:1"):
+    return member("db", image, replicas=1)
+
+
+def stored(world, name="web"):
+    return world.store.outcomes[name]
+
+
+def crash(world, name="web"):
+    world.report(world.running(name)[0].id, TaskState.FAILED, err="exit 3")
+    world.tick()
+
+
+def test_a_new_service_is_pending_then_serves_and_is_proven_after_a_minute(world):
+    world.send(web("slow"))
+    world.tick(3)
+    assert (stored(world).state, stored(world).cause) == ("pending", OutcomeCause.STARTING)
+    world.fates = {}
+    world.tick(50)
+    assert stored(world).state is OutcomeState.SERVING
+    world.tick(15)
+    assert stored(world).state is OutcomeState.PROVEN
+    assert not world.record_outcomes().again
+
+
+@pytest.mark.parametrize("history_limit", [0, 5])
+def test_crashes_are_counted_across_leaders_and_beyond_the_tasks_that_are_kept(
+    world, history_limit
+):
+    world.history_limit(history_limit)
+    world.deploy(web())
+    for _ in range(9):
+        crash(world)
+        world.elect()
+        world.tick(9)
+    [incident] = stored(world).incidents
+    assert (incident.count, stored(world).cause) == (9, OutcomeCause.CRASH_LOOP)
+    assert world.states() == ["failed"]
+
+
+def test_a_failed_version_that_stays_up_serves_again_and_its_incident_ends(world):
+    world.deploy(web())
+    keep_crashing(world, "web", seconds=60)
+    assert stored(world).state is OutcomeState.FAILED
+    world.tick(70)
+    assert (stored(world).state, stored(world).incidents) == (OutcomeState.PROVEN, ())
+    crash(world)
+    assert [incident.count for incident in stored(world).incidents] == [1]
+
+
+def test_a_crash_every_few_minutes_is_one_incident_and_no_failure(world):
+    world.deploy(web())
+    for _ in range(6):
+        world.tick(100)
+        crash(world)
+    assert [incident.count for incident in stored(world).incidents] == [6]
+    assert stored(world).state is not OutcomeState.FAILED
+
+
+def test_one_crash_in_each_of_many_replicas_is_no_crash_loop(world):
+    world.deploy(web(replicas=5))
+    for task in world.running("web"):
+        world.report(task.id, TaskState.FAILED)
+        world.tick(11)
+    assert world.states() == ["succeeded"]
+
+
+def test_a_crash_loop_of_a_proven_version_fails_its_outcome_but_not_its_deployment(world):
+    world.deploy(web(), atomic=True)
+    world.tick(70)
+    keep_crashing(world, "web", seconds=60)
+    assert (stored(world).state, stored(world).is_blamed) == (OutcomeState.FAILED, False)
+    assert world.states() == ["succeeded"]
+
+
+def test_a_new_service_is_not_blamed_for_its_crashes_after_an_outage(world):
+    world.deploy(web(), atomic=True)
+    start_containers_again(world)
+    keep_crashing(world, "web", seconds=120, after=1)
+    assert world.states() == ["succeeded"]
+
+
+def test_a_version_is_not_proven_while_its_node_is_away(world):
+    world.deploy(web())
+    lose(world)
+    assert not stored(world).was_proven
+
+
+def test_a_restart_policy_with_a_limit_gets_all_its_attempts(world):
+    world.send(web("bad", restart=RestartPolicy(max_attempts=12)))
+    world.tick(55)
+    assert stored(world).state is OutcomeState.PENDING
+    world.tick(30)
+    assert stored(world).cause is OutcomeCause.NOT_RESTARTED
+
+
+@pytest.mark.parametrize("level", [formats.V0_6, formats.NEWEST])
+@pytest.mark.parametrize("is_update", [False, True])
+def test_a_version_is_not_blamed_for_an_exit_while_the_next_one_replaces_its_database(
+    world, is_update, level
+):
+    write_format(world, level)
+    if is_update:
+        world.deploy(db(), web("app:0", restart=NOT_RESTARTED))
+    world.deploy(db(), web(restart=NOT_RESTARTED))
+    good = world.history[-1].number
+    ident = world.begin("db", "web")
+    world.write(db("slow"), ident)
+    world.tick(3)
+    crash(world)
+    world.tick(10)
+    assert world.states()[good - 1] == "succeeded"
+    assert default_target(world.store, "shop") == good
+
+
+@pytest.mark.parametrize(("recovers", "image"), [(True, "app:2"), (False, "app:1")])
+def test_an_update_outlasts_the_crashes_that_a_later_change_of_its_database_causes(
+    world, recovers, image
+):
+    world.deploy(db(), web(update=ROLLS_BACK))
+    world.deploy(db(), web("app:2", update=ROLLS_BACK))
+    world.write(db("slow"))
+    keep_crashing(world, "web", seconds=100, after=1)
+    assert world.images()["web"] == "app:2"
+    world.fates = {}
+    keep_crashing(world, "web", seconds=5 if recovers else 200, after=1)
+    world.tick(150)
+    assert world.running_images("web") == [image]
+    assert world.states()[1] == ("succeeded" if recovers else "failed")
+
+
+def test_while_a_manager_is_older_a_crash_loop_fails_without_a_stored_outcome(world):
+    write_format(world, formats.V0_6)
+    began = world.now
+    world.deploy(web("bad"))
+    assert "keep ending" in world.history[0].message
+    assert world.now - began < 60 * SECOND
+    assert not world.store.outcomes
+
+
+def test_a_service_from_an_older_release_is_proven_without_a_change(world):
+    world.deploy(web())
+    world.tick(70)
+    world.store.outcomes.rows.clear()
+    assert outcome_of(world.store, world.named("web")).serves
+    world.tick()
+    assert stored(world).state is OutcomeState.PROVEN
+
+
+def test_an_outcome_of_another_version_or_after_another_write_is_refused(world):
+    world.deploy(web())
+    known = stored(world)
+    for outdated in (replace(known, version=1), replace(known, spec_version=1)):
+        assert world.do(PutOutcome(service_id="web", outcome=outdated)) == [STALE]
+    world.remove("web")
+    assert not world.store.outcomes
+
+
+def test_a_large_service_is_judged_in_short_steps_and_then_rests(world):
+    world.send(web("slow", replicas=150))
+    world.settle()
+    recorder = OutcomeRecorder(50)
+    decisions = [recorder.decide(world.store, ["web"], world.now) for _ in range(40)]
+    assert decisions[0].deferred == {"web"}
+    assert not decisions[-1].deferred
+    assert decisions[-1].wake_at > world.now
