@@ -1,6 +1,7 @@
 """How ``compose`` behaves under ``as-docker``, where it stands in for Docker Compose."""
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -16,6 +17,9 @@ REFUSALS: Final = "refusals"
 
 #: The file in that folder with the words of each ``docker pull``.
 PULLS: Final = "pulls"
+
+#: The file in that folder with the paths that the script has removed.
+_REMOVALS: Final = "removals"
 
 #: Install scripts demand a recent version, and many of them one that begins with 2.
 COMPOSE_VERSION: Final = "2.40.0"
@@ -41,6 +45,21 @@ def note_refusal(reason: str) -> None:
     if folder := os.environ.get(SCRIPT_FOLDER):
         with suppress(OSError), Path(folder, REFUSALS).open("ab") as file:
             file.write(os.fsencode(" ".join(reason.splitlines()) + "\n"))
+
+
+def note_removals(script_folder: Path, typed: Iterable[str]) -> None:
+    """Record the paths that a script removes. It may mean to reset their services."""
+    # The shell passes on a * that has matched nothing.
+    paths = [os.path.realpath(path.removesuffix("*")) for path in typed if path]
+    with (script_folder / _REMOVALS).open("ab") as file:
+        file.writelines(os.fsencode(path) + b"\0" for path in paths)
+
+
+def removed_by_script() -> list[str]:
+    if folder := os.environ.get(SCRIPT_FOLDER):
+        with suppress(OSError):
+            return os.fsdecode(Path(folder, _REMOVALS).read_bytes()).split("\0")[:-1]
+    return []
 
 
 def pulled_by_script() -> list[str]:

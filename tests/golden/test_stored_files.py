@@ -348,11 +348,10 @@ async def test_the_saved_log_of_a_release_opens_and_follows_its_backup(stored, s
 @since_0_6
 def test_the_marks_of_a_project_still_name_the_volumes_of_its_folders(stored, state):
     marks = {}
-    for file, mark in data_marks.stored_below(str(stored / "diary")):
-        as_stored = msgspec.structs.replace(mark, path=Path(mark.path).name)
-        assert_whole(file.read_bytes(), as_stored, msgspec.json)
+    for _, mark in data_marks.stored_below(str(stored / "diary")):
         assert read_backup(state).volumes.get(mark.volume)
         marks[mark.name] = mark
     assert marks.keys() == {"./data", "./sent"}
-    assert marks["./sent"].sent.keys() == {"page"}
+    assert marks["./sent"].has_own_files
+    assert not marks["./data"].has_own_files
     assert marked_folders.volumes_behind(str(stored / "diary/data")) == [marks["./data"].volume]

@@ -1,6 +1,7 @@
 """``as-docker``: runs a shell or a script in which Docker's commands act on the cluster."""
 
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -18,7 +19,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.compose import node_folders
 from swarmlet.cli.errors import CliError, UnsupportedCommand
 from swarmlet.cli.stacks import data_marks, packing
-from swarmlet.cli.stacks.data_advice import Advice
+from swarmlet.cli.stacks.data import compose_command
 from swarmlet.cli.stand_in import REFUSALS
 from swarmlet.client import script_relay
 from swarmlet.client.api import if_route_is_unknown
@@ -68,7 +69,7 @@ def as_docker(app: App, /, command: tuple[str, ...]) -> None:
         not_on_nodes = node_folders.local_changes(app, Path(name))
     # Scripts hide the errors of Docker's client, and then report a successful restore.
     missed = [] if is_shell else [f"a step was refused: {each}" for each in dict.fromkeys(refusals)]
-    # Unlike compose start, docker start does not see a backup that was unpacked here.
+    # A backup that the script has unpacked here has restored nothing.
     changed = _changed_data_folders(cluster) - changed_before
     missed += (advice for advice, _ in sorted(changed))
     missed += not_on_nodes
@@ -95,8 +96,12 @@ def _changed_data_folders(cluster: str) -> set[tuple[str, str]]:
         if is_watched and packing.look_at(mark.path).has_files:
             files = data_marks.fingerprint(mark.path)
             if files != mark.files:
-                advice = Advice(mark.stack, str(file.parent.parent))
-                changed.add((advice.changed_here(mark.path), files))
+                compose = compose_command(mark.stack, str(file.parent.parent))
+                advice = (
+                    f"services do not get the changes in {mark.path}; to replace their data "
+                    f"with its files: {compose} restore {shlex.quote(mark.path)}"
+                )
+                changed.add((advice, files))
     return changed
 
 

@@ -1,7 +1,7 @@
 """Under ``as-docker``, fetches the data folders that a script is about to copy or archive.
 
 Otherwise the script's backup would be empty, or have the state of an earlier fetch. A folder
-that the script removes is noted, or its services would start again with the old data.
+that the script removes is noted, since its services start again with the old data.
 """
 
 import os
@@ -18,11 +18,11 @@ from swarmlet.cli.copy_sources import sources_of
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.stacks.data_marks import (
     Mark,
-    note_removal,
     remove_note,
     stored_above,
     stored_below,
 )
+from swarmlet.cli.stand_in import note_removals
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.model.system_paths import is_within
 from swarmlet.runtime import console
@@ -55,18 +55,6 @@ def fetch_sources(cluster: str, typed: Sequence[str], run: Callable[[list[str]],
         if not _visible_in(folder_of_star) <= sources:
             return f"{folder_of_star}/* has more files since its fetch; run the script again"
     return ""
-
-
-def note_removals(cluster: str, typed: Sequence[str]) -> None:
-    """Record in the local marker files that a script removes these data folders.
-
-    If their data was never on this machine, the next deployment could not tell otherwise.
-    """
-    # The shell passes on a * that has matched nothing.
-    removed = {os.path.realpath(path.removesuffix("*")) for path in typed if path}
-    for file, mark in _marks_near(cluster, removed):
-        if any(is_within(mark.path, path) for path in removed):
-            note_removal(file)
 
 
 def _data_among(cluster: str, sources: Sequence[Path]) -> list[tuple[str, str, str]]:
@@ -127,7 +115,7 @@ def main(cluster: str, refusals: str, program: str, *words: str) -> int:
         removes = "-delete" in words
     reason = why_step_misses_data(notes, sources, removes=removes)
     if not reason and removes:
-        note_removals(cluster, sources)
+        note_removals(Path(refusals).parent, sources)
     elif not reason:
         reason = fetch_sources(cluster, sources, _run_swarmlet)
     if reason:

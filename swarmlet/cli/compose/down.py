@@ -20,7 +20,7 @@ from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.cli.service.convergence import fetch_progress
 from swarmlet.cli.stacks import lifecycle, pulled_images, secrets
 from swarmlet.cli.stacks.config import load_stack
-from swarmlet.cli.stacks.data_advice import Advice
+from swarmlet.cli.stacks.data import compose_command
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove
 from swarmlet.client.typed import ask
@@ -284,7 +284,10 @@ def _name_absent_data(app: App, project: ComposeProject, names: Iterable[str]) -
     """Tell the user to fetch the data folders, which guides often archive after ``down``."""
     specs = [project.deployed[name].details.spec for name in names if name in project.deployed]
     if any(is_path_volume(mount.source) for mount in _mounts(specs)):
-        app.note(Advice(project.name, project.found.folder).fetch_first())
+        app.note(
+            "the data of mounted folders is in the cluster; before you copy or archive them, "
+            f"run: {compose_command(project.name, project.found.folder)} fetch"
+        )
 
 
 def _listed_volumes(app: App) -> set[str]:

@@ -20,7 +20,7 @@ from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.cli.stacks import data_marks, packing
 from swarmlet.cli.stacks.compose_facts import remembered_paths
 from swarmlet.cli.stacks.config import read_project, report_stack_errors
-from swarmlet.cli.stacks.data_check import volumes_in_use
+from swarmlet.cli.stacks.data import volumes_in_use
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.stacks.volume_export import export, files_if_all_here, has_same_files
 from swarmlet.cli.volume_services import then_wait_for_services
@@ -219,8 +219,7 @@ def _needs_fetch(app: App, marks: DataMarks, folder: _Folder) -> bool:
 
     Raises CliError if it has other files than the cluster, since they may exist nowhere else.
     """
-    mark = marks.find(folder.path, folder.volume)
-    is_copy = mark and not mark.has_own_files and mark.files == data_marks.fingerprint(folder.path)
+    is_copy = marks.is_untouched_copy(folder.path, folder.volume)
     if is_copy or not packing.look_at(folder.path).has_files:
         return True
     if not has_same_files(app, folder.volume, folder.path):

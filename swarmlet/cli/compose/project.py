@@ -22,7 +22,7 @@ from swarmlet.stack.compose.discovery import STDIN, FoundProject, ProjectOptions
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.outline import Outline, enabled_services, outline_of, profiles_of
 from swarmlet.stack.compose.renaming import fit_service_name
-from swarmlet.stack.interpolation import PROJECT_NAME, substitute
+from swarmlet.stack.interpolation import substitute
 from swarmlet.stack.load import Locator, display_name, load_file, read_file
 from swarmlet.stack.problems import Diagnostics, StackError, did_you_mean
 from swarmlet.stack.project import load_tree
@@ -173,8 +173,6 @@ class ComposeProject:
                     f"the files of {self.name} have no service {name}",
                     advice="name the file that has it with -f",
                 )
-        group = click.get_current_context().parent
-        given_name = (group and group.params.get("name")) or os.environ.get(PROJECT_NAME)
         return StackInputs(
             found.files,
             # Without any, the loader would read a .env that was switched off.
@@ -187,7 +185,6 @@ class ComposeProject:
             locate=self._locate,
             has_default_files=found.has_default_files,
             stdin_copy=click.get_current_context().meta.get(_STDIN_COPY, ""),
-            is_name_given=bool(given_name),
         )
 
 

@@ -27,7 +27,10 @@ from swarmlet.cli.stacks import packing, unneeded
 from swarmlet.cli.stacks.checkout import Checkout, read_checkout
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options, with_volumes_of_tags
-from swarmlet.cli.stacks.data_check import DataCheck
+from swarmlet.cli.stacks.data import volumes_in_use
+from swarmlet.cli.stacks.data_check import require_own_data
+from swarmlet.cli.stacks.data_notes import leave_notes
+from swarmlet.cli.stacks.local_files import LocalFiles
 from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
@@ -112,8 +115,6 @@ class StackInputs(NamedTuple):
     only: Collection[str] | None = None
     #: The files and their paths are on the machine from which an import takes them.
     is_imported: bool = False
-    #: The command has named the stack, so no rename of a folder or edit of a file has done that.
-    is_name_given: bool = False
 
 
 class LoadedStack(NamedTuple):
@@ -137,7 +138,8 @@ class LoadedStack(NamedTuple):
     rewrite_with: Callable[[ImageVolumes], tuple[Stack, list[str]]] | None = None
     #: Only if it was loaded to be deployed.
     checkout: Checkout | None = None
-    data_check: DataCheck | None = None
+    #: Writes into the project's folder that its data is in the cluster.
+    leave_notes: Callable[[], None] | None = None
     #: The files' other services, if the command deploys only some.
     left_out: Sequence[ServiceSpec] = ()
 
@@ -164,7 +166,7 @@ def load_stack(
     lacking: list[StackFileObject] = []
     decisions: list[str] = []
     rewrite_with = None
-    data_check = None
+    note_writer = None
     as_compose = sources.as_compose
     if as_compose is None:
         existing = (sources.existing or {}).values()
@@ -193,8 +195,9 @@ def load_stack(
                 facts = replace(facts, silent_nodes=())  # what is only shown harms no volume
             facts = replace(facts, image_volumes={**facts.image_volumes, **sources.image_volumes})
             if deploys and sources.existing is not None and not sources.is_imported:
-                data_check = DataCheck(app, project, facts, sources.existing)
-                data_check.require_meant_data(is_name_given=sources.is_name_given)
+                require_own_data(app, project, facts)
+                facts = LocalFiles(app, project, facts, volumes_in_use(sources.existing)).compare()
+                note_writer = partial(leave_notes, app, project, facts)
             original = project
             project, decisions = rewrite_project(project, facts)
             rewrite_with = partial(_rewrite_again, app, original, facts, decisions)
@@ -244,7 +247,7 @@ def load_stack(
         local_paths,
         rewrite_with,
         checkout,
-        data_check,
+        note_writer,
     )
 
 

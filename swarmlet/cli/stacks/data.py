@@ -1,6 +1,8 @@
-"""What ``stack rm --volumes`` says about the data that it does not remove."""
+"""What commands know and say about the data of a stack."""
 
-from collections.abc import Sequence
+import os
+import shlex
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Final
 
@@ -8,6 +10,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.client.typed import find
 from swarmlet.model import capabilities
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.volumes import LIST_STACK_DATA
 from swarmlet.model.volumes.reports import DataKind, StackData
 
@@ -19,6 +22,19 @@ _ELSEWHERE: Final = {
     DataKind.FOLDER: "The files in {} stay on the nodes",
     DataKind.BACKUPS: "The backups in {} stay",
 }
+
+
+def compose_command(stack: str, folder: str) -> str:
+    """The start of a command about a project's data folders, ready to run from here."""
+    command = f"swarmlet compose -p {stack}"
+    place = os.path.relpath(os.path.realpath(folder))
+    return command if place == "." else f"{command} --project-directory {shlex.quote(place)}"
+
+
+def volumes_in_use(services: Mapping[str, EditableService]) -> set[str]:
+    """The volumes of those services that are not stopped."""
+    specs = (each.details.spec for each in services.values() if not each.details.stopped)
+    return {mount.source for spec in specs for mount in spec.task_template.container.mounts}
 
 
 def list_data(app: App, stack: str) -> list[StackData]:

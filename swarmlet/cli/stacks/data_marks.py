@@ -1,18 +1,18 @@
-"""Local marker files (marks) that record which volume has the data of each mounted path.
+"""Local files (marks) that lead from a mounted path to its volume, and the note in a data folder.
 
-They move with the project's folder, as the data would under Compose. Git ignores them.
+``as-docker`` finds by them what to fetch before a script's ``tar``, and ``fetch`` whether it may
+replace the files here. No deployment stops because of a mark. Git ignores them.
 """
 
 import hashlib
 import os
 import shutil
 import tempfile
-import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import IO, Final, Literal, NamedTuple
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from swarmlet.cli.app import App
 from swarmlet.cli.stacks import packing
 from swarmlet.client.system import get_info
-from swarmlet.model.file_archives import MAX_UNPACKED
 from swarmlet.model.naming import DATA_MARKS
 
 #: Its name is the advice, since tar and cp print the name of a file that they cannot read.
@@ -37,11 +36,6 @@ To bring the data here, run this in the project's folder: swarmlet compose fetch
 _WITHOUT_PROJECTS: Final = frozenset({"/proc", "/sys", "/dev", "/run", "/var/lib/docker"})
 
 
-class SentFile(NamedTuple):
-    changed_at: int
-    checksum: int
-
-
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
     """The content of a local marker file: which volume has the data of a local path."""
 
@@ -56,17 +50,12 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     #: Where the path was when the mark was written.
     written_at: str = ""
-    #: The command has named the stack, as with ``-p``.
-    is_name_given: bool = False
-    existed: bool = False
     had_files: bool = False
     has_note: bool = False
     #: The :func:`fingerprint` of the files here, as they were last fetched, restored or declined.
     files: str = ""
     #: The files here are no copy of the cluster's: they are sent, or of a developer's own runs.
     has_own_files: bool = False
-    #: By name, the files that were last sent from here.
-    sent: Mapping[str, SentFile] = {}
 
     @property
     def is_copied(self) -> bool:
@@ -96,6 +85,11 @@ class DataMarks:
         wanted = (os.path.realpath(path), volume)
         return next((m for m in self.around(path) if (m.path, m.volume) == wanted), None)
 
+    def is_untouched_copy(self, path: str, volume: str) -> bool:
+        """Whether the files here are still those that a fetch or a restore has copied."""
+        mark = self.find(path, volume)
+        return mark is not None and not mark.has_own_files and mark.files == fingerprint(path)
+
     def new(self, path: str, *, stack: str, name: str, volume: str) -> Mark:
         """Build a marker for a path, with the fingerprint of the files that it has now."""
         return Mark(
@@ -116,7 +110,6 @@ class DataMarks:
             mark,
             path=os.path.relpath(path, file.parent.parent),
             written_at=mark.path,
-            existed=os.path.lexists(path),
             had_files=packing.look_at(mark.path).has_files,
             has_note=has_note(mark.path),
         )
@@ -126,18 +119,10 @@ class DataMarks:
                 _put(file.with_name("README"), _NOTE_TEXT.encode(), 0o644)
 
 
-def forget(marks: Iterable[Mark]) -> None:
-    for mark in marks:
-        for file in _files_of(mark):
-            with suppress(OSError):
-                file.unlink()
-
-
-def note_removal(file: Path) -> None:
-    """Record in a marker file that its folder had files, so a deployment notices their loss."""
-    with suppress(OSError, msgspec.MsgspecError):
-        stored = msgspec.json.decode(file.read_bytes(), type=Mark)
-        _put(file, msgspec.json.encode(replace(stored, existed=True, had_files=True)), 0o644)
+def forget(mark: Mark) -> None:
+    for file in _files_of(mark):
+        with suppress(OSError):
+            file.unlink()
 
 
 def _files_of(mark: Mark) -> Iterator[Path]:
@@ -238,19 +223,3 @@ def fingerprint(path: str) -> str:
             facts = (str(file.relative_to(path)), status.st_size, status.st_ctime_ns)
             digest.update(ascii(facts).encode())
     return digest.hexdigest()
-
-
-def sent_files(folder: str, names: Iterable[str]) -> dict[str, SentFile]:
-    files = {}
-    for name in names:
-        path = Path(folder, name)
-        with suppress(OSError):
-            if path.is_file():
-                with path.open("rb") as content:
-                    files[name] = SentFile(path.stat().st_ctime_ns, checksum(content))
-    return files
-
-
-def checksum(content: IO[bytes]) -> int:
-    """A checksum that is too short to give away a password in the file."""
-    return zlib.crc32(content.read(MAX_UNPACKED)) & 0xFFFF

@@ -144,7 +144,7 @@ def deploy(
         is_default_timeout=source is ParameterSource.DEFAULT,
     )
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"], how["as_compose"])
-    sources = sources._replace(send=how["send"], no_send=how["no_send"], is_name_given=True)
+    sources = sources._replace(send=how["send"], no_send=how["no_send"])
     _deploy_files(app, sources, name, options)
 
 
@@ -186,8 +186,8 @@ def deploy_stack(
         change = planner.work_out(stores_needs=turn is not None)
         _print_plan(app, change, options, turn)
         return change.asked
-    if loaded.data_check:
-        loaded.data_check.leave_marks()
+    if loaded.leave_notes:
+        loaded.leave_notes()
     if _only_prepares_one_off(existing, options):
         return planner.work_out(stores_needs=False).asked
     change, outcome = _carry_out(app, name, planner, turn, options)

@@ -28,6 +28,7 @@ from swarmlet.cli.stacks.history import read_history
 from swarmlet.cli.stacks.history_check import HistoryCheck
 from swarmlet.cli.stacks.image_volumes import with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
+from swarmlet.cli.stacks.left_volumes import left_behind
 from swarmlet.cli.stacks.origins import OriginCheck
 from swarmlet.cli.stacks.ports import port_holders, with_port_dependencies
 from swarmlet.cli.stacks.privileges import drop_forbidden_privileges
@@ -134,6 +135,7 @@ class Planner:
         self._warn_of_reloaded_files(asked, desired)
         self._require_cluster_support(desired)
         self._warn_of_changes(replaced, desired)
+        self._name_left_volumes(loaded, replaced.keys() - desired.keys())
 
         in_the_way = transfers.in_the_way
         obsolete = sorted(existing.keys() - desired.keys())
@@ -245,6 +247,11 @@ class Planner:
                     f"{name} gets this folder's files in place of those that a rollback has "
                     "brought back; if you want those, check out their version and restart it"
                 )
+
+    def _name_left_volumes(self, loaded: LoadedStack, removed: Collection[str]) -> None:
+        specs = {name: service.details.spec for name, service in self._existing.items()}
+        for line in left_behind(self._app, self._name, loaded, specs, removed):
+            self._app.note(line)
 
     def _require_cluster_support(self, desired: Mapping[str, changes.DesiredService]) -> None:
         app = self._app

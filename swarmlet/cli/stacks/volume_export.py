@@ -3,7 +3,7 @@
 import filecmp
 import os
 import tarfile
-from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -11,12 +11,14 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common import archives
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.stacks.data_marks import checksum, files_in
+from swarmlet.cli.stacks.data_marks import files_in
+from swarmlet.cli.stacks.packing import PLACEHOLDERS
 from swarmlet.client.api import RemoteError, if_route_is_unknown
 from swarmlet.client.duplex import CHUNK
 from swarmlet.client.typed import download
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.volume_operations import EXPORT, VolumeExportQuery
+from swarmlet.stack.compose.paths import PathRecord
 
 #: The search for a clash ends after so many entries of the top folder, or so many bytes of one.
 _MAX_ENTRIES: Final = 20
@@ -48,6 +50,28 @@ def files_if_all_here(app: App, volume: str, path: str) -> set[Path] | None:
     return files
 
 
+def has_files(app: App, volume: str) -> bool:
+    """Whether a volume has anything but folders. Raises SwarmletError."""
+    return any(Path(entry.name).name not in PLACEHOLDERS for entry, _ in _files(app, volume))
+
+
+def has_data_of_services(app: App, volume: str, sent: PathRecord, path: str) -> bool:
+    """Whether services have created or filled a file in the volume of a sent path.
+
+    A file that ``path`` has too, with the same content, does not count. Raises SwarmletError.
+    """
+    top = Path(path)
+    for entry, archive in _files(app, volume):
+        local = top if top.is_file() else top / entry.name
+        if sent.is_file or str(Path(entry.name)) in sent.files:
+            # Guides have people touch a file such as acme.json, for the service to fill.
+            if entry.size and local.is_file() and not local.stat().st_size:
+                return True
+        elif local.name not in PLACEHOLDERS and not _is_same(archive, entry, local, top):
+            return True
+    return False
+
+
 def has_same_files(app: App, volume: str, path: str) -> bool | None:
     """Whether a volume and a path have the same files; None if the volume cannot be read."""
     try:
@@ -56,38 +80,23 @@ def has_same_files(app: App, volume: str, path: str) -> bool | None:
         return None
 
 
-def first_clash(
-    app: App,
-    volume: str,
-    folder: str,
-    names: Iterable[str],
-    harmless: Mapping[str, Collection[int]] = {},
-) -> str | None:
-    """The first of these files that differs in the volume; "" if none, None if unknown.
-
-    ``harmless`` has, for some of the files, the checksums of all contents that are no clash.
-    """
+def first_clash(app: App, volume: str, folder: str, names: Iterable[str]) -> str:
+    """The first of these files that is found to differ in the volume; else ""."""
     top = Path(folder)
     wanted = [Path(name) for name in names]
     entries = list(dict.fromkeys(name.parts[0] for name in wanted))
-    is_complete = len(entries) <= _MAX_ENTRIES
     for outer in entries[:_MAX_ENTRIES]:
         try:
             for entry, archive in _files(app, volume, outer):
                 name = Path(entry.name)
-                if entry.name in harmless and entry.isreg():
-                    content = archive.extractfile(entry)
-                    if content and checksum(content) not in harmless[entry.name]:
-                        return entry.name
-                elif name in wanted and not _is_same(archive, entry, top / name, top):
+                if name in wanted and not _is_same(archive, entry, top / name, top):
                     return str(name)
                 if entry.offset + entry.size > _MAX_BYTES:
-                    is_complete = False
                     break
         except SwarmletError as error:
             if not (isinstance(error, RemoteError) and error.status == 404):
-                return None
-    return "" if is_complete else None
+                break
+    return ""
 
 
 def _files(

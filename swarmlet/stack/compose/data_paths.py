@@ -61,47 +61,18 @@ def may_exist(volume: str, facts: ComposeFacts) -> bool:
     return volume in facts.volumes or bool(facts.silent_nodes)
 
 
-def was_deployed_by_0_5(facts: ComposeFacts) -> bool:
-    """Whether the stack was last deployed by 0.5, without mount records or marker files."""
-    records = facts.paths.remembered.values()
-    return bool(records) and not any(record.uses for record in records)
-
-
-def former_names(
-    uses: Collection[str], facts: ComposeFacts, services: Collection[str], *, is_new: bool
-) -> Iterator[str]:
-    """The names of the paths that held the data of these mounts in earlier deployments.
-
-    ``services`` are the services of all profiles.
-    """
-    is_of_0_5 = was_deployed_by_0_5(facts)
-    for name, record in facts.paths.remembered.items():
+def former_names(uses: Collection[str], facts: ComposeFacts) -> Iterator[str]:
+    """The names of the paths whose volumes these mounts had in the last deployment."""
+    records = facts.paths.remembered
+    # Release 0.5 has not recorded the mounts, so only its services tell them.
+    has_recorded_uses = any(record.uses for record in records.values())
+    for name, record in records.items():
         volume = volume_name(facts.stack, name)
         if record.keeping not in IN_VOLUME or not may_exist(volume, facts):
             continue
-        before = set(record.uses)
-        if is_of_0_5:
-            before = _deployed_uses(volume, facts)
+        before = set(record.uses) if has_recorded_uses else _deployed_uses(volume, facts)
         if before.intersection(uses):
             yield name
-        elif is_new and facts.paths.path_named(name) not in facts.paths.mounted:
-            # The service may have been renamed along with its folder.
-            orphaned = (use for use in before if use.partition(":")[0] not in services)
-            is_unknown = is_of_0_5 and not facts.deployed
-            if is_unknown or _targets(list(orphaned)) & _targets(uses):
-                yield name
-
-
-def is_of_other_application(data: DataPath) -> bool:
-    """Whether a volume was last mounted only by other services, and only at other targets."""
-    if not (data.has_volume and data.earlier and data.earlier.uses):
-        return False
-    before = {word for use in data.earlier.uses for word in use.split(":", 1)}
-    return before.isdisjoint(word for use in data.uses for word in use.split(":", 1))
-
-
-def _targets(uses: Collection[str]) -> set[str]:
-    return {use.partition(":")[2] for use in uses}
 
 
 def _deployed_uses(volume: str, facts: ComposeFacts) -> set[str]:

@@ -26,7 +26,7 @@ from swarmlet.stack.compose.nodes import (
     with_key,
     without_keys,
 )
-from swarmlet.stack.compose.paths import Decided, Found, Keeping, PathPlan, volume_key
+from swarmlet.stack.compose.paths import Decided, Found, Keeping, PathPlan, volume_key, volume_name
 from swarmlet.stack.load import YamlNode
 
 _HEADINGS: Final = {
@@ -91,7 +91,9 @@ def _new_decisions(plan: PathPlan, facts: ComposeFacts) -> list[str]:
         if earlier and earlier.keeping is record.keeping:
             continue
         if record.keeping is Keeping.DATA:
-            names[record.keeping].append(f"{name} ({facts.stack}_{volume_key(facts.stack, name)})")
+            # After the rename of a project, nothing else says that its data has not followed.
+            state = "" if plan.has_volume(name) else ", starts empty"
+            names[record.keeping].append(f"{name} ({volume_name(facts.stack, name)}{state})")
         else:
             names[record.keeping].append(name)
     return [f"{_HEADINGS[keeping]}: {', '.join(new)}" for keeping, new in names.items() if new]
@@ -113,7 +115,7 @@ class _MountRewriter:
         #: The names of the paths that :meth:`remarks` speaks of.
         self.missing: set[str] = set()
         self.kept: set[str] = set()
-        self._compared: set[str] = set()
+        self._dropped: dict[str, tuple[str, ...]] = {}
 
     def service(self, name: str, service: YamlNode) -> YamlNode:
         mounts = mounts_of(service)
@@ -128,7 +130,8 @@ class _MountRewriter:
             if mount.type == "volume":
                 self.replaced.add(mount.source)
             where = f"services.{name}.volumes[{index}]"
-            self._warn_of_dropped_files(mount, path, where)
+            if dropped := self._plan.dropped_files(path):
+                self._dropped[self._paths.mounted[path].name] = dropped
             self._refuse_if_volume_is_unknown(mount, path, where)
             targets = {mount.target: path}
             # Under Compose, whoever mounts a folder also sees the data that others keep in it.
@@ -158,19 +161,6 @@ class _MountRewriter:
                 f"try again later, or add --send {name} or --no-send {name}"
             )
             self._findings.report(mount.node.mark, where, message)
-
-    def _warn_of_dropped_files(self, mount: MountItem, path: str, where: str) -> None:
-        """Warn once for each path if files that were sent before are missing now.
-
-        That happens in another checkout, which lacks what Git ignores, such as keys.
-        """
-        if path not in self._compared and (dropped := self._plan.dropped_files(path)):
-            message = (
-                f"{self._paths.mounted[path].name} lacks files that were sent before, so services "
-                f"lose them: {name_some(dropped)}; to undo that, put them back and deploy again"
-            )
-            self._findings.warn(mount.node.mark, where, message)
-        self._compared.add(path)
 
     def _items(self, mount: MountItem, path: str, target: str) -> list[YamlNode]:
         """Build the ``volumes:`` entry for a mounted path, if it needs one. Raises ValueError."""
@@ -237,7 +227,8 @@ class _MountRewriter:
         if self._plan.lacks_files(holder.path, whole.found):
             if deployed is None and not self._plan.has_volume(holder.name):
                 raise ValueError(_lost(holder.name))
-            self.kept.add(whole.name)
+            if holder.path not in self._paths.withheld:
+                self.kept.add(whole.name)
             return deployed
         if found is Found.MISSING and path != holder.path:
             if deployed is not None:
@@ -273,6 +264,9 @@ class _MountRewriter:
         """Yield lines about mounted paths that are missing here, and what services get instead."""
         if self.missing:
             yield f"missing, so services get an empty folder: {', '.join(sorted(self.missing))}"
+        # That may be meant. But another checkout also lacks what Git ignores, such as keys.
+        for name, files in self._dropped.items():
+            yield f"no longer in {name}, so services lose them: {name_some(files)}"
         if self.kept:
             yield f"not here, so services keep the files they have: {', '.join(sorted(self.kept))}"
 

@@ -121,6 +121,8 @@ class PathFacts:
     remembered: Mapping[str, PathRecord] = field(default_factory=dict[str, PathRecord])
     send: Collection[str] = ()
     no_send: Collection[str] = ()
+    #: Sent folders whose files stay here this time, since they would be mixed into other data.
+    withheld: Collection[str] = ()
 
     def path_named(self, name: str) -> str:
         return self._paths_by_name.get(name) or absolute_path(name, self.folder)
@@ -339,6 +341,8 @@ class PathPlan:
 
     def lacks_files(self, path: str, found: Found) -> bool:
         """Whether a path had files in an earlier deployment that this machine does not have."""
+        if path in self._facts.withheld:
+            return True
         decided = self._decided.get(path)
         if decided is None or path in self._facts.send or found.has_files:
             return False
@@ -421,7 +425,7 @@ class PathPlan:
         """
         if path in self._facts.no_send:
             return PathRecord(Keeping.DATA, record.is_file)
-        if path in self._facts.send:
+        if path in self._facts.send and path not in self._facts.withheld:
             return PathRecord(Keeping.SENT, is_file=found is Found.FILE)
         if record.keeping is Keeping.SENT and found.has_files:
             return replace(record, is_file=found is Found.FILE)

@@ -1,4 +1,4 @@
-"""Services get the data that they would get under Compose, or the command stops with choices."""
+"""Services start on the cluster's data, whatever lies in the project's folder on this machine."""
 
 import os
 import random
@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 from swarmlet.cli.compose import as_docker, folders, node_folders
-from swarmlet.cli.compose.before_copy import fetch_sources, note_removals
+from swarmlet.cli.compose.before_copy import fetch_sources
 from swarmlet.cli.compose.before_copy import main as before_copy_main
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE, has_note, leave_note
@@ -74,18 +74,228 @@ def install(shop, compose):
     return install
 
 
-def test_a_renamed_project_can_take_its_data_along_and_the_old_name_is_then_refused(
+def lines_about(result, word):
+    return [line for line in result.err.splitlines() if word in line]
+
+
+def clone(shop, monkeypatch, name):
+    """Go to a fresh clone of the project, which has only its Compose file."""
+    folder = shop.folder.parent / name / "shop"
+    put(folder, {"compose.yml": shop.file.read_text()})
+    monkeypatch.chdir(folder)
+
+
+# --- what lies on this machine never stops a deployment -----------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("before", "line"), [("down", "up -d"), ("stop", "start"), ("ps", "restart"), ("ps", "up -d")]
+)
+def test_a_colleague_with_files_of_local_runs_starts_the_service_on_the_clusters_data(
+    shop, compose, install, monkeypatch, before, line
+):
+    install(down=False)
+    clone(shop, monkeypatch, "colleague")
+    put("data", MONDAY)
+    compose(before)
+    result = compose(line)
+    assert (shop.running(), seen(shop)) == (["db"], TUESDAY)
+    [said] = lines_about(result, "./data")
+    assert said.startswith("./data: the files here are not sent")
+    assert "warning" not in result.err
+
+
+def test_fresh_clones_and_git_clean_keep_the_data_and_hear_nothing_about_it(
+    shop, compose, install, monkeypatch
+):
+    install(down=False)
+    shutil.rmtree(DATA_MARKS)
+    results = [compose("up -d")]
+    for name in ("first", "second"):
+        clone(shop, monkeypatch, name)
+        results.append(compose("up -d"))
+    assert seen(shop) == TUESDAY
+    assert [lines_about(result, "data") for result in results] == [[], [], []]
+
+
+def test_a_removed_data_folder_keeps_its_data_and_the_plan_says_how_to_start_anew(
+    shop, compose, install
+):
+    put("data", {})
+    install()
+    assert lines_about(compose("up -d"), "./data") == []
+    compose("down")
+    shutil.rmtree("data")
+    result = compose("up -d")
+    assert seen(shop) == TUESDAY
+    follow(shop, result, "to start anew")
+    assert seen(shop) == {}
+
+
+def test_a_renamed_project_starts_empty_says_so_and_finds_its_data_under_the_old_name(
     shop, compose, install
 ):
     install()
-    compose("fetch")
+    put(".", {".env": "COMPOSE_PROJECT_NAME=store"})
+    [said] = lines_about(compose("up -d"), "./data")
+    assert f"{volume_name('store', './data')}, starts empty" in said
+    assert seen(shop, "store_db") == {}
+    compose("-p shop up -d")
+    assert seen(shop) == TUESDAY
+
+
+def test_a_renamed_project_can_take_its_data_along(shop, compose, install):
+    install()
     shop.folder.rename(shop.folder.with_name("store"))
-    with shop.unchanged():
-        refusal = compose("up -d", STOPPED)
-    follow(shop, refusal, "to take the data along")
+    shop.run(f"volume restore --yes --from {VOLUME} {volume_name('store', './data')}")
+    assert "starts empty" not in compose("up -d").err
     assert seen(shop, "store_db") == TUESDAY
+    put(shop.engine.folder(volume_name("store", "./data")), MONDAY)
+    assert before_copy(shop, "data") == ""
+    assert files_of("data") == TUESDAY | MONDAY
+
+
+def test_previews_get_data_of_their_own_and_hear_nothing_of_other_projects(shop, compose, install):
+    install(down=False)
+    for name in ("blue", "green"):
+        said = compose(f"-p {name} up -d").err
+        assert seen(shop, f"{name}_db") == {}
+        assert not re.search("warning|shop_data|left behind", said)
+        compose(f"-p {name} down")
+    assert seen(shop) == TUESDAY
+
+
+def test_another_application_under_the_same_name_is_told_whose_data_it_gets(shop, compose, install):
+    install()
+    mount("./data:/pages", service="wiki")
+    assert f"./data has the data of db:/d, in {VOLUME}" in compose("up -d").err
+
+
+def test_two_paths_that_are_one_by_a_link_here_get_two_volumes_and_a_line(compose):
+    mount("./a:/a", "./b:/b")
+    Path("b").symlink_to("a")
+    assert len(lines_about(compose("up -d"), "by a link")) == 1
+    assert lines_about(compose("up -d"), "by a link") == []
+
+
+def test_a_build_with_hashed_file_names_gets_one_line_and_no_warning(compose):
+    mount("./dist:/www:ro")
+    put("dist", {"app.1.js": "one"})
+    compose("up -d")
+    Path("dist/app.1.js").rename("dist/app.2.js")
+    result = compose("up -d")
+    assert len(lines_about(result, "app.1.js")) == 1
+    assert "warning" not in result.err
+
+
+def test_the_marks_of_0_6_are_neither_sent_nor_taken_for_files(shop, compose):
+    mount("./conf:/conf")
+    put("conf", {"settings": "mine"})
+    put(Path("conf", DATA_MARKS), {"shop_x.cluster.json": "{}", NOTE: "note"})
+    compose("up -d")
+    sent = shop.engine.folder(volume_name("shop", "./conf"))
+    assert [file.name for file in sent.iterdir()] == ["settings"]
+
+
+# --- volumes that are left behind ---------------------------------------------------------------
+
+
+def name_volume(name, service="db"):
+    mount(f"{name}:/d", service=service)
+    with Path("compose.yml").open("a") as file:
+        file.write(f"\nvolumes: {{{name}: {{}}}}")
+
+
+@pytest.mark.parametrize(("before", "service"), [("ps", "db"), ("down", "db"), ("ps", "store")])
+def test_a_renamed_named_volume_starts_empty_and_one_line_names_the_old_one(
+    shop, compose, before, service
+):
+    name_volume("rows")
+    assert lines_about(compose("up -d"), "left behind") == []
+    put(shop.engine.folder("shop_rows"), TUESDAY)
+    compose(before)
+    name_volume("tables", service)
+    assert len(lines_about(compose("up -d --remove-orphans"), "shop_rows")) == 1
+    assert seen(shop, f"shop_{service}") == {}
+    assert files_of(shop.engine.folder("shop_rows")) == TUESDAY
     compose("down")
-    assert "its data is in store_" in compose("-p shop up -d", STOPPED).err
+    assert lines_about(compose("up -d"), "shop_rows") == []
+
+
+def test_a_new_service_with_a_new_folder_may_replace_another_at_the_same_target(
+    shop, compose, install
+):
+    install()
+    mount("./files:/d", service="storage")
+    assert len(lines_about(compose("up -d"), VOLUME)) == 1
+    assert seen(shop, "shop_storage") == {}
+
+
+# --- a service never starts on an empty folder in place of its data -----------------------------
+
+
+@pytest.mark.parametrize("files", [{}, MONDAY])
+def test_a_renamed_data_folder_is_refused_in_any_clone_until_its_data_is_taken_along(
+    shop, compose, install, monkeypatch, files
+):
+    install()
+    clone(shop, monkeypatch, "pipeline")
+    mount("./db:/d")
+    put("db", files)
+    with shop.unchanged():
+        refusal = compose("up -d --yes", STOPPED)
+    follow(shop, refusal, "to take the data along")
+    assert seen(shop) == TUESDAY
+
+
+@pytest.mark.parametrize("before", ["ps", "down"])
+def test_the_revert_of_a_rename_returns_to_the_data_and_names_what_it_leaves(
+    shop, compose, install, before
+):
+    install(down=False)
+    mount("./db:/d")
+    follow(shop, compose("up -d", STOPPED), "to go on without")
+    assert seen(shop) == {}
+    put(shop.engine.folder(volume_name("shop", "./db")), MONDAY)
+    compose(before)
+    mount("./data:/d")
+    assert len(lines_about(compose("up -d"), volume_name("shop", "./db"))) == 1
+    assert seen(shop) == TUESDAY
+
+
+def test_a_folder_without_data_may_be_renamed_but_not_return_once_the_new_one_has_some(
+    shop, compose
+):
+    mount("./data:/d")
+    compose("up -d")
+    mount("./db:/d")
+    compose("up -d")
+    put(shop.engine.folder(volume_name("shop", "./db")), TUESDAY)
+    mount("./data:/d")
+    assert "its data is in" in compose("up -d", STOPPED).err
+
+
+@pytest.mark.parametrize(("written", "status"), [({}, 0), (TUESDAY, STOPPED)])
+def test_a_folder_of_settings_may_be_renamed_and_edited_unless_a_service_keeps_data_in_it(
+    shop, compose, written, status
+):
+    put("conf", {"settings": "mine", "old": "unused"})
+    mount("./conf:/conf")
+    compose("up -d")
+    put(shop.engine.folder(volume_name("shop", "./conf")), written)
+    put("config", {"settings": "edited"})
+    mount("./config:/conf")
+    compose("up -d", status)
+    assert seen(shop)["settings"] == ("mine" if written else "edited")
+
+
+def test_an_empty_file_that_a_service_has_filled_cannot_be_renamed_unnoticed(shop, compose):
+    put(".", {"acme.json": "", "keys.json": ""})
+    mount("./acme.json:/acme.json")
+    compose("up -d")
+    put(shop.engine.folder(volume_name("shop", "./acme.json")), {"acme.json": "keys"})
+    mount("./keys.json:/acme.json")
+    assert "fetch ./acme.json --to" in compose("up -d", STOPPED).err
 
 
 def test_a_mounted_folder_may_be_renamed_once_its_old_volume_can_be_compared_with_it(
@@ -109,79 +319,14 @@ def test_a_mounted_folder_may_be_renamed_once_its_old_volume_can_be_compared_wit
     assert "its data is in" not in shop.run(up).err
 
 
-def test_staging_and_previews_deploy_beside_production_without_asking_about_its_data(
-    shop, compose, install
-):
-    install(down=False)
-    assert VOLUME in compose("-p staging up -d").err
-    assert (seen(shop), seen(shop, "staging_db")) == (TUESDAY, {})
-    compose("-p staging down")
-    shop.run("stack deploy --as-compose -c compose.yml preview")
-    compose("down")
-    compose("-p renamed up -d", STOPPED)
-
-
-def test_old_local_files_of_a_project_deployed_by_0_5_do_not_block_a_start(
-    shop, compose, install, monkeypatch
+def test_a_renamed_data_folder_of_a_project_deployed_by_0_5_is_refused(
+    compose, install, monkeypatch
 ):
     with monkeypatch.context() as as_in_0_5:
         as_in_0_5.setattr(PathPlan, "uses_of", lambda *_: ())
-        install()
-    shutil.rmtree(DATA_MARKS)
-    put("data", MONDAY)
-    assert "restore ./data" in compose("up -d").err
-    compose("stop")
-    compose("start")
-    compose("fetch", 1)
-
-
-def test_a_read_only_checkout_with_old_files_in_a_data_folder_deploys_with_a_warning(
-    shop, compose, install, monkeypatch
-):
-    install()
-    shutil.rmtree(DATA_MARKS)
-    put("data", MONDAY)
-    compose("up -d", STOPPED)
-    # Modes do not hold root back.
-    Path(DATA_MARKS).touch()
-    monkeypatch.setattr(os, "access", lambda path, *_, **__: path != str(shop.folder))
-    assert "restore ./data" in compose("up -d").err
-
-
-def test_another_path_to_a_deployed_data_folder_is_refused_with_the_name_of_its_volume(
-    shop, compose, install
-):
-    install()
-    mount("../data:/d", folder="deploy")
-    mount("../shop/data:/d:ro", folder="../reader")
-    mount("../shop/data/part:/d", folder="../part")
-    mount("./link:/d", folder="../linked")
-    Path("../linked/link").symlink_to(shop.folder / "data")
-    shutil.copytree(shop.folder, "../copy")
-    mount("./data:/pages", folder="../other/shop", service="wiki")
-    for folder in ("deploy", "../reader", "../part", "../linked", "../copy", "../other/shop"):
-        assert VOLUME in compose(f"-f {folder}/compose.yml up -d", STOPPED).err
-    mount("./a:/a", "./b:/b")
-    Path("b").symlink_to("a")
-    assert "a link" in compose("up -d", STOPPED).err
-
-
-def test_a_fresh_clone_deploys_and_is_refused_only_if_a_data_path_was_renamed(
-    shop, compose, install
-):
-    install()
-    shop.cluster.env["PATH"] = os.environ["PATH"]
-    shutil.rmtree(DATA_MARKS)
-    put("data", {"README": "from the repository"})
-    subprocess.run("git init -q && git add .", shell=True, check=True)
-    assert "restore ./data" in compose("up -d").err
-    assert not subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"])
-    shutil.rmtree(DATA_MARKS)
+        install(down=False)
     mount("./db:/d")
-    follow(shop, compose("up -d", STOPPED), "to take the data along")
-    assert seen(shop) == TUESDAY
-    mount("./data:/d")
-    follow(shop, compose("up -d", STOPPED), "to take the data along")
+    assert VOLUME in compose("up -d", STOPPED).err
 
 
 def test_an_absolute_path_into_the_project_uses_the_same_volume_as_the_relative_one(
@@ -210,10 +355,14 @@ def test_on_a_node_a_new_absolute_path_gets_a_volume_only_under_as_docker(shop, 
     assert files_of("data") == TUESDAY
 
 
+# --- fetch and restore --------------------------------------------------------------------------
+
+
 def test_an_unpacked_backup_replaces_the_data_and_is_never_mixed_into_it(shop, compose, install):
     install()
     put("data", MONDAY)
-    assert "--send" not in compose("up -d", STOPPED).err
+    compose("up -d")
+    assert seen(shop) == TUESDAY
     compose("fetch", 1)
     follow(shop, compose("up -d --send ./data", STOPPED), "to replace")
     assert seen(shop) == MONDAY
@@ -226,36 +375,43 @@ def test_up_advises_no_restore_of_files_that_were_already_uploaded(shop, compose
     assert "restore" not in compose("up -d").err
 
 
-def test_up_refuses_to_mix_an_unpacked_backup_into_the_volume_of_an_uploaded_folder(
-    shop, compose, install
-):
+def test_an_unpacked_backup_is_not_mixed_into_the_volume_of_a_sent_folder(shop, compose, install):
     put("data", {"settings": "mine"})
     install(down=False)
     assert "--to" in compose("fetch", 1).err
     put("data", MONDAY)
     assert "stop" in compose("restore ./data --yes", 1).err
+    assert "none of its files is sent" in compose("up -d --send ./data").err
     compose("down")
-    follow(shop, compose("up -d", STOPPED), "to replace")
+    result = compose("up -d")
+    assert len(lines_about(result, "./data")) == 1
+    assert (shop.running(), seen(shop)) == (["db"], TUESDAY | {"settings": "mine"})
+    compose("down")
+    follow(shop, result, "to replace")
     assert seen(shop) == MONDAY | {"settings": "mine"}
-    compose("down")
-    put(shop.engine.folder(VOLUME), TUESDAY)
-    put("data", {"settings": "edited"})
-    compose("up -d --dry-run")
-    put("data", MONDAY)
-    assert "another table" in compose("up -d", STOPPED).err
 
 
-def test_local_files_in_a_data_folder_stop_a_deployment_until_the_user_chooses(
+def test_up_says_that_a_restored_file_does_not_replace_one_that_the_service_has_changed(
     shop, compose, install
 ):
-    install(down=False)
-    put("data", {"local": "one"})
-    refusal = compose("restart", STOPPED)
-    assert "--send ./data" in refusal.err
-    follow(shop, refusal, "to keep")
-    put("data", {"local": "second"})
-    compose("up -d")
+    put("data", {"table": "first"})
+    install()
+    put("data", {"table": "monday"})
+    assert "table is not sent if a service has changed it" in compose("up -d").err
     assert seen(shop) == TUESDAY
+
+
+def test_files_that_git_tracks_are_sent_although_the_service_has_generated_one_of_them(
+    shop, compose, install
+):
+    put("data", {"settings": "mine"})
+    install()
+    shop.cluster.env["PATH"] = os.environ["PATH"]
+    put("data", {"settings": "edited", "table": "from the repository"})
+    subprocess.run("git init -q && git add .", shell=True, check=True)
+    compose("up -d")
+    assert seen(shop) == TUESDAY | {"settings": "edited"}
+    assert not subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"])
 
 
 def test_a_fetch_copies_the_data_and_up_notices_when_that_copy_is_put_back(shop, compose, install):
@@ -268,7 +424,7 @@ def test_a_fetch_copies_the_data_and_up_notices_when_that_copy_is_put_back(shop,
     assert Path("data", DATA_MARKS, NOTE).exists()
     put(shop.engine.folder(VOLUME), {"damage": "yes"})
     shutil.copytree("backup", "data", dirs_exist_ok=True)
-    follow(shop, compose("up -d", STOPPED), "to replace")
+    follow(shop, compose("up -d"), "to replace")
     assert seen(shop) == TUESDAY
     put(shop.engine.folder(VOLUME), {"damage": "yes"})
     compose("fetch")
@@ -277,7 +433,7 @@ def test_a_fetch_copies_the_data_and_up_notices_when_that_copy_is_put_back(shop,
     assert files_of("data") == TUESDAY
 
 
-def test_an_empty_data_folder_cannot_be_restored_and_up_notices_its_removal(shop, compose, install):
+def test_an_empty_data_folder_has_a_note_and_cannot_be_restored(compose, install):
     put("data", {})
     install()
     assert not Path("data", DATA_MARKS, NOTE).stat().st_mode & 0o444
@@ -289,14 +445,9 @@ def test_an_empty_data_folder_cannot_be_restored_and_up_notices_its_removal(shop
     put("data", {".gitkeep": ""})
     assert "has no files here" in compose("restore data --yes", 1).err
     assert "is empty" in compose("restore data --from= --yes", 2).err
-    shutil.rmtree("data")
-    compose("up -d", STOPPED)
-    put("data", {})
-    follow(shop, compose("up -d", STOPPED), "to start anew")
-    assert seen(shop) == {}
 
 
-def test_up_stops_if_a_large_read_only_folder_was_edited_locally(shop, compose):
+def test_up_says_that_the_edits_of_a_large_read_only_folder_are_not_sent(shop, compose):
     mount("./site:/site:ro")
     put("site", {"photo": random.Random(1).randbytes(600_000).hex(), "page": "one"})
     compose("restore ./site --yes")
@@ -304,9 +455,7 @@ def test_up_stops_if_a_large_read_only_folder_was_edited_locally(shop, compose):
     shutil.rmtree(DATA_MARKS)
     assert "restore" not in compose("up -d").err
     put("site", {"page": "two"})
-    refusal = compose("up -d", STOPPED)
-    assert "--send" not in refusal.err
-    follow(shop, refusal, "to replace")
+    follow(shop, compose("up -d"), "to replace")
     assert seen(shop)["page"] == "two"
 
 
@@ -420,19 +569,6 @@ def test_the_notice_file_in_a_parent_folder_is_removed_once_all_its_data_is_fetc
     assert not has_note("volumes")
 
 
-@pytest.mark.parametrize("removed", ["./data", "data/*"])
-def test_up_asks_what_to_do_after_a_script_has_removed_a_data_folder_that_was_never_fetched(
-    shop, compose, install, removed
-):
-    install()
-    cluster = shop.cluster.get("/info")["Swarm"]["Cluster"]["ID"]
-    note_removals(cluster, ["data/lock", "database", ""])
-    compose("create")
-    note_removals(cluster, [removed])
-    follow(shop, compose("up -d", STOPPED), "to start anew")
-    assert seen(shop) == {}
-
-
 def test_a_script_may_copy_a_removed_projects_folder_once_its_marker_files_are_deleted(
     shop, install
 ):
@@ -486,6 +622,26 @@ def script(shop, monkeypatch):
         return shop.run("as-docker ./script.sh", status).err
 
     return run_script
+
+
+@pytest.mark.parametrize("removed", ["./data", "data/*"])
+def test_a_script_that_removes_a_data_folder_to_start_anew_does_not_succeed(
+    shop, compose, install, photos, script, removed
+):
+    install()
+    script("rm -r data/lock database", lambda: compose("create"), status=0)
+    said = script(f"rm -r {removed}", lambda: compose("up -d"))
+    assert f"to start anew: swarmlet compose -p shop down && swarmlet volume rm {VOLUME}" in said
+    assert seen(shop) == TUESDAY
+
+
+def test_a_script_that_unpacks_a_backup_and_deploys_does_not_succeed(
+    shop, compose, install, photos, script
+):
+    install()
+    said = script(lambda: put("data", MONDAY), lambda: compose("up -d"))
+    assert "do not get the changes" in said
+    assert seen(shop) == TUESDAY
 
 
 def test_a_script_on_a_laptop_does_not_search_its_own_copy_of_a_nodes_folder(photos, script):

@@ -92,7 +92,7 @@ def test_a_first_deployment_sends_files_keeps_data_and_says_so(tmp_path):
     assert [line.partition(": ")[2] for line in result.decisions] == [
         "./app.conf",
         "./conf.d, ./init.sql",
-        f"./data ({named('./data')}), ./uploads ({named('./uploads')})",
+        ", ".join(f"{name} ({named(name)}, starts empty)" for name in ("./data", "./uploads")),
     ]
     assert rewritten(tmp_path, text, **after(result)).decisions == []
 
@@ -193,26 +193,24 @@ def test_an_emptied_local_folder_empties_its_volume_only_with_the_send_option(tm
 
 @pytest.mark.parametrize("mode", ["ro", "rw"])
 @pytest.mark.parametrize("is_down", [False, True])
-def test_one_warning_names_the_uploaded_files_that_the_current_checkout_lacks(
-    tmp_path, mode, is_down
-):
+def test_one_line_names_the_uploaded_files_that_the_current_checkout_lacks(tmp_path, mode, is_down):
     write(tmp_path, "laptop/conf/a", "laptop/conf/tls/$key", "laptop/conf/.DS_Store", "ci/conf/a")
     text = compose(web=[f"./conf:/conf:{mode}"], worker=[f"./conf:/conf:{mode}"])
     first = rewritten(tmp_path / "laptop", text)
     second = rewritten(tmp_path / "ci", text, **after(first, is_down=is_down))
-    [warning] = second.warnings
-    assert "./conf lacks files that were sent before, so services lose them: tls/$key;" in warning
-    assert rewritten(tmp_path / "ci", text, **after(second)).warnings == []
+    assert second.warnings == []
+    assert second.decisions == ["no longer in ./conf, so services lose them: tls/$key"]
+    assert rewritten(tmp_path / "ci", text, **after(second)).decisions == []
 
 
-def test_removed_files_of_a_data_folder_inside_an_uploaded_folder_cause_no_warning(tmp_path):
+def test_removed_files_of_a_data_folder_inside_an_uploaded_folder_are_not_named(tmp_path):
     write(tmp_path, "app/a")
     text = compose(web=["./app:/app"], db=["./app/db:/db"])
     first = rewritten(tmp_path, text)
     write(tmp_path, "app/db/local-run")
     second = rewritten(tmp_path, text, **after(first))
     shutil.rmtree(tmp_path / "app/db")
-    assert rewritten(tmp_path, text, **after(second)).warnings == []
+    assert rewritten(tmp_path, text, **after(second)).decisions == []
 
 
 def test_a_volume_stays_when_its_mount_becomes_read_only(tmp_path):
