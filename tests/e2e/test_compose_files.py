@@ -107,11 +107,10 @@ def test_config_files_are_uploaded_and_data_is_kept_whichever_checkout_deploys(
     (laptop / "data").mkdir()
     (laptop / "data/local").write_text("local\n")
     (laptop / "db.conf").write_text("second\n")
-    assert "restore ./data" in deploy(cluster, laptop, status=7)
+    assert "restore ./data" in deploy(cluster, laptop)
     fetched = run_in(cluster, laptop, "compose", "-p", "app", "fetch", "./data", "--to", "copy")
     assert fetched.returncode == 0, fetched.stderr
     assert (laptop / "copy/a").read_text() == "row\n"
-    deploy(cluster, laptop, "--no-send", "./data")
     assert inside(cluster, "db", f"{rows}; ls /data") == ["row", "row", "second", "a"]
 
     (node,) = cluster.places("app_db")

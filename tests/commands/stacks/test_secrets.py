@@ -175,7 +175,7 @@ def test_a_stack_remembers_which_mounted_folders_are_data_until_its_volumes_are_
     assert [name.partition(".")[0] for name in files(shop)] == ["shop_swarmlet-paths"]
     (shop.folder / "data").mkdir()
     (shop.folder / "data/rows").touch()
-    assert "restore ./data" in deploy(status=7)
+    assert "restore ./data" in deploy()
     assert "give one of ./data" in deploy("--send", "./dat", status=2)
 
     # The first record comes back, and must then be the one that counts.
