@@ -1,10 +1,11 @@
 """``secret`` and ``config``: shared commands; the data of a secret is never shown."""
 
 import base64
+import os
 import re
 import sys
 from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -191,11 +192,25 @@ def _warn_of_unused_dotenv(app: App, name: str, data: bytes, labels: Mapping[str
     """Say what deployments will not take from a config that is named like a stack's ``.env``."""
     if STACK_LABEL in labels:
         app.warn(f"deployments read {name} only if an admin creates it, without --stack")
+    else:
+        _warn_of_doubtful_values(app, name, data)
     if re.search(rb"(?m)^(export )?COMPOSE_PROJECT_NAME\b", data):
         app.warn(
             "COMPOSE_PROJECT_NAME has no effect here, so a clone in another folder would deploy a "
             f"second stack; write name: {name.removesuffix(DOTENV_SUFFIX)} into the Compose file"
         )
+
+
+def _warn_of_doubtful_values(app: App, name: str, data: bytes) -> None:
+    """Give the warnings of later deployments now, to the admin who can correct the file."""
+    from swarmlet.stack import problems, variables  # noqa: PLC0415 - it imports the YAML parser
+
+    findings = problems.Diagnostics()
+    with suppress(problems.StackError):  # the cluster refuses it, with the reason
+        source, text = variables.stored_text(name, data)
+        variables.parse_dotenv(source, text, os.environ, findings, defaults={})
+    for finding in (*findings.problems, *findings.warnings):
+        app.warn(finding.line)
 
 
 def _ls(kind: FileObjectKind) -> click.Command:

@@ -3,11 +3,12 @@
 The client reports them, so no permission depends on them.
 """
 
+from collections.abc import Mapping
 from typing import Annotated, Final
 
 import msgspec
 
-from swarmlet.model.naming import docker_name
+from swarmlet.model.naming import STACK_LABEL, docker_name
 
 DOTENV_SUFFIX: Final = ".swarmlet.env"
 
@@ -44,3 +45,12 @@ class Origin(msgspec.Struct, rename=docker_name, frozen=True, kw_only=True, omit
 def dotenv_config(stack: str) -> str:
     """The name of the config that is read in place of a stack's ``.env``."""
     return stack + DOTENV_SUFFIX
+
+
+def stack_of_dotenv(name: str, labels: Mapping[str, str]) -> str:
+    """The stack whose ``.env`` the config with this name and these labels is; else ""."""
+    # Only an admin can make a config outside of stacks. With a variable in a path, a deployer could
+    # let an admin's command mount a host's folder, or send a file of that admin's machine.
+    if STACK_LABEL in labels or not name.endswith(DOTENV_SUFFIX):
+        return ""
+    return name.removesuffix(DOTENV_SUFFIX)

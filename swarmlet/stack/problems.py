@@ -34,6 +34,8 @@ class SourceFile:
     name: str
     lines: Sequence[str] = ()
     folder: str = "/"
+    #: It has passwords that its reader may not know, so no message quotes it.
+    is_private: bool = False
 
 
 @dataclass(frozen=True, slots=True)

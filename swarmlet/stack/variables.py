@@ -2,18 +2,18 @@
 
 import re
 from collections import ChainMap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmlet.model.quantities import quote_input
+from swarmlet.model.origins import DOTENV_SUFFIX
+from swarmlet.stack.env_lines import AS_WRITTEN, EnvLines, unreadable_lines
 from swarmlet.stack.interpolation import MAX_FILLED, TOO_LONG, substitute, variable_use
 from swarmlet.stack.load import MAX_NODES, Locator, YamlNode, decode_text, display_name, read_file
 from swarmlet.stack.merge import merge_trees, pairs_to_mapping
 from swarmlet.stack.problems import (
     Diagnostic,
     Diagnostics,
-    LineIndex,
     SourceFile,
     SourceLocation,
     StackError,
@@ -30,10 +30,6 @@ from swarmlet.stack.problems import (
 # Passwords may contain any character. So an unclosed quote, ``$1`` and an unset ``$word`` are kept
 # literally, with a warning. ``${WORD}`` is always a variable, and empty if it is unset.
 
-_NOTHING: Final = re.compile(r"(?:\s|#[^\n]*)*")
-_KEY: Final = re.compile(r"(?:export[ \t]+)?(?P<name>[\w.\-\[\]]+)[ \t]*(?P<sign>[=:]?)[ \t]*")
-_QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""", re.DOTALL)
-_REST: Final = re.compile(r"[ \t\r]*(?:#[^\n]*)?(?=\n|\Z)")
 _ESCAPED: Final = re.compile(r"\\(.)", re.DOTALL)
 _ESCAPES: Final = {
     "n": "\n",
@@ -49,25 +45,12 @@ _ESCAPES: Final = {
 }
 
 
-_AS_WRITTEN: Final = "the value is taken as it stands"
-
-
 class Variable(NamedTuple):
     """A variable of an env file. ``value`` is None for a bare name that the environment lacks."""
 
     name: str
     value: str | None
     mark: SourceLocation
-
-
-class _RawVariable(NamedTuple):
-    """A line of an env file, with its value as written, quotes included."""
-
-    name: str
-    value: str | None
-    mark: SourceLocation
-    #: The value is used without unquoting or expansion.
-    literal: bool = False
 
 
 def parse_dotenv(
@@ -88,9 +71,7 @@ def parse_dotenv(
     values: dict[str, str] = {}
     scope = ChainMap(dict(environ), values, dict(defaults))
     length = 0
-    if "\n" not in text:
-        text = text.replace("\r", "\n")  # as Macs once ended lines
-    for line in _DotenvParser(source, text, findings, raw=raw):
+    for line in EnvLines(source, text, findings, raw=raw):
         value = line.value
         if value is None:
             value = environ.get(line.name)
@@ -114,73 +95,24 @@ def _expand(
     if written.startswith('"'):
         text = _ESCAPED.sub(lambda match: _ESCAPES.get(match[1], match[0]), written[1:-1])
 
+    # What follows a dollar sign may be a part of a password.
+    is_private = mark.source.is_private
+
     def unset(variable: str) -> None:
-        findings.warn(mark, name, f"the variable {variable} is not set and counts as empty")
+        subject = "a variable in its value" if is_private else f"the variable {variable}"
+        findings.warn(mark, name, f"{subject} is not set and counts as empty")
 
     warnings: list[str] = []
     try:
         value = substitute(text, values, unset, warnings)
     except ValueError as exc:
-        findings.report(mark, name, str(exc))
+        findings.report(mark, name, "its variables cannot be filled in" if is_private else str(exc))
         return ""
     findings.variable_uses[mark.sort_key] = variable_use(text, values)
     if warnings:
-        findings.warn(mark, name, f"{warnings[0]}; {_AS_WRITTEN}")
+        reason = "a $ in it names no variable that is set" if is_private else warnings[0]
+        findings.warn(mark, name, f"{reason}; {AS_WRITTEN}")
     return value
-
-
-class _DotenvParser:
-    """Iterates over the variables of an env file, without expanding them."""
-
-    def __init__(self, source: SourceFile, text: str, findings: Diagnostics, *, raw: bool) -> None:
-        self._line_index = LineIndex(source, text)
-        self._text = text
-        self._findings = findings
-        self._raw = raw
-        self._position = 0
-
-    def __iter__(self) -> Iterator[_RawVariable]:
-        self._skip_blanks_and_comments()
-        while self._position < len(self._text):
-            mark = self._line_index.at(self._position)
-            try:
-                yield self._next(mark)
-            except ValueError as exc:
-                self._findings.report(mark, "", str(exc))
-                self._line()
-            self._skip_blanks_and_comments()
-
-    def _next(self, mark: SourceLocation) -> _RawVariable:
-        """Parse the variable at the current position. Raises ValueError."""
-        key = _KEY.match(self._text, self._position)
-        if key is None or not (key["sign"] or _REST.match(self._text, key.end())):
-            raise ValueError(f"KEY=VALUE is wanted, not {quote_input(self._line().strip())}")
-        self._position = key.end()
-        if not key["sign"]:
-            return _RawVariable(key["name"], None, mark)
-        if self._raw:
-            return _RawVariable(key["name"], self._line(), mark, literal=True)
-        start, line = self._position, self._line()
-        if line[:1] not in ("'", '"'):
-            return _RawVariable(key["name"], line.partition(" #")[0].rstrip(), mark)
-        value = _QUOTED.match(self._text, start)
-        if value is not None and _REST.match(self._text, value.end()):
-            self._position = value.end()
-            self._line()
-            return _RawVariable(key["name"], value[0], mark)
-        message = f"no closing quote ends it; {_AS_WRITTEN}"
-        self._findings.warn(mark, key["name"], message)
-        return _RawVariable(key["name"], line, mark, literal=True)
-
-    def _line(self) -> str:
-        """Consume and return the rest of the line."""
-        end = self._text.find("\n", self._position)
-        start, self._position = self._position, end if end >= 0 else len(self._text)
-        return self._text[start : self._position].rstrip("\r")
-
-    def _skip_blanks_and_comments(self) -> None:
-        if match := _NOTHING.match(self._text, self._position):
-            self._position = match.end()
 
 
 # --- variables ----------------------------------------------------------------------------------
@@ -223,8 +155,23 @@ def locate_env_file(file: str, folder: str, findings: Diagnostics) -> str:
 
 
 def _text(file: str, locate: Locator) -> tuple[SourceFile, str]:
-    text = decode_text(read_file(file, locate), display_name(file))
+    data = read_file(file, locate)
+    if (place := locate(file)) != file and place.endswith(DOTENV_SUFFIX):
+        return stored_text(Path(place).name, data)
+    text = decode_text(data, display_name(file))
     return SourceFile(display_name(file), lines_of(text)), text
+
+
+def stored_text(config: str, data: bytes) -> tuple[SourceFile, str]:
+    """The ``.env`` that the cluster keeps in a config. Raises StackError.
+
+    No message quotes it: a pipeline cannot mask a password that it was never given.
+    """
+    source = SourceFile(f"config {config}", is_private=True)
+    if reasons := unreadable_lines(data):  # release 0.6 has stored it unchecked
+        message = f"{reasons[0]}; an admin must remove this config, and store a corrected file"
+        raise StackError([Diagnostic(SourceLocation(source), "", message)])
+    return source, decode_text(data, source.name)
 
 
 def inline_env_files(

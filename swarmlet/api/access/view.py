@@ -17,7 +17,7 @@ from swarmlet.control.access.ownership import Owners
 from swarmlet.model.access import grants as grant_kinds
 from swarmlet.model.access.grants import GrantKind
 from swarmlet.model.access.hidden_values import ValueHider
-from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.access.roles import Caller, ClientRole, Permission
 from swarmlet.model.https.certificates import HostCertificate
 from swarmlet.model.https.routes import RouteRecord
 from swarmlet.model.notifications.records import ReportedProblem
@@ -31,6 +31,7 @@ from swarmlet.model.objects import (
     Service,
     Task,
 )
+from swarmlet.model.origins import stack_of_dotenv
 from swarmlet.model.stack_plans import Plan
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
@@ -310,11 +311,18 @@ class ScopedView(StoreView):
     def _files(self, table: NamedTable[_S], kind: GrantKind) -> NamedTable[_S]:
         def show(_: str, file: _S) -> _S | None:
             if not self._caller.sees(file.spec.labels):
+                if isinstance(file, Config) and self._deploys_with(file):
+                    return file
                 return replace(file, data=b"") if self._is_granted(kind, file.spec.name) else None
             return replace(file, data=b"") if self._hides_values else file
 
         objects = _Filtered(vars(table)["_objects"], show)
         return _with(table, _objects=objects, names=_names(table.names, objects))
+
+    def _deploys_with(self, config: Config) -> bool:
+        """Whether a config is the stored ``.env`` of a stack that the caller may deploy."""
+        stack = stack_of_dotenv(config.spec.name, config.spec.labels)
+        return bool(stack) and self._caller.has(Permission.DEPLOY) and self._caller.has_stack(stack)
 
     def _repository_check(self, _: str, check: RepositoryCheck) -> RepositoryCheck:
         """The checks of a repository, without the damaged backups of other stacks' volumes."""

@@ -27,8 +27,10 @@ from swarmlet.model.api.docker.base import Created
 from swarmlet.model.field_errors import FieldProblem
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Config, Secret
+from swarmlet.model.origins import stack_of_dotenv
 from swarmlet.model.specs import ConfigSpec, ContainerSpec, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
+from swarmlet.stack.env_lines import unreadable_lines
 from swarmlet.state.commands import AnyCommand, DeleteConfig, DeleteSecret, PutConfig, PutSecret
 from swarmlet.state.lookup import find_config, find_secret
 from swarmlet.state.store import StoreView
@@ -75,6 +77,8 @@ class FileObjectRoutes(Generic[_F]):
         new = await call.step(self.decode, await call.parsed_body(), call.backend.new_id())
         _refuse(await call.step(self.problems, new))
         await policy.admit_object(call, new.spec)
+        if isinstance(new, Config):
+            await call.step(_require_readable_dotenv, new)
         await call.backend.propose(self.put(new, 0))
         return ApiResponse(Created(id=new.id), 201)
 
@@ -140,6 +144,16 @@ def _require_no_kept_task(view: StoreView, stored: Secret | Config) -> None:
                 f"'{stored.spec.name}' is in use by tasks of the service {service.spec.name}",
                 advice=f"replace them first: swarmlet service update --force {service.spec.name}",
             )
+
+
+def _require_readable_dotenv(config: Config) -> None:
+    """Refuse a broken ``.env``. It would fail each command of deployers, who cannot change it."""
+    name = config.spec.name
+    if stack_of_dotenv(name, config.spec.labels) and (reasons := unreadable_lines(config.data)):
+        raise InvalidInput(
+            f"config {name} cannot be read as a .env file: {reasons[0]}",
+            advice="correct the file, and create the config again",
+        )
 
 
 def _file_ids(container: ContainerSpec) -> set[str]:

@@ -280,9 +280,9 @@ def read_project(sources: StackInputs, name: str) -> Project:
     )
 
 
-def with_stored_dotenv(sources: StackInputs, turns: StackTurns | None) -> StackInputs:
+def with_stored_dotenv(sources: StackInputs, stack: str, turns: StackTurns | None) -> StackInputs:
     folder = folder_of(_split_file_list(sources.files[0])[0])
-    return sources._replace(locate=dotenv_locator(turns, folder))
+    return sources._replace(locate=dotenv_locator(stack, turns, folder))
 
 
 def load_builds(app: App, sources: StackInputs, name: str) -> dict[str, ImageBuild]:
@@ -392,7 +392,7 @@ def config(
     if name and sources.as_compose:
         sources = sources._replace(existing=_existing_services(app, name))
     if sources.existing is not None:
-        sources = with_stored_dotenv(sources, read_turns(app, name))
+        sources = with_stored_dotenv(sources, name, read_turns(app, name))
     loaded = load_stack(app, sources, name or UNNAMED, after="nothing to show", has_name=bool(name))
     if app.style == "json":
         app.out_document(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))

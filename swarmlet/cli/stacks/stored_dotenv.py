@@ -7,11 +7,12 @@ from pathlib import Path
 import click
 
 from swarmlet.model.api.plan_routes import StackTurns
+from swarmlet.model.origins import dotenv_config
 from swarmlet.stack.load import Locator
 from swarmlet.stack.variables import DOTENV
 
 
-def dotenv_locator(turns: StackTurns | None, *folders: str) -> Locator:
+def dotenv_locator(stack: str, turns: StackTurns | None, *folders: str) -> Locator:
     """A function that redirects a project's ``.env`` to a temporary copy of the cluster's.
 
     A local file does not win: it may have a developer's settings, or a key that was replaced.
@@ -19,7 +20,7 @@ def dotenv_locator(turns: StackTurns | None, *folders: str) -> Locator:
     if turns is None or turns.dotenv is None:
         return str
     private = click.get_current_context().with_resource(tempfile.TemporaryDirectory())
-    copy = Path(private, DOTENV)
+    copy = Path(private, dotenv_config(stack))  # messages call it by this name
     copy.write_bytes(turns.dotenv)
     copy.chmod(0o644)  # a container that mounts it gets this mode
     replaced = {os.path.normpath(Path(folder, DOTENV)) for folder in folders}

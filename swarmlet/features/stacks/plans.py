@@ -36,9 +36,8 @@ from swarmlet.model.api.plan_routes import (
     TurnRequest,
 )
 from swarmlet.model.api_routes import Nothing
-from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.notices import SpecNotice
-from swarmlet.model.origins import Origin, dotenv_config
+from swarmlet.model.origins import Origin, dotenv_config, stack_of_dotenv
 from swarmlet.model.stack_plans import (
     FailureCause,
     Goal,
@@ -83,9 +82,7 @@ def _stored_dotenv(call: ApiCall) -> bytes | None:
     if not call.caller.has(Permission.DEPLOY):
         return None
     config = call.unfiltered.view().configs.by_name(dotenv_config(call.params["name"]))
-    # Only an admin can make a config outside of stacks. With a variable in a path, a deployer could
-    # let an admin's command mount a host's folder, or send a file of that admin's machine.
-    if config is None or STACK_LABEL in config.spec.labels:
+    if config is None or not stack_of_dotenv(config.spec.name, config.spec.labels):
         return None
     return config.data
 

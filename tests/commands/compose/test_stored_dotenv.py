@@ -1,0 +1,67 @@
+"""The ``.env`` in the cluster: checked when stored, shown to its deployers, and never quoted."""
+
+from pathlib import Path
+
+import pytest
+from swarmlet.api.routes import secrets as config_routes
+from swarmlet.model.access.roles import Caller, ClientRole
+
+CONFIG = "shop.swarmlet.env"
+PIPELINE = Caller(role=ClientRole.DEPLOYER, name="ci", stacks=("shop",), deploy_only=True)
+DEPLOYER = Caller(role=ClientRole.DEPLOYER, name="bob", stacks=("shop",))
+BROKEN = [b"A=1\nDB_PASS=geh\xe4imhunter2\n", b"A=1\nDB PASS=hunter2\n"]
+
+
+def store(shop, content, status=0):
+    shop.write("services: {web: {image: 'app:1', env_file: .env}}")
+    Path("prod.env").write_bytes(content)
+    return shop.run(f"config create {CONFIG} prod.env", status)
+
+
+@pytest.mark.parametrize("content", BROKEN)
+def test_a_file_that_cannot_be_read_is_not_stored(shop, content):
+    refusal = store(shop, content, 8).err
+    assert "line 2" in refusal
+    assert "hunter2" not in refusal
+    assert shop.names("configs") == []
+    shop.run("config create other prod.env")
+
+
+@pytest.mark.parametrize("content", BROKEN)
+def test_a_broken_file_that_0_6_has_stored_is_named_but_not_quoted(
+    shop, compose, monkeypatch, content
+):
+    monkeypatch.setattr(config_routes, "unreadable_lines", lambda _: [])
+    store(shop, content)
+    refusal = compose("up -d", 8, caller=PIPELINE).err
+    assert f"config {CONFIG}" in refusal
+    assert "an admin must" in refusal
+    assert "hunter2" not in refusal
+
+
+@pytest.mark.parametrize(
+    ("value", "status"),
+    [
+        *(("k$(Zq81hunter2", 0), ("k$hunter2", 0), ("k${hunter2}", 0), ("k${hunter2", 0)),
+        *(("'hunter2", 0), ("${X:?hunter2}", 8)),
+    ],
+)
+def test_a_message_about_a_value_names_only_its_variable(shop, compose, value, status):
+    stored = store(shop, f"DB_PASS={value}\n".encode())
+    deployed = compose("up -d", status, caller=PIPELINE)
+    said = [line for line in deployed.err.splitlines() if "DB_PASS" in line]
+    assert len(said) == 1
+    assert "DB_PASS" in stored.err
+    assert f"config {CONFIG}:1" in said[0]
+    assert "hunter2" not in stored.err + deployed.out + deployed.err
+
+
+@pytest.mark.parametrize("caller", [DEPLOYER, PIPELINE])
+def test_a_deployer_of_the_stack_can_read_it_but_not_change_or_remove_it(cluster, shop, caller):
+    store(shop, b"COLOUR=blue")
+    assert "blue" in shop.run(f"config inspect --pretty {CONFIG}", caller=caller).out
+    assert CONFIG in shop.run("config ls", caller=caller).out
+    shop.run(f"config rm {CONFIG}", 7, caller=caller)
+    shop.run("compose up -d", caller=caller)
+    cluster.run("stack", "rm", "--yes", "shop", caller=caller)
+    assert CONFIG in shop.names("configs")
