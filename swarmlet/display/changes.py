@@ -1,11 +1,12 @@
 """Summarizes the histories of services and stacks, as the API returns them. Pure."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from swarmlet.display.cells import short_image
 from swarmlet.model.api.service_history import AuthorReport, ServiceRevision
 from swarmlet.model.api.stacks import HistoryEntry, ServiceStep
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff
 
@@ -30,13 +31,43 @@ _SHOWN_WITH_VALUES: Final = {
 }
 #: A counter whose only effect is that a change replaces the tasks.
 FORCED: Final = "TaskTemplate.ForceUpdate"
+#: The lists of a container's files, each with the key of a file's name in the cluster.
+_FILE_LISTS: Final = {
+    "TaskTemplate.ContainerSpec.Secrets": "SecretName",
+    "TaskTemplate.ContainerSpec.Configs": "ConfigName",
+}
+
+
+def by_file(differences: Iterable[FieldDiff], names: Mapping[str, str]) -> Iterator[FieldDiff]:
+    """The differences, with one for each file in place of those of all secrets and configs.
+
+    A file is called what ``names`` has for its name without a version, or else by its target.
+    """
+    for difference in differences:
+        key = _FILE_LISTS.get(difference.path)
+        if key is None:
+            yield difference
+            continue
+        before = _files_by_name(difference.before, key, names)
+        after = _files_by_name(difference.after, key, names)
+        for name in sorted(before.keys() | after.keys()):
+            yield FieldDiff(name, before.get(name), after.get(name))
+
+
+def _files_by_name(references: Json, key: str, names: Mapping[str, str]) -> dict[str, Json]:
+    files = {}
+    for reference in references or ():
+        version = reference.get(key, "")
+        target = (reference.get("File") or {}).get("Name") or version
+        files[names.get(version.rpartition(".")[0], f"file {target}")] = reference
+    return files
 
 
 def summarize_fields(changed: Iterable[FieldDiff]) -> str:
     """Summarize changes in one line: ``image nginx:1.28 → nginx:1.29, replicas 2 → 3, Env``."""
     by_path = {
         difference.path: difference
-        for difference in changed
+        for difference in by_file(changed, {})
         if difference.path != f"Labels.{IMAGE_LABEL}"
     }
     with_values = [

@@ -37,7 +37,7 @@ class Origin(msgspec.Struct, rename=docker_name, frozen=True, kw_only=True, omit
     files: tuple[str, ...] = ()
     #: For a service: those of the files that say nothing about it.
     unrelated_files: tuple[str, ...] = ()
-    #: The variables whose values made a difference, and the ``env_file``s that were found.
+    #: The variables whose values made a difference, and the env files that were read.
     variables: tuple[str, ...] = ()
     commit: Commit | None = None
 

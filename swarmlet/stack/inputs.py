@@ -5,30 +5,37 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmlet.stack.compose.discovery import FILE_LIST, PROFILES
+from swarmlet.stack.compose.discovery import PROFILES
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
-from swarmlet.stack.problems import VariableUse
+from swarmlet.stack.problems import Lack, VariableUse
 from swarmlet.stack.project import Project
-from swarmlet.stack.variables import DOTENV
 
 _SHARED_SECTIONS: Final = ("networks", "volumes", "secrets", "configs")
 
 
-class ServiceInputs(NamedTuple):
-    """The files and the variables on which one service's spec depends.
+class VariableGap(NamedTuple):
+    """A place in a service's settings that refers to a variable without a value."""
 
-    ``given`` and ``lacking`` are as in :class:`.VariableUse`, and also name the files of
-    ``env_file``.
-    """
+    variable: str
+    lack: Lack
+    #: The variable of the containers that the place sets; "" if it sets something else.
+    key: str = ""
+    #: The place has an effect only when the image is built.
+    is_for_build: bool = False
+
+
+class ServiceInputs(NamedTuple):
+    """The files and the variables on which one service's spec depends."""
 
     #: The stack files that say something about the service, or about what it uses.
     files: frozenset[str] = frozenset()
+    #: The files of its ``env_file`` that exist.
+    env_files: frozenset[str] = frozenset()
+    #: The variables whose values make a difference.
     given: frozenset[str] = frozenset()
-    lacking: frozenset[str] = frozenset()
-    #: Whether it gets all that a ``.env`` has, so that no stack file names those variables.
-    takes_dotenv: bool = False
+    gaps: tuple[VariableGap, ...] = ()
 
 
 def name_in_project(path: str, folder: str) -> str:
@@ -42,41 +49,59 @@ def name_in_project(path: str, folder: str) -> str:
 def service_inputs(project: Project, service: str) -> ServiceInputs:
     if service not in node_at(project.root, "services").fields:
         # Its profile is off, perhaps only because a clone has no .env.
-        lacking = () if project.variables.get(PROFILES) else (PROFILES,)
-        return ServiceInputs(lacking=frozenset(lacking))
+        if project.variables.get(PROFILES):
+            return ServiceInputs()
+        return ServiceInputs(gaps=(VariableGap(PROFILES, Lack.OPTIONAL),))
     written = project.as_written or project.root
     node = node_at(written, "services", service)
-    entries = [("services", service), *_used_entries(node)]
     files = frozenset(
         file
         for file, root in project.files.items()
-        if any(name in node_at(root, section).fields for section, name in entries)
+        for section, name in (("services", service), *_used_entries(node))
+        if name in node_at(root, section).fields
     )
-    # Only the finished tree has the lines of env files.
-    environment = node_at(project.root, "services", service, "environment")
-    trees = [environment, *(node_at(written, *entry) for entry in entries)]
-    uses = [use for tree in trees for use in _filled_in(project, tree)]
-    uses += _passed_on(project, node)
-    uses += _env_files(project, node)
-    uses.append(_selected_by(project, node))
-    for name, value in environment.fields.items():
-        if Path(value.mark.source.name).name == DOTENV:
-            uses.append(_use_of(name, is_given=bool(value.text)))
+    of_build = list(_uses_of_build(project, node))
+    of_environment = list(_uses_of_environment(project, service))
+    others = list(_other_uses(project, node))
+    uses = [*of_build, *(use for _, use in of_environment), *others]
+    gaps = (
+        *(VariableGap(*each, is_for_build=True) for use in of_build for each in use.lacking),
+        *(VariableGap(*each, key=key) for key, use in of_environment for each in use.lacking),
+        *(VariableGap(*each) for use in others for each in use.lacking),
+    )
     return ServiceInputs(
         files,
+        env_files=frozenset(_env_files(project, node)),
         given=frozenset(name for use in uses for name in use.given),
-        lacking=frozenset(name for use in uses for name in use.lacking),
-        takes_dotenv=any(file.name == DOTENV for file in _env_file_paths(node)),
+        gaps=gaps,
     )
 
 
-def _selected_by(project: Project, service: YamlNode) -> VariableUse:
-    """The variables that have selected a service's file or profile.
+def _uses_of_build(project: Project, service: YamlNode) -> Iterator[VariableUse]:
+    yield from _filled_in(project, node_at(service, "build"))
+    for _, use in _passed_on(project, node_at(service, "build", "args")):
+        yield use
 
-    None of them counts as lacking, since the service is in the project.
-    """
-    names = (FILE_LIST, PROFILES) if "profiles" in service.fields else (FILE_LIST,)
-    return VariableUse(given=[name for name in names if project.variables.get(name)])
+
+def _uses_of_environment(project: Project, service: str) -> Iterator[tuple[str, VariableUse]]:
+    """The variables that are used for each variable of a service's containers."""
+    path = ("services", service, "environment")
+    # Only the finished tree has the lines of env files.
+    for key, value in pairs_to_mapping(node_at(project.root, *path)).fields.items():
+        for use in _filled_in(project, value):
+            yield key, use
+    yield from _passed_on(project, node_at(project.as_written or project.root, *path))
+
+
+def _other_uses(project: Project, service: YamlNode) -> Iterator[VariableUse]:
+    for key, value in service.fields.items():
+        is_ignored = key.startswith("x-") and key != "x-swarmlet"
+        if key not in {"build", "environment"} and not is_ignored:
+            yield from _filled_in(project, value)
+    for entry in _used_entries(service):
+        yield from _filled_in(project, node_at(project.as_written or project.root, *entry))
+    if "profiles" in service.fields and project.variables.get(PROFILES):
+        yield VariableUse(given=[PROFILES])
 
 
 def _used_entries(service: YamlNode) -> Iterator[tuple[str, str]]:
@@ -98,29 +123,19 @@ def _filled_in(project: Project, node: YamlNode) -> Iterator[VariableUse]:
         yield from _filled_in(project, child)
 
 
-def _passed_on(project: Project, service: YamlNode) -> Iterator[VariableUse]:
-    """The variables that a service names without a value, as in ``environment: [API_KEY]``."""
-    for pairs in (node_at(service, "environment"), node_at(service, "build", "args")):
-        for name, value in pairs_to_mapping(pairs).fields.items():
-            if value.empty:
-                yield _use_of(name, is_given=bool(project.variables.get(name)))
+def _passed_on(project: Project, pairs: YamlNode) -> Iterator[tuple[str, VariableUse]]:
+    """The variables that are named without a value, as in ``environment: [API_KEY]``."""
+    for name, value in pairs_to_mapping(pairs).fields.items():
+        if value.empty and project.variables.get(name):
+            yield name, VariableUse(given=[name])
+        elif value.empty:
+            yield name, VariableUse(lacking=[(name, Lack.OPTIONAL)])
 
 
-def _env_files(project: Project, service: YamlNode) -> Iterator[VariableUse]:
-    """Yield for each ``env_file`` of a service whether it exists.
-
-    With ``required: false``, nothing else would notice that such a file is missing.
-    """
-    for file in map(str, _env_file_paths(service)):
-        name = name_in_project(file, project.folder)
-        yield _use_of(name, is_given=Path(project.locate(file)).exists())
-
-
-def _env_file_paths(service: YamlNode) -> list[Path]:
+def _env_files(project: Project, service: YamlNode) -> Iterator[str]:
     listed = node_at(service, "env_file")
-    paths = (entry.fields.get("path", entry) for entry in listed.items or [listed])
-    return [Path(path.mark.source.folder, path.text) for path in paths if path.text]
-
-
-def _use_of(name: str, *, is_given: bool) -> VariableUse:
-    return VariableUse(given=[name]) if is_given else VariableUse(lacking=[name])
+    for entry in listed.items or [listed]:
+        path = entry.fields.get("path", entry)
+        file = str(Path(path.mark.source.folder, path.text))
+        if path.text and Path(project.locate(file)).exists():
+            yield name_in_project(file, project.folder)

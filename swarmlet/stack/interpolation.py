@@ -7,12 +7,12 @@ nor a brace follows.
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.model.quantities import quote_input
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, VariableUse
+from swarmlet.stack.problems import Diagnostic, Diagnostics, Lack, StackError, VariableUse
 
 #: Maximum nesting of variables; real files use two levels.
 MAX_DEPTH: Final = 10
@@ -56,21 +56,29 @@ def substitute(
     return _Substitution(variables, unset, warnings).expand(text, 0)
 
 
-def variable_use(text: str, variables: Mapping[str, str]) -> VariableUse:
+def variable_use(text: str, variables: Mapping[str, str], unset: Collection[str]) -> VariableUse:
     """Sort the variables that a text refers to into given and lacking ones.
 
-    The variable with the stack's name is left out, since it is always set.
+    ``unset`` are those that :func:`substitute` has reported. The variable with the stack's name is
+    left out, since it is always set.
     """
     given = []
     lacking = []
     for name, default in _REFERENCE.findall(text):
         if name in {"", PROJECT_NAME}:
             continue
-        if not variables.get(name):
-            lacking.append(name)
+        if name in unset:
+            lacking.append((name, Lack.REQUIRED))
+        elif not variables.get(name):
+            lacking.append((name, _optional_lack(name, text, variables)))
         elif variables[name] != default:
             given.append(name)
     return VariableUse(given, lacking)
+
+
+def _optional_lack(name: str, text: str, variables: Mapping[str, str]) -> Lack:
+    takes_default = f"${{{name}:-" in text or (f"${{{name}-" in text and name not in variables)
+    return Lack.DEFAULT if takes_default else Lack.OPTIONAL
 
 
 def references(text: str) -> Iterator[tuple[str, str, str]]:
@@ -222,7 +230,10 @@ class _Interpolator:
         return old
 
     def _text(self, old: YamlNode, text: str, path: str) -> YamlNode:
+        missing: set[str] = set()
+
         def unset(name: str) -> None:
+            missing.add(name)
             message = f"the variable {name} is not set and counts as empty"
             self._findings.warn(old.mark, path, message)
 
@@ -231,7 +242,8 @@ class _Interpolator:
         except ValueError as exc:
             self._findings.report(old.mark, path, str(exc))
             return YamlNode(old.mark, text, text, bad=True)
-        self._findings.variable_uses[old.mark.sort_key] = variable_use(text, self._variables)
+        use = variable_use(text, self._variables, missing)
+        self._findings.variable_uses[old.mark.sort_key] = use
         self._length += len(new)
         if self._length > MAX_FILLED:
             raise StackError([Diagnostic(old.mark, path, TOO_LONG)])

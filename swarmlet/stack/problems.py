@@ -5,6 +5,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
+from enum import Enum, auto
 from typing import Final
 from unicodedata import combining, east_asian_width, normalize
 
@@ -108,6 +109,16 @@ class Diagnostic:
         return f"{mark.source.name}:{mark.line + 1}:{mark.col + 1}: {path}{one_line(self.message)}"
 
 
+class Lack(Enum):
+    """What it means for a text that one of its variables is unset or empty."""
+
+    #: It is unset, and the text gives no default.
+    REQUIRED = auto()
+    DEFAULT = auto()
+    #: It was set to be empty, or the text does without it, as ``${NAME:+word}`` does.
+    OPTIONAL = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class VariableUse:
     """The variables that a text refers to.
@@ -116,7 +127,7 @@ class VariableUse:
     """
 
     given: Sequence[str] = ()
-    lacking: Sequence[str] = ()
+    lacking: Sequence[tuple[str, Lack]] = ()
 
 
 @dataclass(slots=True)

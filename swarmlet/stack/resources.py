@@ -240,6 +240,11 @@ class StackFileObject(NamedTuple):
     labels: Mapping[str, str] = {}
     driver: str = ""
 
+    @property
+    def is_packed(self) -> bool:
+        """Whether it carries a path of the user's machine, which containers get as it is."""
+        return self.origin is not None and self.origin.source == PACK
+
 
 class FileObjectConverter:
     """Reads the secrets or the configs of one stack. ``used`` holds those that a service uses."""

@@ -97,8 +97,10 @@ def _expand(
 
     # What follows a dollar sign may be a part of a password.
     is_private = mark.source.is_private
+    missing: set[str] = set()
 
     def unset(variable: str) -> None:
+        missing.add(variable)
         subject = "a variable in its value" if is_private else f"the variable {variable}"
         findings.warn(mark, name, f"{subject} is not set and counts as empty")
 
@@ -108,7 +110,7 @@ def _expand(
     except ValueError as exc:
         findings.report(mark, name, "its variables cannot be filled in" if is_private else str(exc))
         return ""
-    findings.variable_uses[mark.sort_key] = variable_use(text, values)
+    findings.variable_uses[mark.sort_key] = variable_use(text, values, missing)
     if warnings:
         reason = "a $ in it names no variable that is set" if is_private else warnings[0]
         findings.warn(mark, name, f"{reason}; {AS_WRITTEN}")

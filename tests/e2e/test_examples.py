@@ -121,7 +121,7 @@ def check_that_the_canary_rolls_back_a_bad_version_and_gives_a_good_one_its_shar
     assert "non-zero exit (1)" in done.stderr
     assert page(examples, "w1", 8082) == ["version 1"]
 
-    deploy_example(examples, "canary", "--detach", "--accept-inputs")
+    deploy_example(examples, "canary", "--detach")
     eventually(
         lambda: "gets 10% of" in str(examples.client("m1").get("/services/canary_web?health=why")),
         "the new version has its first share",

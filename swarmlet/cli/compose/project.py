@@ -184,7 +184,6 @@ class ComposeProject:
             folder=found.folder,
             environ=found.variables,
             locate=self._locate,
-            has_default_files=found.has_default_files,
             stdin_copy=click.get_current_context().meta.get(_STDIN_COPY, ""),
         )
 

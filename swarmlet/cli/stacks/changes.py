@@ -1,6 +1,6 @@
 """What a deployment changes in each service of a stack, and how a dry run shows it."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
@@ -8,7 +8,7 @@ from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.known_settings import require_idle_creation, require_support
 from swarmlet.cli.common.services import ports_by_address
 from swarmlet.cli.service import edit, registry
-from swarmlet.cli.stacks.effects import find_effects
+from swarmlet.cli.stacks.effects import Wording, find_effects
 from swarmlet.client.typed import decode
 from swarmlet.display.cells import HALTED
 from swarmlet.display.ports import port_ranges
@@ -40,6 +40,7 @@ class DesiredService(NamedTuple):
     ``is_start_wanted``: the user expects that it is started if it is stopped.
     ``reruns``: whether it runs again although it is unchanged; None leaves that to its spec.
     ``is_unfinished``: it is a job whose last run has not completed.
+    ``wording``: how the plan speaks of its changes.
     """
 
     spec_json: Json
@@ -52,6 +53,7 @@ class DesiredService(NamedTuple):
     is_start_wanted: bool = False
     reruns: bool | None = None
     is_unfinished: bool = False
+    wording: Wording = Wording()
 
     @property
     def spec(self) -> ServiceSpec:
@@ -194,7 +196,7 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
             app.out(f"service {name}  would {'run again' if change.runs_again else effect}")
             if fields:
                 show_fields(app, diff_specs(before, changed))
-            find_effects(app, change.existing, changed).show(app)
+            find_effects(app, change.existing, changed, change.wording).show(app)
             if loses_schedule(change.existing.details.spec, change.spec):
                 app.warn(f"without its schedule, job {name} would run at once; {TO_HAVE_NO_RUNS}")
         if change.needs_start and change.is_start_wanted:
@@ -212,19 +214,25 @@ def require_known_settings(app: App, changes: Mapping[str, DesiredService]) -> N
             require_idle_creation(app, name)
 
 
+def lines_of_volumes(app: App, changes: Mapping[str, DesiredService]) -> Iterator[str]:
+    """The plan's lines for the volumes that services leave behind."""
+    for change in changes.values():
+        if change.existing is not None:
+            for notice in changed_volume_warnings(change.existing.details.spec, change.spec):
+                app.explained.add(notice)
+                yield notice.text
+
+
 def warn_of_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
-    """Warn of services that get other volumes or another namespace."""
+    """Warn of services that get another namespace, or whose ports close."""
     for name, change in changes.items():
         if change.existing is None:
             continue
         old = change.existing.details.spec
         new = change.spec
-        warnings = list(changed_volume_warnings(old, new))
         if text := change_warning(name, old.labels, new.labels):
-            warnings.append(SpecNotice(text, NoticeCause.SIDECAR_CHANGED, (name,)))
-        for warning in warnings:
-            app.warn(warning.text)
-            app.explained.add(warning)
+            app.warn(text)
+            app.explained.add(SpecNotice(text, NoticeCause.SIDECAR_CHANGED, (name,)))
         _warn_of_closed_ports(app, old, new)
 
 

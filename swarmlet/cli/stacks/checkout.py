@@ -2,15 +2,18 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.cli import git
+from swarmlet.cli.stacks.lost_values import recorded_name
 from swarmlet.model.origins import Commit, Origin
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.inputs import ServiceInputs, name_in_project, service_inputs
 from swarmlet.stack.project import Project
 from swarmlet.stack.variables import DOTENV
+
+STORED_DOTENV: Final = f"the cluster's {DOTENV}"
 
 
 class Checkout(NamedTuple):
@@ -21,7 +24,6 @@ class Checkout(NamedTuple):
 
     folder: str
     files: tuple[str, ...]
-    has_default_files: bool
     services: Mapping[str, ServiceInputs]
     commit: Commit | None
     #: The files with variables, as a message names them.
@@ -36,14 +38,17 @@ class Checkout(NamedTuple):
         return Origin(
             files=self.files,
             unrelated_files=tuple(file for file in self.files if file not in inputs.files),
-            variables=tuple(sorted(inputs.given)),
+            variables=tuple(sorted(inputs.given | self.env_files_of(service))),
             commit=self.commit,
         )
 
+    def env_files_of(self, service: str) -> set[str]:
+        """The files from which a service may get variables, as its origin names them."""
+        own = self.services.get(service, ServiceInputs()).env_files
+        return set(map(recorded_name, own.union(self.env_files)))
 
-def read_checkout(
-    project: Project, stack: str, *, has_default_files: bool, stdin_copy: str
-) -> Checkout:
+
+def read_checkout(project: Project, stack: str, *, stdin_copy: str) -> Checkout:
     names = {
         file: name_in_project("-" if file == stdin_copy else file, project.folder)
         for file in project.files
@@ -61,7 +66,6 @@ def read_checkout(
     return Checkout(
         folder=project.folder,
         files=tuple(names.values()),
-        has_default_files=has_default_files,
         services=services,
         commit=git.checked_out(project.folder),
         env_files=tuple(dict.fromkeys(_env_file_name(project, file) for file in found)),
@@ -72,4 +76,4 @@ def read_checkout(
 
 def _env_file_name(project: Project, file: str) -> str:
     name = name_in_project(file, project.folder)
-    return name if project.locate(file) == file else f"the cluster's {DOTENV}"
+    return name if project.locate(file) == file else STORED_DOTENV

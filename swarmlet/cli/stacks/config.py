@@ -108,8 +108,7 @@ class StackInputs(NamedTuple):
     no_send: Sequence[str] = ()
     locate: Locator = str
     image_volumes: Mapping[str, Sequence[str]] = {}
-    #: Whether the files were found by their usual names; and the one that holds standard input.
-    has_default_files: bool = False
+    #: The file that holds standard input.
     stdin_copy: str = ""
     #: The short names of the services to deploy, if the inputs of the others may be missing.
     only: Collection[str] | None = None
@@ -230,12 +229,7 @@ def load_stack(
     local_paths = [] if as_compose else [*mounted_paths(project)]
     checkout = None
     if deploys:
-        checkout = read_checkout(
-            as_read,
-            name,
-            has_default_files=sources.has_default_files,
-            stdin_copy=sources.stdin_copy,
-        )
+        checkout = read_checkout(as_read, name, stdin_copy=sources.stdin_copy)
     return LoadedStack(
         stack,
         project.root,
@@ -489,7 +483,7 @@ def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:
         name = f"{name}.{content_digest(file, data)}"
         labels[VERSION_LABEL] = file.name
     body = create_body(name, data, labels, file.driver)
-    return DesiredFile(file.kind, file.name, name, body, fixed=file.fixed)
+    return DesiredFile(file.kind, file.name, name, body, file.fixed, file.is_packed)
 
 
 def content_digest(file: StackFileObject, data: bytes) -> str:

@@ -23,7 +23,7 @@ from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.handover import Handover, PlanTooLarge
-from swarmlet.cli.stacks.origins import announce, warn_of_unread_dotenv
+from swarmlet.cli.stacks.origins import announce, note_unread_dotenv
 from swarmlet.cli.stacks.planning import Planner
 from swarmlet.cli.stacks.ports import describe_published_ports
 from swarmlet.cli.stacks.steps import StackChange, describe_migrations
@@ -43,7 +43,7 @@ REPLACE: Final = click.option(
 ACCEPT_INPUTS: Final = click.option(
     "--accept-inputs",
     is_flag=True,
-    help="Go on even if the last deployment used other files, more variables or a newer secret.",
+    help="Go on even if a variable without a default is unset, and has a value in the cluster.",
 )
 
 
@@ -180,7 +180,7 @@ def deploy_stack(
     options = options._replace(turns=options.turns or read_turns(app, name))
     turn = Turn(app, name, options.kind, options.turns) if options.turns else None
     if loaded.checkout and options.turns:
-        warn_of_unread_dotenv(app, name, loaded.checkout, options.turns)
+        note_unread_dotenv(app, name, loaded.checkout, options.turns)
     planner = Planner(app, loaded, name, existing, options)
     if options.dry:
         change = planner.work_out(stores_needs=turn is not None)
@@ -217,9 +217,12 @@ def _only_prepares_one_off(existing: Mapping[str, EditableService], options: Dep
 
 
 def _print_plan(app: App, change: StackChange, options: DeployOptions, turn: Turn | None) -> None:
-    changes.print_plan(
-        app, {name: change.desired[name] for name in change.asked}, fields=options.diff
-    )
+    # A pipeline's log has more readers than the cluster's .env, and any field may quote that.
+    hides_values = turn is not None and turn.has_stored_dotenv
+    services = {name: change.desired[name] for name in change.asked}
+    changes.print_plan(app, services, fields=options.diff and not hides_values)
+    if options.diff and hides_values:
+        app.note("the fields' values are not shown, since they may come from the cluster's .env")
     for name in sorted(change.in_the_way | change.obsolete) if options.prune else ():
         app.out(f"service {name}  would be removed")
     if turn is None:

@@ -27,7 +27,7 @@ class DeployOptions(NamedTuple):
     replaces: bool = False
     timeout: float | None = 600.0
     is_default_timeout: bool = True
-    #: Whether it may change services with other files, or fewer variables, than they had.
+    #: Whether it may leave a required variable empty that has a value in the running version.
     accepts_inputs: bool = False
     #: The manager's answer, if the command has asked for it after it has read the services.
     turns: StackTurns | None = None

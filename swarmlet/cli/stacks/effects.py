@@ -4,13 +4,13 @@ These lines end up in the logs of pipelines. So they name fields and variables, 
 except the image and the number of replicas.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
 from swarmlet.client.typed import find
-from swarmlet.display.changes import FORCED, author_cells, summarize_fields
+from swarmlet.display.changes import FORCED, author_cells, by_file, summarize_fields
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.service_history import SERVICE_HISTORY, ServiceRevision
 from swarmlet.model.json_types import Json
@@ -21,8 +21,18 @@ from swarmlet.runtime.plain_text import one_line
 _VARIABLES: Final = "TaskTemplate.ContainerSpec.Env"
 
 
+class Wording(NamedTuple):
+    """How a plan speaks of a service's changes."""
+
+    #: What the user calls each secret and config, by its name in the stack.
+    files: Mapping[str, str] = {}
+    #: The variables of its containers, and the files, whose change has a line of its own.
+    told_variables: Collection[str] = ()
+    told_files: Collection[str] = ()
+
+
 class Effects(NamedTuple):
-    """A summary of a service's changed fields, and warnings of manual changes that are lost."""
+    """A summary of a service's changed fields, and the changes by hand that are lost."""
 
     summary: str = ""
     losses: Sequence[str] = ()
@@ -31,10 +41,10 @@ class Effects(NamedTuple):
         if self.summary:
             app.note(one_line(f"  {self.summary}"))
         for loss in self.losses:
-            app.warn(loss)
+            app.note(one_line(f"  {loss}"))
 
 
-def find_effects(app: App, service: EditableService, desired: Json) -> Effects:
+def find_effects(app: App, service: EditableService, desired: Json, wording: Wording) -> Effects:
     """The effects of a new spec. Call this before the write, which enters the history itself."""
     changes = list(_by_variable(diff_specs(comparable(service.spec_json), desired)))
     if not changes:
@@ -52,11 +62,11 @@ def find_effects(app: App, service: EditableService, desired: Json) -> Effects:
         if undone:
             who = author_cells(revision.author)["Who"]
             when = ago.describe_age(revision.at)
-            losses.append(
-                f"service {service.details.spec.name} loses a change by hand ({who}, {when}): "
-                f"{_summarize(undone)}"
-            )
-    return Effects(_summarize(changes), losses)
+            losses.append(f"this undoes a change by hand ({who}, {when}): {_summarize(undone)}")
+    told = {f"{_VARIABLES}.{name}" for name in wording.told_variables}
+    told.update(wording.files[name] for name in wording.told_files)
+    untold = [change for change in by_file(changes, wording.files) if change.path not in told]
+    return Effects(_summarize(untold), losses)
 
 
 def _changes_by_hand(app: App, service_id: str) -> Iterator[ServiceRevision]:

@@ -96,7 +96,8 @@ class Handover:
             service = self.change.desired.get(step.service)
             # For a rerun, the counter of forced updates would be named as a change.
             if service and service.existing and step.spec and not service.reruns:
-                self._effects[step.service] = find_effects(self._app, service.existing, step.spec)
+                effects = find_effects(self._app, service.existing, step.spec, service.wording)
+                self._effects[step.service] = effects
         return self._request
 
     def _show(self, step: StepReport) -> None:

@@ -582,7 +582,7 @@ class Rollout:
             self._unchanged_ids.add(service.details.id)
             return
         query = {"registryAuthFrom": "spec", **self._record.query}
-        effects = find_effects(app, service, desired)
+        effects = find_effects(app, service, desired, change.wording)
         print_warnings(app, write_service(app, service, desired, change.headers, **query))
         self._record.written[name] = change.spec
         if service.details.job_status is None:

@@ -1,35 +1,37 @@
-"""Prints a deployment's files and commit, and refuses it if it lacks earlier inputs."""
+"""Compares the files, variables and commit of a deployment with those of the running version."""
 
-import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.cli import contexts, git
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import NotConfirmed
+from swarmlet.cli.service import registry
 from swarmlet.cli.stacks.changes import DesiredService, preserve_unmanaged_fields
-from swarmlet.cli.stacks.checkout import Checkout
+from swarmlet.cli.stacks.checkout import STORED_DOTENV, Checkout
+from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
-from swarmlet.cli.stacks.omissions import (
-    FileChoice,
-    is_left_out_knowingly,
-    missing_files,
-    missing_variables,
-    unasked_overrides,
-)
+from swarmlet.cli.stacks.lost_values import Running, is_as_recorded, lost_values
 from swarmlet.cli.stacks.steps import StackChange
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.model.api.plan_routes import StackTurns
+from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.origins import Origin, dotenv_config
 from swarmlet.model.spec_diff import comparable
-from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.plain_text import one_line
-from swarmlet.stack.inputs import ServiceInputs
+from swarmlet.stack.inputs import ServiceInputs, VariableGap
+from swarmlet.stack.problems import Lack
 from swarmlet.stack.variables import DOTENV
+
+#: A required variable needs no line: the file's reader has warned of it.
+_LOSSES: Final = {
+    Lack.DEFAULT: "returns to its default",
+    Lack.OPTIONAL: "no longer has a value",
+}
 
 
 def announce(app: App, stack: str, checkout: Checkout) -> None:
@@ -41,8 +43,8 @@ def announce(app: App, stack: str, checkout: Checkout) -> None:
     app.note(one_line(f"{stack} on {cluster}: {files}{commit}"))
 
 
-def warn_of_unread_dotenv(app: App, stack: str, checkout: Checkout, turns: StackTurns) -> None:
-    """Warn if the local ``.env`` differs from the cluster's, which is read in its place.
+def note_unread_dotenv(app: App, stack: str, checkout: Checkout, turns: StackTurns) -> None:
+    """Say if the local ``.env`` differs from the cluster's, which is read in its place.
 
     Otherwise somebody edits the file, deploys, and believes that the new value is in use.
     """
@@ -52,135 +54,169 @@ def warn_of_unread_dotenv(app: App, stack: str, checkout: Checkout, turns: Stack
             file.is_file() and file.read_bytes() != turns.dotenv for file in local
         ):
             config = dotenv_config(stack)
-            app.warn(f"your {DOTENV} is not read, and differs from the cluster's: config {config}")
-
-
-class _Omission(NamedTuple):
-    """A file or variable in which this command differs from a service's last deployment."""
-
-    service: str
-    subject: str
-    remedy: str
-    #: Whether the command asks for the effect in so many words, so that a warning is enough.
-    is_asked_for: bool = False
+            app.note(f"your {DOTENV} is not read, and differs from the cluster's: config {config}")
 
 
 class OriginCheck:
-    """Compares a command's files and variables with those of each service's last deployment."""
+    """Compares a command's inputs with those of each service's last deployment.
+
+    ``history`` is called only if a variable has lost its value.
+    """
 
     def __init__(
-        self, app: App, checkout: Checkout, earlier: Mapping[str, Origin], options: DeployOptions
+        self,
+        loaded: LoadedStack,
+        running: Mapping[str, Running],
+        options: DeployOptions,
+        history: Callable[[], Sequence[HistoryEntry]],
     ) -> None:
-        self._app = app
-        self._checkout = checkout
-        self._earlier = earlier
+        assert loaded.checkout is not None
+        self._checkout = loaded.checkout
+        self._running = running
         self._options = options
+        self._history = history
+        self._specs = {spec.name: spec for spec in loaded.specs()}
+        self._built = {
+            registry.full_name(tag)
+            for image, build in loaded.builds.items()
+            for tag in (image, *build.tags)
+        }
 
-    def require_same_inputs(self, stack: str, change: StackChange) -> None:
-        """Raise NotConfirmed if a service would change for lack of a file or a variable."""
-        found = [] if self._options.accepts_inputs else list(self._omissions(stack, change))
-        for each in found:
-            if each.is_asked_for:
-                self._app.warn(f"{each.service} is an orphan: it was deployed {each.subject}")
-        found = [each for each in found if not each.is_asked_for]
-        if not found:
-            return
-        subjects = ", and ".join(dict.fromkeys(each.subject for each in found))
-        services = ", ".join(sorted({each.service for each in found}))
-        message = one_line(f"{stack} was deployed {subjects}; this command would change {services}")
-        if self._options.dry:
-            self._app.warn(f"{message}, so it needs --accept-inputs")
-            return
-        remedies = "; ".join(dict.fromkeys(each.remedy for each in found))
-        raise NotConfirmed(
-            message,
-            why="no service was changed",
-            advice=f"{remedies}; if you mean the change, add --accept-inputs",
+    def refusal(self, stack: str) -> NotConfirmed | None:
+        """The error if a variable without a default is unset, and has a value in the cluster."""
+        if self._options.accepts_inputs:
+            return None
+        lost = [
+            (service, gap.variable)
+            for service in self._from_files()
+            for gap in self._lost(service)
+            if gap.lack is Lack.REQUIRED
+        ]
+        if not lost:
+            return None
+        services = ", ".join(sorted({service for service, _ in lost}))
+        names = sorted({name for _, name in lost})
+        store = f"swarmlet config create {dotenv_config(stack)} {DOTENV}"
+        emptied = " ".join(f"{name}=" for name in names)
+        return NotConfirmed(
+            f"this would leave {', '.join(names)} empty for {services}",
+            why="the running version has a value, and the file gives no default; "
+            "nothing was changed",
+            advice=f"set the value, or let an admin store it for all: {store}; "
+            f"if you mean it to be empty, put {emptied} before the command",
         )
 
-    def _omissions(self, stack: str, change: StackChange) -> Iterator[_Omission]:
-        checkout = self._checkout
-        known = {file for origin in self._earlier.values() for file in origin.files}
-        at_hand = [file for file in known if os.path.lexists(Path(checkout.folder, file))]
-        choice = FileChoice(checkout.files, checkout.has_default_files, at_hand)
-        overrides = unasked_overrides(self._earlier.values(), choice)
-        removed = change.in_the_way | change.obsolete if self._options.prune else {}
-        store = f"swarmlet config create {dotenv_config(stack)} {DOTENV}"
-        for name in (*self._from_files(change), *removed):
-            earlier = self._earlier.get(name, Origin())
-            inputs = checkout.services.get(name, ServiceInputs())
-            found = []
-            for file in missing_files(earlier, choice):
-                remedy = "give the same files, with compose -f or stack deploy -c"
-                # To leave a file out and prune is how scripts remove its services.
-                is_asked_for = name in removed and is_left_out_knowingly(file, earlier, choice)
-                subject = f"with {file}, which is missing"
-                found.append(_Omission(name, subject, remedy, is_asked_for))
-            for file in inputs.files.intersection(overrides):
-                remedy = f"leave it out with compose -f {checkout.files[0]}"
-                found.append(_Omission(name, f"without {file}, which is read here", remedy))
-            dropped = _dropped_variables(change.desired.get(name)) if earlier.variables else ()
-            if lacking := missing_variables(earlier, inputs, dropped):
-                subject = f"with {', '.join(lacking)} (here missing or empty)"
-                remedy = f"set the variables, or let an admin store them for all: {store}"
-                found.append(_Omission(name, subject, remedy))
-            if found and (name in removed or _gets_other_spec(change.desired[name])):
-                yield from found
+    def lines(self, removed: Collection[str]) -> Iterator[str]:
+        """The plan's lines for the inputs that differ. The ``removed`` services are pruned."""
+        services = [name for name in (*self._from_files(), *removed) if name in self._running]
+        yield from self._lines_of_files(services)
+        yield from self._lines_of_env_files(services)
+        gaps = [gap for service in self._from_files() for gap in self._lost(service)]
+        for service in removed:
+            had = self._running[service].variables
+            gaps += (gap for gap in self._inputs(service).gaps if gap.variable in had)
+        losses = {gap.variable: _LOSSES[gap.lack] for gap in gaps if gap.lack in _LOSSES}
+        for name, loss in sorted(losses.items()):
+            yield f"variable {name}  {loss}"
+        yield from self._lines_of_commit()
 
-    def commit_warnings(self, change: StackChange) -> Iterator[str]:
+    def told_variables(self, service: str) -> set[str]:
+        """The variables of a service's containers whose change :meth:`lines` has told."""
+        lost = self._lost(service) if service in self._from_files() else ()
+        return {gap.key for gap in lost if gap.key == gap.variable and gap.lack in _LOSSES}
+
+    def _lost(self, service: str) -> list[VariableGap]:
+        spec = self._specs[service]
+        is_built = registry.full_name(spec.image) in self._built
+        gaps = [gap for gap in self._inputs(service).gaps if is_built or not gap.is_for_build]
+        if running := self._running.get(service):
+            gaps = [gap for gap in gaps if gap.variable in running.variables]
+            return list(lost_values(gaps, running, spec, self._history())) if gaps else []
+        # A new or renamed service needs the password that the others have.
+        return [gap for gap in gaps if gap.lack is Lack.REQUIRED and self._has_value(gap.variable)]
+
+    def _has_value(self, variable: str) -> bool:
+        return any(
+            running.origin is None or is_as_recorded(name, self._history())
+            for name, running in self._running.items()
+            if variable in running.variables
+        )
+
+    def _lines_of_files(self, services: Sequence[str]) -> Iterator[str]:
+        gone: set[str] = set()
+        new: set[str] = set()
+        for service in services:
+            if earlier := self._running[service].origin:
+                gone |= {*earlier.files} - {*earlier.unrelated_files, *self._checkout.files}
+                new |= self._inputs(service).files - {*earlier.files}
+        if gone and new:
+            yield f"file {', '.join(sorted(new))}  is read in place of {', '.join(sorted(gone))}"
+        else:
+            yield from (f"file {file}  is no longer read" for file in sorted(gone))
+            yield from (f"file {file}  is now read" for file in sorted(new))
+
+    def _lines_of_env_files(self, services: Sequence[str]) -> Iterator[str]:
+        gone: set[str] = set()
+        for service in self._specs.keys() & services:
+            gone |= {*self._running[service].env_files} - self._checkout.env_files_of(service)
+        if STORED_DOTENV in self._checkout.env_files:
+            gone.discard(DOTENV)  # the deployment's first line says what stands in for it
+        for file in sorted(gone):
+            yield f"file {file}  is no longer read"
+
+    def _lines_of_commit(self) -> Iterator[str]:
         own = self._checkout.commit
         if own is None:
             return
-        names = (*self._from_files(change), *self._reloaded(change))
-        commits = (self._earlier.get(name, Origin()).commit for name in names)
-        for running in sorted(set(filter(None, commits)), key=lambda commit: -commit.time):
+        origins = (self._origin(name) for name in (*self._from_files(), *self._reloaded()))
+        commits = {origin.commit for origin in origins if origin.commit}
+        for running in sorted(commits, key=lambda commit: -commit.time):
             if lag := git.describe_lag(self._checkout.folder, own, running):
-                yield f"your commit {own} {lag} the running commit {running}"
+                yield f"commit {own}  {lag} the running commit {running}"
                 return
 
     def with_origins(self, change: StackChange) -> StackChange:
         """Add to a deployment's change the files, variables and commit that it comes from."""
         checkout = self._checkout
-        origins = {name: self._new_origin(name) for name in self._from_files(change)}
+        origins = {name: self._new_origin(name) for name in self._from_files()}
         variables = sorted({name for origin in origins.values() for name in origin.variables})
-        for name in self._reloaded(change):
+        for name in self._reloaded():
             # Its settings still come from the earlier files and variables.
-            if name in self._earlier and _gets_other_spec(change.desired[name]):
-                origins[name] = replace(self._earlier[name], commit=checkout.commit)
+            earlier = self._running[name].origin
+            if earlier is not None and _gets_other_spec(change.desired[name]):
+                origins[name] = replace(earlier, commit=checkout.commit)
         whole = Origin(files=checkout.files, variables=tuple(variables), commit=checkout.commit)
         return change._replace(origin=whole, service_origins=origins)
 
     def _new_origin(self, service: str) -> Origin:
         origin = self._checkout.origin_of(service)
-        if self._options.accepts_inputs or service not in self._earlier:
+        if registry.full_name(self._specs[service].image) in self._built:
             return origin
-        # The lack of a build's argument changes nothing now, but would at the next build.
-        inputs = self._checkout.services.get(service, ServiceInputs())
-        still_needed = missing_variables(self._earlier[service], inputs)
-        return replace(origin, variables=tuple(sorted((*origin.variables, *still_needed))))
+        # The image still has the arguments of its build, which the next build must not lose.
+        of_build = {gap.variable for gap in self._inputs(service).gaps if gap.is_for_build}
+        kept = of_build.intersection(self._origin(service).variables)
+        return replace(origin, variables=tuple(sorted(kept.union(origin.variables))))
 
-    def _from_files(self, change: StackChange) -> Iterator[str]:
+    def _inputs(self, service: str) -> ServiceInputs:
+        return self._checkout.services.get(service, ServiceInputs())
+
+    def _origin(self, service: str) -> Origin:
+        running = self._running.get(service)
+        return running.origin if running and running.origin else Origin()
+
+    def _from_files(self) -> Iterator[str]:
         """The services that get the settings of the files."""
-        for name, service in change.desired.items():
+        for name in self._specs:
             treatment = self._options.treatments.get(name, Treatment.UPDATE)
-            if service.existing is None or not treatment.keeps_settings:
+            if name not in self._running or not treatment.keeps_settings:
                 yield name
 
-    def _reloaded(self, change: StackChange) -> Iterator[str]:
+    def _reloaded(self) -> Iterator[str]:
         """The services that get only the contents of their mounted files."""
-        for name in change.desired:
-            if self._options.treatments.get(name) in {Treatment.RELOAD, Treatment.RESTART}:
+        for name in self._specs:
+            treatment = self._options.treatments.get(name)
+            if name in self._running and treatment in {Treatment.RELOAD, Treatment.RESTART}:
                 yield name
-
-
-def _dropped_variables(service: DesiredService | None) -> set[str]:
-    if service is None or service.existing is None:
-        return set()
-    return _variable_names(service.existing.details.spec) - _variable_names(service.spec)
-
-
-def _variable_names(spec: ServiceSpec) -> set[str]:
-    return {pair.partition("=")[0] for pair in spec.task_template.container.env}
 
 
 def _gets_other_spec(service: DesiredService) -> bool:

@@ -1,6 +1,7 @@
 """Works out what a deployment changes in a stack, and uploads what its services will need."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
@@ -14,6 +15,7 @@ from swarmlet.cli.stacks import (
     changes,
     compose_projects,
     config,
+    returns,
     secrets,
     volume_transfers,
 )
@@ -23,12 +25,13 @@ from swarmlet.cli.stacks.checks import require_workable
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.effects import Wording
 from swarmlet.cli.stacks.endings import describe_endings
 from swarmlet.cli.stacks.history import read_history
-from swarmlet.cli.stacks.history_check import HistoryCheck
 from swarmlet.cli.stacks.image_volumes import with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.cli.stacks.left_volumes import left_behind
+from swarmlet.cli.stacks.lost_values import Running
 from swarmlet.cli.stacks.origins import OriginCheck
 from swarmlet.cli.stacks.ports import port_holders, with_port_dependencies
 from swarmlet.cli.stacks.privileges import drop_forbidden_privileges
@@ -53,6 +56,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Goal
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.references import FileObjectKind
 from swarmlet.stack.resources import StackNetwork
 
@@ -89,8 +93,12 @@ class Planner:
         self._existing = existing
         self._options = options
         self._origins = options.turns.origins if options.turns else {}
+        self._history = cache(partial(read_history, app, name))
+        #: A plan may be worked out several times, and says each thing once.
+        self._said: set[str] = set()
         self._confined = access.check_stack(app, loaded, name, prune=options.prune)
         require_workable(app, loaded, name, existing, options)
+        self._require_values()
         self.images = resolve_images(app, loaded, name, existing, options)
         self.built = build_images(app, loaded, name, dry=options.dry)
         if self.built and not options.dry:
@@ -107,7 +115,9 @@ class Planner:
                 self.images.answers.setdefault(name, own)
         turns = read_turns(self._app, self._name)
         self._origins = turns.origins if turns else {}
+        self._history.cache_clear()
         require_workable(self._app, self._loaded, self._name, self._existing, self._options)
+        self._require_values()
 
     def work_out(self, *, stores_needs: bool, jobs_run: Collection[str] = ()) -> StackChange:
         """Work out what the deployment changes in the stack as it is now.
@@ -121,18 +131,20 @@ class Planner:
         stack = loaded.stack
         # Before the upload, so that a refused deployment leaves no networks or files behind.
         transfers = self._plan_transfers(loaded, current)
-        history = HistoryCheck(self._app, self._name, self._existing, options)
-        files = history.checked_files(loaded, config.desired_files(stack.files, loaded.data))
+        files = config.desired_files(stack.files, loaded.data)
+        files, old_secrets = returns.check_secrets(
+            loaded, files, self._existing, options.treatments, self._history
+        )
 
         # ``asked`` is what the files say. ``desired`` is what this command makes of it: a restart,
         # for example, keeps the present settings.
         asked = self._desired(self._upload(loaded, files, stores_needs=stores_needs))
         treated = treated_services(asked, options.treatments)
         desired = with_reruns(self._app, treated, stack.after, jobs_run)
+        desired = self._with_wording(desired, loaded, old_secrets)
         replaced = {
             name: spec for name, spec in current.items() if options.prune or name in desired
         }
-        self._warn_of_reloaded_files(asked, desired)
         self._require_cluster_support(desired)
         self._warn_of_changes(replaced, desired)
         self._name_left_volumes(loaded, replaced.keys() - desired.keys())
@@ -148,11 +160,31 @@ class Planner:
             atomic=stack.atomic if options.atomic is None else options.atomic,
             seen={name: s.details.version.index for name, s in self._existing.items()},
         )
-        change = self._with_checked_origins(change)
-        history.warn_of_images(desired)
-        for text in describe_endings(replaced, {name: s.spec for name, s in desired.items()}):
-            self._app.warn(f"with this deployment, {text}")
+        if check := self._origin_check():
+            change = check.with_origins(change)
+            self._note(check.lines(obsolete if options.prune else ()))
+        self._note(changes.lines_of_volumes(self._app, desired))
+        self._note(self._lines_of_reloaded_files(desired))
+        self._note(returns.lines_of_images(desired, self._history))
+        self._warn(unsent_route_secrets(asked, options.treatments))
+        self._warn(old_secrets.values())
+        endings = describe_endings(replaced, {name: s.spec for name, s in desired.items()})
+        self._warn(f"with this deployment, {text}" for text in endings)
         return change
+
+    def _note(self, lines: Iterable[str]) -> None:
+        for line in self._unsaid(lines):
+            self._app.note(one_line(line))
+
+    def _warn(self, lines: Iterable[str]) -> None:
+        for line in self._unsaid(lines):
+            self._app.warn(line)
+
+    def _unsaid(self, lines: Iterable[str]) -> Iterator[str]:
+        for line in lines:
+            if line not in self._said:
+                self._said.add(line)
+                yield line
 
     def _with_image_volumes(self) -> LoadedStack:
         services = self._desired(self._loaded.stack.services)
@@ -204,15 +236,39 @@ class Planner:
             self._app.warn(text)
         return order.after
 
-    def _with_checked_origins(self, change: StackChange) -> StackChange:
+    def _origin_check(self) -> OriginCheck | None:
         # The files of an import are on another machine.
         if self._loaded.checkout is None or self._options.imported:
-            return change
-        check = OriginCheck(self._app, self._loaded.checkout, self._origins, self._options)
-        for text in check.commit_warnings(change):
-            self._app.warn(text)
-        check.require_same_inputs(self._name, change)
-        return check.with_origins(change)
+            return None
+        running = {
+            name: Running(service.details.spec, self._origins.get(name))
+            for name, service in self._existing.items()
+        }
+        return OriginCheck(self._loaded, running, self._options, self._history)
+
+    def _require_values(self) -> None:
+        """Raise NotConfirmed if a required variable would lose its value. A dry run only warns."""
+        check = self._origin_check()
+        refusal = check.refusal(self._name) if check else None
+        if refusal is None:
+            return
+        if not self._options.dry:
+            raise refusal
+        self._warn([f"{refusal.message}, so the deployment would stop"])
+
+    def _with_wording(
+        self,
+        desired: Mapping[str, changes.DesiredService],
+        loaded: LoadedStack,
+        told_files: Collection[str],
+    ) -> dict[str, changes.DesiredService]:
+        check = self._origin_check()
+        files = {file.name: returns.describe_source(file, loaded) for file in loaded.stack.files}
+        worded = {}
+        for name, service in desired.items():
+            told_variables = check.told_variables(name) if check else ()
+            worded[name] = service._replace(wording=Wording(files, told_variables, told_files))
+        return worded
 
     def _desired(self, specs: Sequence[Json]) -> dict[str, changes.DesiredService]:
         answers, logins = self.images
@@ -229,29 +285,20 @@ class Planner:
         specs = drop_forbidden_privileges(self._app, specs)
         return access.with_confined_fields(specs, self._confined)
 
-    def _warn_of_reloaded_files(
-        self,
-        asked: Mapping[str, changes.DesiredService],
-        desired: Mapping[str, changes.DesiredService],
-    ) -> None:
-        app = self._app
-        options = self._options
-        for text in unsent_route_secrets(asked, options.treatments):
-            app.warn(text)
-        reloaded = with_new_files(desired, options.treatments)
-        history = read_history(app, self._name) if reloaded else []
-        for name in reloaded:
+    def _lines_of_reloaded_files(
+        self, desired: Mapping[str, changes.DesiredService]
+    ) -> Iterator[str]:
+        for name in with_new_files(desired, self._options.treatments):
             # A rollback leaves the undone release in the folder.
-            if has_files_of_rollback(name, history):
-                app.warn(
-                    f"{name} gets this folder's files in place of those that a rollback has "
-                    "brought back; if you want those, check out their version and restart it"
+            if has_files_of_rollback(name, self._history()):
+                yield (
+                    f"service {name}  gets this folder's files in place of those that a rollback "
+                    "has brought back"
                 )
 
     def _name_left_volumes(self, loaded: LoadedStack, removed: Collection[str]) -> None:
         specs = {name: service.details.spec for name, service in self._existing.items()}
-        for line in left_behind(self._app, self._name, loaded, specs, removed):
-            self._app.note(line)
+        self._note(left_behind(self._app, self._name, loaded, specs, removed))
 
     def _require_cluster_support(self, desired: Mapping[str, changes.DesiredService]) -> None:
         app = self._app

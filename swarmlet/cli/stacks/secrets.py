@@ -35,6 +35,8 @@ class DesiredFile(NamedTuple):
     name: str
     body: Json | None = None
     fixed: bool = True
+    #: It carries a path of this machine, and the plan names that path in its place.
+    is_packed: bool = False
 
     def reference(self, ident: str) -> Json:
         return {self.kind.ident: ident, self.kind.name: self.name}
@@ -76,11 +78,13 @@ def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> str:
     existing = find()
     if existing is None:
         if dry:
-            app.out(f"{desired.kind.noun} {desired.name}  would be created")
+            if not desired.is_packed:
+                app.out(f"{desired.kind.noun} {desired.name}  would be created")
             return ""
         outcome = idempotent.create_or_get(app.client, f"{path}/create", desired.body, find)
         if isinstance(outcome, idempotent.Creation):
-            app.note(f"{desired.kind.noun} {desired.name}  created")
+            if not desired.is_packed:
+                app.note(f"{desired.kind.noun} {desired.name}  created")
             return decode(outcome.answer, Created).id
         existing = outcome
     if desired.fixed and not dry:

@@ -49,15 +49,14 @@ def files_in(spec: Json) -> set[str]:
     return {name for field in fields for name in _file_names(field.path, field.after)}
 
 
-def undone_deployments(swap: FileSwap, history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
-    """The deployments that are undone if a file goes back to ``swap.new``, the latest first."""
-    undone: list[HistoryEntry] = []
+def replaced_by(swap: FileSwap, history: Sequence[HistoryEntry]) -> HistoryEntry | None:
+    """The deployment that replaced ``swap.new`` on a file's way to ``swap.old``, if any did."""
+    is_on_the_way = False
     for entry, swaps in reversed(_changes_of(file_of(swap.old), history)):
-        if undone or any(each.new == swap.old for each in swaps):
-            undone.append(entry)
-            if any(each.old == swap.new for each in swaps):
-                return undone
-    return []
+        is_on_the_way = is_on_the_way or any(each.new == swap.old for each in swaps)
+        if is_on_the_way and any(each.old == swap.new for each in swaps):
+            return entry
+    return None
 
 
 def last_versions(file: str, history: Sequence[HistoryEntry]) -> list[str]:

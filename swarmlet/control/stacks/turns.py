@@ -14,7 +14,7 @@ from swarmlet.model.objects import THE_CLUSTER, Service
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.dependencies import with_all_needed
@@ -76,7 +76,7 @@ def later_deployment(
         return plan.asked_at + AT_ONCE < time <= now
 
     for other in view.plans.get(stack, ()):
-        if is_later(other.asked_at) and replaced & _settled_by(other):
+        if is_later(other.asked_at) and replaced & _settled_by(view, stack, other):
             return other
     for version in view.deployments.get(stack, ()):
         # The cluster's own rollback is nobody's wish, and the next deployment may be the cure.
@@ -86,13 +86,23 @@ def later_deployment(
     return None
 
 
-def _settled_by(plan: Plan) -> set[str]:
+def _settled_by(view: StoreView, stack: str, plan: Plan) -> set[str]:
     """The services that a successful deployment or removal has changed."""
-    if plan.kind not in {PlanKind.DEPLOYMENT, PlanKind.REMOVAL}:
-        return set()
     if plan.state is not PlanState.SUCCEEDED:
         return set()  # a newer version that has failed must not keep an older good one out
-    return {step.service for step in plan.steps if step.changes_service}
+    if plan.kind is PlanKind.REMOVAL:
+        return {step.service for step in plan.steps}
+    version = next((d for d in view.deployments.get(stack, ()) if d.id == plan.id), None)
+    if version is None or plan.kind is not PlanKind.DEPLOYMENT:
+        return set()
+    # To run a job again changes nothing. Else a watchdog's ``up`` would reject a slow release.
+    return {name for name, change in version.changes.items() if _changes_settings(change)}
+
+
+def _changes_settings(change: ServiceChange) -> bool:
+    before = decode_spec(change.before)
+    after = decode_spec(change.after)
+    return before is None or after is None or not _only_runs_again(before, after)
 
 
 def brings_version(view: StoreView, step: PlanStep) -> bool:
@@ -115,7 +125,8 @@ def awaited_jobs(view: StoreView, stack: str, plan: Plan) -> list[str]:
         if name in taken or not is_at_work(view, job):
             continue
         spec = decode_spec(pending[name].spec) if name in pending else None
-        # With the same spec, the run that is under way is the one that the plan asks for.
+        # With the same spec, the run that is under way is the one that the plan asks for. Any other
+        # change, even a label, must wait, because a running job is not written.
         is_replaced = name in disturbed and not (spec and _only_runs_again(job.spec, spec))
         needs = set(with_all_needed(view, job)) - {name}
         if is_replaced or needs & disturbed:
@@ -124,10 +135,7 @@ def awaited_jobs(view: StoreView, stack: str, plan: Plan) -> list[str]:
 
 
 def _only_runs_again(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether a job's new spec differs from the old one only by ``force_update``.
-
-    Any other change, even a label, must wait, because a running job is not written.
-    """
+    """Whether a new spec differs from the old one only by ``force_update``."""
     template = replace(new.task_template, force_update=old.task_template.force_update)
     return replace(new, task_template=template) == old
 

@@ -28,11 +28,6 @@ class AuthorReport(ApiBody, frozen=True, kw_only=True):
     node_id: str = ""
     node: str = ""
 
-    def is_by(self, claim: str) -> bool:
-        """Whether the author has this name. Nobody checks names, so grant no rights by this."""
-        names = {self.person} if self.person else {self.user, self.login, self.client}
-        return person_name(claim) in names
-
 
 class RevisionNumber(ApiBody, frozen=True):
     index: int

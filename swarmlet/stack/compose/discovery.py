@@ -62,8 +62,6 @@ class FoundProject(NamedTuple):
     profiles: tuple[str, ...]
     variables: Environment
     passed_over: tuple[str, ...] = ()
-    #: Whether the files were found by their usual names, and not named by anybody.
-    has_default_files: bool = False
     #: The folder whose ``.env`` is read first, and wins over that of ``folder``.
     first_folder: str = ""
 
@@ -79,7 +77,6 @@ def find_project(options: ProjectOptions, around: Surroundings) -> FoundProject:
     env_files = _env_files(options, first_folder, around)
     variables = around.read_variables(env_files, {"PWD": around.cwd, **around.environ})
     files = files or _listed_files(variables, around)
-    has_default_files = not files
     candidates = [] if files else _default_files(first_folder, around)
     files += [found[0] for found in candidates]
     folder = _folder_of(options, files, around)
@@ -101,7 +98,6 @@ def find_project(options: ProjectOptions, around: Surroundings) -> FoundProject:
         # With another project's name in it, a volume's name would lead to that project's data.
         variables={**variables, PROJECT_NAME: name, PROFILES: ",".join(profiles)},
         passed_over=tuple(file for found in candidates for file in found[1:]),
-        has_default_files=has_default_files,
         first_folder=first_folder,
     )
 

@@ -12,107 +12,19 @@ ROUTE = "services: {web: {deploy: {x-swarmlet: {http: {hosts: [shop.test], port:
 DEPLOYER = Caller(role=ClientRole.DEPLOYER, name="ci", stacks=("shop",))
 
 
-def test_deployment_without_the_second_file_stops_until_it_is_confirmed(compose, shop):
+def test_a_deployment_names_its_files_and_the_history_keeps_them(compose, shop):
     Path("compose.swarmlet.yml").write_text(ROUTE)
     compose("up -d")
     first, _verdict = compose("up -d").err.splitlines()
     assert first.startswith("shop on ")
     assert first.endswith(": compose.yml, compose.swarmlet.yml")
-    Path("compose.swarmlet.yml").unlink()
-    compose("up -d db")
-    with shop.unchanged():
-        refusal = shop.run("stack deploy -c compose.yml shop", 7).err
-        assert "with compose.swarmlet.yml, which is missing" in refusal
-        assert "needs --accept-inputs" in compose("up --dry-run").err
-    assert "the route shop.test of shop_web ends" in compose("up -d --accept-inputs").err
     compose("-f - up -d", stdin=shop.file.read_text(), env=BLUE)
     assert shop.history()[0]["Origin"] == {"Files": ["stdin"], "Variables": ["COLOUR"]}
 
 
-def test_a_deployed_variable_is_still_required_after_other_commands_and_a_rollback(compose, shop):
-    compose("up --wait", env=BLUE)
-    compose("restart web")
-    compose("up -d --no-recreate")
-    shop.run("service update -d --env-add A=1 shop_db")
-    assert "with COLOUR (here missing or empty)" in compose("up -d", 7).err
-    compose("up -d --accept-inputs")
-    shop.run("stack rollback --to 1 shop")
-    compose("up -d", 7)
-    assert shop.container("web")["Env"] == ["COLOUR=blue"]
-    assert shop.history()[0]["Origin"]["Variables"] == ["COLOUR"]
-
-
-def test_an_earlier_compose_file_may_be_left_out_if_that_changes_no_service(compose, shop):
-    Path("more.yml").write_text("services: {web: {restart: always}}")
-    compose("-f compose.yml -f more.yml up -d")
-    shop.run("stack deploy -c compose.yml shop")
-    compose("up -d", env=BLUE)
-    assert shop.container("web")["Env"] == ["COLOUR=blue"], "more.yml is no longer asked for"
-
-
-def test_the_yes_option_does_not_accept_a_missing_variable(compose, shop):
-    compose("up -d -y", env=BLUE)
-    with shop.unchanged():
-        assert "add --accept-inputs" in compose("up -d --yes", 7).err
-
-
-def test_service_of_a_file_that_is_left_out_is_pruned_with_a_warning(compose, shop):
-    Path("more.yml").write_text("services: {cache: {image: 'db:17'}}")
-    compose("-f compose.yml -f more.yml up -d cache")
-    told = compose("up -d --remove-orphans").err
-    assert "shop_cache is an orphan: it was deployed with more.yml" in told
-    assert shop.services() == ["db", "web"]
-
-
-@pytest.mark.parametrize(
-    ("file", "dotenv", "ignored"),
-    [
-        ("more.yml", "COMPOSE_FILE=compose.yml:more.yml", ".env"),
-        ("compose.override.yml", "", "compose.override.yml"),
-    ],
-)
-def test_remove_orphans_is_refused_in_a_clone_that_lacks_a_file_which_git_ignores(
-    compose, shop, file, dotenv, ignored
-):
-    Path(file).write_text("services: {cache: {image: 'db:17'}}")
-    Path(".env").write_text(dotenv)
-    compose("up -d cache db")
-    Path(ignored).unlink()
-    assert "--remove-orphans would remove it" in compose("up -d db").err
-    with shop.unchanged():
-        assert f"with {file}, which is missing" in compose("up -d --remove-orphans db", 7).err
-    assert "unchanged" not in compose("-f compose.yml up -d --remove-orphans db").err
-    assert shop.services() == ["db"]
-
-
-def test_clone_without_the_variable_of_a_profile_does_not_prune_its_services(shop):
-    file = {"services": {"web": {"image": "app:1"}, "db": {"image": "app:1", "profiles": ["own"]}}}
-    Path(".env").write_text("COMPOSE_PROFILES=own")
-    shop.deploy(file, "-d")
-    Path(".env").unlink()
-    assert "with COMPOSE_PROFILES" in shop.deploy(file, "-d", "--prune", status=7).err
-    shop.deploy(file, "-d", "--prune", "--profile=own")
-    shop.deploy(file, "-d", "--prune")
-    assert shop.services() == ["web"]
-
-
-def test_stack_deploy_refuses_to_prune_a_service_from_compose_swarmlet_yml(compose, shop):
-    Path("compose.swarmlet.yml").write_text("services: {cache: {image: 'db:17'}}")
-    compose("up -d cache")
-    shop.run("stack deploy --prune -c compose.yml shop", 7)
-    assert shop.services() == ["cache"]
-
-
-@pytest.mark.usefixtures("running")
-def test_a_new_override_file_is_deployed_only_if_the_command_names_it(compose):
-    Path("compose.override.yml").write_text("services: {db: {environment: [TRUST=all]}}")
-    compose("up -d --no-deps web")
-    assert "without compose.override.yml" in compose("up -d", 7).err
-    compose("-f compose.yml -f compose.override.yml up -d")
-
-
-@pytest.mark.usefixtures("running")
 def test_a_queued_deployment_is_refused_if_it_lacks_a_variable_of_the_one_before_it(cluster, shop):
+    shop.write(shop.file.read_text().replace("COLOUR:-red", "COLOUR"))
+    shop.run("compose up -d")
     variables = BLUE | {"USER": "Zoë\x1b"}
     first = shop.hold_before_its_first_change("compose", "up", "--wait", env=variables)
     late = shop.hold_before_its_first_change("compose", "up", "-d")
@@ -127,7 +39,7 @@ def test_a_queued_deployment_is_refused_if_it_lacks_a_variable_of_the_one_before
     assert "Zoë" not in shop.run("stack history --format {{.Who}} shop").out
 
 
-def test_up_and_restart_warn_if_the_checkout_is_older_than_the_deployed_commit(
+def test_up_and_restart_say_if_the_checkout_is_older_than_the_deployed_commit(
     compose, shop, monkeypatch
 ):
     monkeypatch.setattr(git, "checked_out", lambda _: Commit(id="b" * 40, time=2))
@@ -135,7 +47,9 @@ def test_up_and_restart_warn_if_the_checkout_is_older_than_the_deployed_commit(
     assert "bbbbbbb: compose.yml" in shop.run("stack history shop").out
     monkeypatch.setattr(git, "checked_out", lambda _: Commit(id="a" * 40, time=1))
     for line in ("restart db", "up -d db"):
-        assert "aaaaaaa is older than the running commit bbbbbbb" in compose(line).err
+        told = compose(line).err
+        assert "commit aaaaaaa  is older than the running commit bbbbbbb" in told
+        assert "warning" not in told
 
 
 def test_clone_deploys_with_the_dotenv_of_the_cluster(compose, shop):
@@ -145,7 +59,6 @@ def test_clone_deploys_with_the_dotenv_of_the_cluster(compose, shop):
     dotenv.write_text("TAG=latest\nKEY=secret\n")
     compose("up -d")
     dotenv.write_text("TAG=latest\n")
-    assert "with KEY" in compose("up -d", 7).err
     shop.run("config create shop.swarmlet.env -", stdin="TAG=latest\nKEY=secret\n")
     with shop.unchanged(but_history=True):
         assert "your .env is not read" in compose("up -d").err
@@ -154,6 +67,19 @@ def test_clone_deploys_with_the_dotenv_of_the_cluster(compose, shop):
     assert "swarmlet config rm shop.swarmlet.env" in compose("down").err
     assert "compose.yml, the cluster's .env" in compose("up -d").err
     assert "KEY=secret" in shop.container("web")["Env"]
+
+
+def test_a_plan_shows_no_value_of_the_stored_dotenv(compose, shop):
+    shop.write({"services": {"web": {"image": "app:1", "env_file": ".env", "command": "run $KEY"}}})
+    shop.run("config create shop.swarmlet.env -", stdin="KEY=hunter2")
+    told = compose("up -d").err
+    shop.run("config rm shop.swarmlet.env")
+    shop.run("config create shop.swarmlet.env -", stdin="KEY=hunter3")
+    for line in ("stack deploy --diff -c compose.yml shop", "compose up -d"):
+        result = shop.run(line)
+        assert "changed: Args, Env.KEY" in result.err
+        told += result.out + result.err
+    assert "hunter" not in told
 
 
 def test_stored_dotenv_also_replaces_one_that_names_files_in_another_folder(compose, shop):

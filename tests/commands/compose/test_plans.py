@@ -220,8 +220,21 @@ def test_a_command_suspended_before_it_sends_its_plan_does_not_undo_a_later_depl
     assert site.versions() == {"web": 3, "worker": 3}
 
 
+@pytest.mark.parametrize("options", [[], ["--force-recreate"]])
+def test_an_up_that_changes_no_version_does_not_reject_a_release_that_began_earlier(site, options):
+    release = site.hold_before_its_first_change("compose", "up", "-d", env={"V": "2"})
+    site.cluster.sleep(6)
+    watchdog = site.up(1, *options)
+    site.end_migration()
+    assert site.status_of(watchdog) == 0
+    release.resume()
+    site.end_migration()
+    assert site.status_of(release) == 0
+    assert site.versions() == {"web": 2, "worker": 2}
+
+
 def test_a_command_suspended_before_it_sends_its_plan_does_not_undo_a_later_removal(site):
-    sleeper = site.hold_before_its_first_change("compose", "up", "-d", "--accept-inputs")
+    sleeper = site.hold_before_its_first_change("compose", "up", "-d")
     site.cluster.sleep(6)
     site.run("compose down")
     sleeper.resume()

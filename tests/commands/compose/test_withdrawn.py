@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.images.local_engine import EngineCli
-from swarmlet.model.access.roles import Caller, ClientRole
 
 ANN = {"GIT_AUTHOR_NAME": "Ann"}
 BOB = {"GIT_AUTHOR_NAME": "Bob"}
 IMAGE_RETURNS = "gets an image again that was rolled back"
+SECRET_RETURNS = "brings back a secret that Ann as "
 WITH_SECRET = """
 services: {web: {image: 'app:latest', restart: always, secrets: [key]}}
 secrets: {key: {file: key.txt}}
@@ -83,7 +83,7 @@ def test_up_takes_an_image_that_was_built_after_the_rollback(compose, shop, buil
 
 
 @pytest.mark.parametrize("line", ["compose up -d --no-build", "stack deploy -c compose.yml shop"])
-def test_a_deployment_that_does_not_build_warns_of_the_image_that_was_rolled_back(
+def test_a_deployment_that_does_not_build_names_the_image_that_was_rolled_back(
     compose, shop, builder, bad_image, line
 ):
     compose("rollback")
@@ -104,7 +104,7 @@ def test_a_machine_without_an_engine_can_still_deploy_an_image_that_was_rolled_b
     assert shop.images()["web"] == bad_image
 
 
-def test_a_second_pull_of_an_image_that_was_rolled_back_gives_a_warning(compose, shop):
+def test_a_second_pull_of_an_image_that_was_rolled_back_says_so(compose, shop):
     compose("up --wait")
     shop.move_tag("app:latest", "2")
     assert IMAGE_RETURNS not in compose("up --wait --pull always").err
@@ -123,36 +123,34 @@ def deploy(compose):
     return run
 
 
+@pytest.mark.parametrize("person", [ANN, BOB])
 @pytest.mark.parametrize("file", [WITH_SECRET, WITH_PASSWORDS])
-def test_a_colleagues_old_copy_of_a_secret_is_deployed_only_if_that_is_confirmed(
-    shop, deploy, file
-):
+def test_a_secret_goes_back_with_one_warning_whoever_deploys_it(shop, deploy, file, person):
     shop.write(file)
-    for value in (1, 2, 3):
-        deploy(value, ANN)
-    with shop.unchanged():
-        for value in (1, 2):
-            refusal = deploy(value, BOB, status=7)
-            assert "your key.txt is as it was before Ann as " in refusal
-            assert "changed it in version 3" in refusal
-        assert "needs --accept-inputs" in deploy(1, BOB, "--dry-run")
-    rotated = shop.spec("web")
-    deploy(1, BOB, "--accept-inputs")
-    assert shop.spec("web") != rotated
+    deploy(1, ANN)
+    first = shop.spec("web")
+    assert "brings back" not in deploy(2, ANN) + deploy(3, BOB)
+    assert SECRET_RETURNS in deploy(1, person, "--dry-run")
+    told = deploy(1, person)
+    [line] = (line for line in told.splitlines() if "key.txt" in line)
+    assert line.startswith(f"warning: key.txt {SECRET_RETURNS}")
+    assert line.endswith("has replaced in version 2")
+    assert "password-" not in told
+    assert shop.spec("web") == first
 
 
 @pytest.mark.parametrize(
     ("source", "subject"), [("environment: KEY", "variable KEY"), ("file: key.txt", "key.txt")]
 )
-def test_stack_deploy_also_refuses_a_colleagues_old_secret(shop, source, subject):
-    def deploy(value, person, status=0):
+def test_stack_deploy_also_warns_of_an_old_secret(shop, source, subject):
+    def deploy(value):
         Path("key.txt").write_text(value)
-        return shop.run("stack deploy -c compose.yml shop", status, env=person | {"KEY": value}).err
+        return shop.run("stack deploy -c compose.yml shop", env=ANN | {"KEY": value}).err
 
     shop.write(WITH_SECRET.replace("file: key.txt", source))
-    deploy("old", ANN)
-    deploy("new", ANN)
-    assert f"your {subject} is as it was" in deploy("old", BOB, 7)
+    deploy("old")
+    assert f"  changed: {subject}\n" in deploy("new")
+    assert f"{subject} {SECRET_RETURNS}" in deploy("old")
 
 
 @pytest.fixture
@@ -166,116 +164,53 @@ def rotated(shop, deploy):
 
 
 @pytest.mark.usefixtures("rotated")
-def test_a_renamed_service_does_not_get_a_colleagues_old_secret(shop, deploy):
+def test_a_renamed_service_gets_an_old_secret_with_a_warning(shop, deploy):
     shop.write(WITH_SECRET.replace("web", "app"))
-    deploy(1, BOB, "--remove-orphans", status=7)
+    assert SECRET_RETURNS in deploy(1, BOB, "--remove-orphans")
 
 
-@pytest.fixture
-def two_users(shop):
-    shop.write("""
-    x-app: &app {image: 'app:latest', restart: always}
-    services: {web: {<<: *app, secrets: [key]}, worker: {<<: *app, secrets: [key]}, db: *app}
-    secrets: {key: {file: key.txt}}
-    """)
-
-
-@pytest.mark.usefixtures("two_users")
-def test_a_rotation_stays_protected_after_its_services_were_removed(compose, deploy):
+def test_an_old_secret_is_noticed_after_its_services_were_removed(compose, shop, deploy):
+    shop.write(WITH_SECRET.replace("{web:", "{db: {image: 'db:17', restart: always}, web:"))
     deploy(1, ANN, "--wait")
     deploy(2, ANN, "--wait")
-    compose("rm -sf web worker")
-    deploy(1, BOB, "db")
-    deploy(1, BOB, status=7)
-    deploy(2, BOB)
+    compose("rm -sf web")
+    assert "warning" not in deploy(1, BOB, "db")
+    assert SECRET_RETURNS in deploy(1, BOB)
 
 
-@pytest.mark.usefixtures("two_users")
-def test_a_colleague_who_completes_a_rotation_still_may_not_undo_it(deploy):
-    deploy(1, ANN)
-    deploy(2, ANN, "web")
-    deploy(2, BOB)
-    assert "before Ann" in deploy(1, BOB, status=7)
-    deploy(1, ANN)
-
-
-@pytest.mark.usefixtures("rotated")
-def test_compose_scale_takes_the_option_that_its_refusal_names(compose, shop):
+@pytest.mark.parametrize("line", ["restart", "run web true"])
+def test_a_restart_and_a_one_off_warn_of_an_old_secret_too(compose, rotated, one_offs, line):
     Path("key.txt").write_text("staff:password-1\n")
-    assert "--accept-inputs" in compose("scale web=2", 7, env=BOB).err
-    compose("scale --accept-inputs web=2", env=BOB)
-    assert len(shop.running_images("web")) == 2
-
-
-@pytest.mark.usefixtures("rotated")
-def test_a_later_change_of_ones_own_does_not_hide_a_colleagues_rotation(deploy):
-    deploy(3, BOB)
-    assert "before Ann" in deploy(1, BOB, status=7)
-    deploy(2, BOB)
-
-
-@pytest.mark.parametrize(
-    ("line", "status"), [("up -d", 7), ("restart", 0), ("start", 0), ("run web true", 7)]
-)
-def test_an_old_copy_neither_restores_a_removed_secret_nor_keeps_a_service_from_starting(
-    compose, shop, rotated, one_offs, line, status
-):
-    shop.run(f"secret rm {rotated}")
-    compose("stop")
-    present = shop.container("web")["Secrets"]
-    Path("key.txt").write_text("staff:password-1\n")
-    told = compose(line, status, env=BOB).err
-    assert ("the cluster's present value is used" in told) == (line != "up -d")
-    assert shop.container("web")["Secrets"] == present
-    assert rotated not in shop.names("secrets")
+    assert SECRET_RETURNS in compose(line, 7 if "run" in line else 0).err
     for settings in one_offs():
         [secret] = settings.task_template.container.secrets
-        assert secret.secret_name == present[0]["SecretName"]
+        assert secret.secret_name == rotated
 
 
-def test_a_colleague_may_deploy_the_present_or_a_new_value_of_a_secret(shop, deploy):
-    shop.write(WITH_SECRET)
-    deploy(1, ANN)
-    deploy(2, ANN)
-    assert "as it was" not in deploy(2, BOB) + deploy(3, BOB)
+@pytest.mark.parametrize("line", ["start", "up -d --no-recreate"])
+def test_a_removed_secret_is_not_sent_again_if_no_service_gets_it(compose, shop, rotated, line):
+    shop.run(f"secret rm {rotated}")
+    Path("key.txt").write_text("staff:password-1\n")
+    with shop.unchanged():
+        assert "warning" not in compose(line).err
 
 
-@pytest.mark.parametrize(
-    ("file", "person", "is_warned"),
-    [
-        (WITH_SECRET, ANN, True),
-        (WITH_CONFIG, BOB, True),
-        (WITH_MOUNT, BOB, True),
-        (WITH_CONFIG, ANN, False),
-        (WITH_MOUNT, ANN, False),
-    ],
-)
-def test_reverting_ones_own_secret_or_a_config_or_a_mounted_file_is_not_refused(
-    shop, deploy, file, person, is_warned
-):
+@pytest.mark.parametrize("file", [WITH_CONFIG, WITH_MOUNT])
+def test_a_config_or_a_mounted_file_goes_back_like_any_other_change(shop, deploy, file):
     shop.write(file)
     deploy(1, ANN)
     first = shop.container("web")
     deploy(2, ANN)
-    assert ("is as it was before Ann" in deploy(1, person)) == is_warned
+    told = deploy(1, BOB)
+    assert [line for line in told.splitlines() if "key" in line] == ["  changed: key.txt"]
+    assert "warning" not in told
     assert shop.container("web") == first
 
 
-def test_a_user_named_like_the_account_may_revert_their_own_secret(shop, deploy):
-    shop.write(WITH_SECRET)
-    client = Caller(role=ClientRole.ADMIN, name="Ann")
-    for value in (1, 2):
-        deploy(value, ANN, caller=client)
-    assert "before Ann changed it" in deploy(1, BOB, status=7, caller=client)
-    deploy(1, ANN, caller=client)
-
-
-def test_a_colleague_may_retry_a_rolled_back_secret_but_not_deploy_an_older_one(
-    compose, shop, deploy
-):
+def test_a_secret_that_was_rolled_back_may_be_tried_again_without_a_warning(compose, shop, deploy):
     shop.write(WITH_SECRET)
     for value in (1, 2, 3):
         deploy(value, ANN, "--wait")
     compose("rollback", env=ANN)
-    assert "changed it in version 2" in deploy(1, BOB, status=7)
-    assert "as it was" not in deploy(3, BOB)
+    assert "replaced in version 2" in deploy(1, BOB, "--dry-run")
+    assert "warning" not in deploy(3, BOB)

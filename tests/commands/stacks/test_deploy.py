@@ -86,19 +86,20 @@ def test_a_timeout_waits_for_all_replicas_of_a_service_that_was_once_rolled_back
 
 
 @pytest.mark.parametrize("manager_warns", [True, False])
-@pytest.mark.parametrize("options", [("-d",), ("-d", "--quiet"), ("--dry-run",)])
-def test_deploy_warns_once_if_a_mount_changes_to_another_volume(shop, options, manager_warns):
+@pytest.mark.parametrize("options", [("-d",), ("--dry-run",)])
+def test_deploy_says_once_that_a_mount_changes_to_another_volume(shop, options, manager_warns):
     text = "services: {db: {image: 'app:1', volumes: ['data:/data']}}\nvolumes: {data: {%s}}"
     shop.deploy(text % "name: app_data")
     if not manager_warns:
         shop.refuse_plans()
         route = f"POST /services/{shop.service('db')['ID']}/update"
         shop.cluster.script(route, (200, {"Warnings": None}))
-    warning = (
-        "warning: service shop_db: /data changes from volume app_data to volume shop_data; "
+    line = (
+        "service shop_db: /data changes from volume app_data to volume shop_data; "
         "the data is not copied: if you still need it, mount it again"
     )
-    assert shop.deploy(text % "", *options).err.splitlines().count(warning) == 1
+    told = shop.deploy(text % "", *options).err.splitlines()
+    assert [each for each in told if "app_data" in each] == [line]
 
 
 def test_deploy_reports_that_a_canary_release_awaits_promotion(shop):

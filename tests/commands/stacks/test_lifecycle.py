@@ -186,12 +186,12 @@ def test_a_deployment_lists_its_changes_and_the_manual_ones_it_undoes_without_va
     assert "by hand" not in shop.deploy(release(web="app:3")).err
 
 
-def test_a_deployment_does_not_warn_of_a_change_by_hand_that_was_already_rolled_back(shop):
+def test_a_deployment_does_not_name_a_change_by_hand_that_was_already_rolled_back(shop):
     shop.run("service update --no-resolve-image --image crashes:1 shop_web", 9)
     assert "by hand" not in shop.deploy(release(web="app:2")).err
 
 
-def test_a_deployment_warns_that_it_undoes_a_rollback(shop):
+def test_a_deployment_says_that_it_undoes_a_rollback(shop):
     shop.deploy(release(web="app:2"))
     shop.run("service rollback shop_web")
     assert "): changed: image app:2 → app:1" in shop.deploy(release(web="app:2")).err

@@ -199,7 +199,7 @@ def test_the_history_says_who_changed_what_and_how_it_ended(shop):
     undo, failed, first = (row.split("|") for row in rows.splitlines())
     assert undo == ["3", "succeeded ", "rollback to 1; shop_worker: image app:2 → app:1"]
     assert failed[1].startswith("failed shop_web: update rolled back")
-    assert "shop_web: image app:1 → crashes:1, Secrets" in failed[2]
+    assert "shop_web: image app:1 → crashes:1, file " in failed[2]
     assert first == ["1", "succeeded ", "shop_migrate, shop_worker, shop_web: created"]
     details = shop.run("stack history --diff 3 shop").out
     assert "by the cluster, rollback to 1: succeeded" in details

@@ -1,12 +1,11 @@
-"""What a service depends on, which files count as missing, what ends, and which commit is older."""
+"""What a service depends on, what ends, and which commit is older."""
 
 import pytest
 from swarmlet.cli import git
 from swarmlet.cli.stacks.endings import describe_endings
-from swarmlet.cli.stacks.omissions import FileChoice, missing_files
-from swarmlet.model.origins import Origin
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.stack.inputs import service_inputs
+from swarmlet.stack.inputs import VariableGap, service_inputs
+from swarmlet.stack.problems import Lack
 from swarmlet.stack.project import load_project
 
 FILE = """
@@ -29,32 +28,34 @@ def test_service_depends_on_the_variables_that_make_a_difference_to_it(tmp_path)
     environ = dict.fromkeys((*used, "SAME", "ESCAPED", "OTHER"), "x") | {"EMPTY": ""}
     inputs = service_inputs(load_project([str(tmp_path / "a.yml")], environ), "web")
     assert inputs.given == used
-    assert inputs.lacking == {"UNSET", "EMPTY", "local.env"}
+    assert set(inputs.gaps) == {
+        VariableGap("UNSET", Lack.DEFAULT, "B"),
+        VariableGap("EMPTY", Lack.OPTIONAL),
+    }
+    assert not inputs.env_files
 
 
 @pytest.mark.parametrize(
-    ("earlier", "now", "missing"),
+    ("text", "environ", "lack"),
     [
-        ("a.yml", "stdin", ""),
-        ("a.yml /tmp/1", "a.yml /tmp/2", ""),
-        ("a.yml b.yml", "a.yml", "b.yml"),
-        ("a.yml b.yml", "stdin", "b.yml"),
-        ("a.yml b.yml", "a.yml a.override.yml", "b.yml"),
-        ("a.yml a.swarmlet.yml", "a.yml tags.yml", "a.swarmlet.yml"),
-        ("a.yml a.swarmlet.yml", "b.yaml b.swarmlet.yaml", ""),
+        ("$X", {}, Lack.REQUIRED),
+        ("a${X}b", {}, Lack.REQUIRED),
+        ("${Y:-$X}", {}, Lack.REQUIRED),
+        ("${Y:-$X}", {"Y": "1"}, Lack.OPTIONAL),
+        ("${X}", {"X": ""}, Lack.OPTIONAL),
+        ("${X:+--user=$X}", {}, Lack.OPTIONAL),
+        ("${X:-}", {}, Lack.DEFAULT),
+        ("${X:-a}", {"X": ""}, Lack.DEFAULT),
+        ("${X-a}", {}, Lack.DEFAULT),
+        ("${X-a}", {"X": ""}, Lack.OPTIONAL),
     ],
 )
-def test_a_renamed_file_is_not_reported_missing_but_one_replaced_by_an_override_is(
-    earlier, now, missing
+def test_a_variable_is_required_only_where_it_is_unset_and_read_without_a_default(
+    tmp_path, text, environ, lack
 ):
-    choice = FileChoice(now.split(), is_default=False, at_hand=earlier.split())
-    assert missing_files(Origin(files=tuple(earlier.split())), choice) == missing.split()
-
-
-@pytest.mark.parametrize("at_hand", [[], ["production.yml"]])
-def test_with_default_files_an_earlier_file_is_reported_missing_only_if_it_still_exists(at_hand):
-    choice = FileChoice(["compose.yml"], is_default=True, at_hand=at_hand)
-    assert missing_files(Origin(files=("production.yml",)), choice) == at_hand
+    (tmp_path / "a.yml").write_text(f"services: {{web: {{image: app, user: '{text}'}}}}")
+    inputs = service_inputs(load_project([str(tmp_path / "a.yml")], environ), "web")
+    assert {gap.lack for gap in inputs.gaps if gap.variable == "X"} == {lack}
 
 
 def spec(labels):
