@@ -1,10 +1,10 @@
-"""The labels of load balancing, names, reruns and failure detection (docs/stack-files.md)."""
+"""The labels of load balancing, names, reruns, pulls and failures (docs/stack-files.md)."""
 
 import re
 from functools import partial
 from typing import Final
 
-from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.labels import Label, LabelGroup, Place, never
 from swarmlet.model.quantities import NANOS, parse_bool, quote_input
 
 MAX_WEIGHT: Final = 1000
@@ -13,6 +13,7 @@ MAX_DRAIN: Final = 3600
 
 ALWAYS: Final = "always"
 ON_CHANGE: Final = "on-change"
+NEVER: Final = "never"
 
 
 def _parse_word(words: tuple[str, ...], text: str) -> str:
@@ -72,6 +73,15 @@ RERUN: Final = Label(
     strict=True,
     since="0.2",
 )
+PULL: Final = Label(
+    "swarmlet.image.pull",
+    partial(_parse_word, (NEVER,)),
+    help="With never, no node asks a registry for the image. It must be on the node, or have been "
+    "pushed to the cluster.",
+    strict=True,
+    since="0.7",
+    needs_upgrade=never,
+)
 RESTART_LATER: Final = Label(
     "swarmlet.restart.after-first-run",
     parse_bool,
@@ -109,5 +119,5 @@ DOWN_AFTER: Final = Label(
 )
 
 GROUP: Final = LabelGroup(
-    (STICKY, WEIGHT, DRAIN, RERUN, RESTART_LATER, LINKS, SUSPECT_AFTER, DOWN_AFTER)
+    (STICKY, WEIGHT, DRAIN, RERUN, PULL, RESTART_LATER, LINKS, SUSPECT_AFTER, DOWN_AFTER)
 )

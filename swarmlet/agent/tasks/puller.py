@@ -18,6 +18,7 @@ from swarmlet.errors import (
     PreparationFailed,
     SwarmletError,
 )
+from swarmlet.model.basic_labels import PULL
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, familiar_image_name
 from swarmlet.model.objects import ImageSource
@@ -71,6 +72,12 @@ class ImagePuller:
                 await self._pull(image, task.registry_auth, task.task_id)
             elif await self._inspect(await self.engine_name(task)):
                 return
+            elif _needs_forbidden_pull(task):
+                raise EngineError(
+                    f"No such image: {image}: its pull_policy is never; "
+                    "load it on this node, or push it to the cluster",
+                    status=404,
+                )
             elif not await self._pull_from_store(task):
                 await self._pull(image, task.registry_auth, task.task_id)
             if "@" not in image:
@@ -88,7 +95,7 @@ class ImagePuller:
         image = task.spec.container.image
         if "@" in image or task.image_source or IMAGE_ID.fullmatch(image):
             return False
-        if self._refreshed.get(task.service_id) == task.spec:
+        if PULL.read(task.service_labels) or self._refreshed.get(task.service_id) == task.spec:
             return False
         present = await self._inspect(image)
         # An image that was loaded or built here has no digest of a registry, and must not be
@@ -172,6 +179,15 @@ class ImagePuller:
         with suppress(NotFound):
             return await self._engine.image(image)
         return {}
+
+
+def _needs_forbidden_pull(task: Assignment) -> bool:
+    """Whether only a registry could give a task its image, and its service forbids that.
+
+    A registry may have a stranger's image under the name of one that was loaded on another node.
+    """
+    is_pushed = task.image_source is not None and not task.image_source.cached
+    return bool(PULL.read(task.service_labels)) and not is_pushed
 
 
 def _repository(image: str) -> str:

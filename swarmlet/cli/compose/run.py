@@ -113,7 +113,7 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
     mounts = run_mounts.parse_mounts(app, how["mounts"])
     selected = [service] if how["no_deps"] else with_dependencies(project.outline, [service])
     selected = [name for name in selected if name in project.enabled]
-    sources = project.sources()._replace(send=how["send"], no_send=how["no_send"])
+    sources = project.sources()._replace(send=how["send"], no_send=how["no_send"], pull=how["pull"])
     loaded = deploying.load_services(app, project, selected, sources)
     _require_idle_possible(project, loaded, service)
     options = DeployOptions(

@@ -10,6 +10,7 @@ import msgspec
 from swarmlet.cli.app import App
 from swarmlet.cli.common import tasks
 from swarmlet.cli.common.limited_access import is_limited
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import packing, secrets
@@ -21,6 +22,7 @@ from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.grants import LIST as LIST_GRANTS
 from swarmlet.model.api.grants import GrantsQuery
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
+from swarmlet.model.basic_labels import NEVER, PULL
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
@@ -143,6 +145,17 @@ def with_volumes_of_tags(app: App, facts: ComposeFacts, project: Project) -> Com
         if image in declared
     }
     return replace(facts, image_volumes=known)
+
+
+def with_pull_option(app: App, facts: ComposeFacts, project: Project, pull: str) -> ComposeFacts:
+    """Add the option ``--pull``."""
+    pull = "" if pull == "policy" else pull
+    services = node_at(project.root, "services").fields.values()
+    policies = {pull or node_at(service, "pull_policy").text for service in services}
+    # An older manager would refuse the label to a deployer, whose file it has accepted so far.
+    if NEVER in policies and manager_lacks(app, PULL):
+        return replace(facts, pull="missing")
+    return replace(facts, pull=pull)
 
 
 def with_path_options(

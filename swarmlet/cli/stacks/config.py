@@ -26,7 +26,12 @@ from swarmlet.cli.secret import create_body, read_data
 from swarmlet.cli.stacks import packing, unneeded
 from swarmlet.cli.stacks.checkout import Checkout, read_checkout
 from swarmlet.cli.stacks.commands import editable_services
-from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options, with_volumes_of_tags
+from swarmlet.cli.stacks.compose_facts import (
+    gather_facts,
+    with_path_options,
+    with_pull_option,
+    with_volumes_of_tags,
+)
 from swarmlet.cli.stacks.data import volumes_in_use
 from swarmlet.cli.stacks.data_check import require_own_data
 from swarmlet.cli.stacks.data_notes import leave_notes
@@ -112,6 +117,8 @@ class StackInputs(NamedTuple):
     stdin_copy: str = ""
     #: The short names of the services to deploy, if the inputs of the others may be missing.
     only: Collection[str] | None = None
+    #: The option ``--pull``. By default, each service's ``pull_policy`` counts.
+    pull: str = "policy"
     #: The files and their paths are on the machine from which an import takes them.
     is_imported: bool = False
 
@@ -189,6 +196,8 @@ def load_stack(
                 app, project, name, sources.existing, is_imported=sources.is_imported
             )
             facts = with_path_options(facts, sources.send, sources.no_send)
+            if sources.existing is not None:
+                facts = with_pull_option(app, facts, project, sources.pull)
             if sources.existing is not None and not deploys:
                 facts = with_volumes_of_tags(app, facts, project)
                 facts = replace(facts, silent_nodes=())  # what is only shown harms no volume

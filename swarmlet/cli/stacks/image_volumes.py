@@ -16,6 +16,7 @@ from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.image_lookups import LookupQuery
+from swarmlet.model.basic_labels import PULL
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.specs import ServiceSpec
@@ -39,7 +40,13 @@ def with_image_volumes(
         return loaded
     known = {name: service for name, service in desired.items() if not service.is_unbuilt}
     logins = {_image_to_run(service): service.headers for service in known.values()}
-    declared = registry.declared_volumes(app, logins)
+    # A registry's image with the name of one that is never pulled may declare other paths.
+    queries = {
+        _image_to_run(service): LookupQuery(local=True)
+        for service in known.values()
+        if PULL.name in service.spec.labels
+    }
+    declared = registry.declared_volumes(app, logins, queries)
     changing = {name: service for name, service in known.items() if _follows_file(service, options)}
     # An import has read the volumes in the project's own engine.
     if not (options.dry or options.imported):
@@ -99,9 +106,10 @@ def _find_out(
             continue
         name = service.spec.name
         if image not in answers:
-            is_never_pulled = name in options.known_images and options.known_images[name] is None
+            is_kept = name in options.known_images and options.known_images[name] is None
+            is_local = PULL.name in service.spec.labels
             service_id = service.existing.details.id if service.existing else ""
-            query = LookupQuery(service=service_id, pull=not is_never_pulled)
+            query = LookupQuery(service=service_id, pull=not (is_kept or is_local), local=is_local)
             answers[image] = registry.volumes_with_time_to_pull(app, image, service.headers, query)
         volumes, reason = answers[image]
         if volumes is not None:

@@ -1,6 +1,7 @@
 """Resolves the tags of a stack's images to digests, before anything is built or changed."""
 
 from collections.abc import Collection, Mapping
+from functools import cache, partial
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
@@ -9,8 +10,10 @@ from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.pulled_images import pushed_tags
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.image_lookups import LookupQuery
+from swarmlet.model.basic_labels import PULL
 
 
 class StackImages(NamedTuple):
@@ -40,6 +43,7 @@ def resolve_images(
     to_build = {
         registry.full_name(tag) for image, b in loaded.builds.items() for tag in (image, *b.tags)
     }
+    pushed = cache(partial(pushed_tags, app))
     found = StackImages({}, {})
     headers: dict[str, Mapping[str, str]] = {}
     users: dict[str, list[DesiredService]] = {}
@@ -54,6 +58,8 @@ def resolve_images(
         if service.spec.name in options.known_images:
             if known := options.known_images[service.spec.name]:
                 found.answers[service.spec.name] = known
+        elif PULL.read(service.spec.labels) and registry.full_name(image) not in pushed():
+            continue  # a registry's digest would replace the nodes' own image with a stranger's
         elif _needs_answer(service, options.resolve, loaded):
             users.setdefault(image, []).append(service)
     queries = {image: _query(image, users[image], loaded, stack) for image in users}

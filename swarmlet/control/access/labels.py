@@ -161,7 +161,7 @@ RULES: Final[Mapping[str, LabelRule]] = {
     STACK_LABEL: _own_stack,
     IMAGE_LABEL: _always_allowed,
     AS_COMPOSE_LABEL: _always_allowed,
-    **_free_labels("swarmlet.", "shm-size job.rerun schedule min-available budget"),
+    **_free_labels("swarmlet.", "shm-size image.pull job.rerun schedule min-available budget"),
     **_free_labels("swarmlet.lb.", "sticky weight drain shutdown-delay"),
     **_free_labels("swarmlet.ready.", "command http interval timeout listen expose optional"),
     **_free_labels("swarmlet.hooks.", "post-start pre-stop"),

@@ -165,7 +165,9 @@ async def _declared_volumes(call: ApiCall, name: str, query: LookupQuery) -> Dec
             # As for a task: a copy under a mere tag may be outdated.
             if stored and (reference.digest or not stored.cached):
                 return DeclaredVolumes(volumes=await service.volumes_in_store(stored))
-            return DeclaredVolumes(volumes=await service.volumes_in_registry(reference, login))
+            if not query.local:
+                return DeclaredVolumes(volumes=await service.volumes_in_registry(reference, login))
+            reason = "no node has the image"
         except SwarmletError as exc:
             reason = exc.message
     if (volumes := await _volumes_in_engines(call, name)) is not None:

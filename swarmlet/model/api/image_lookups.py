@@ -25,6 +25,8 @@ class LookupQuery(ApiQuery, frozen=True, kw_only=True):
     cached: bool = False
     #: For volumes: let the engine pull the image as a last resort.
     pull: bool = False
+    #: For volumes: ask no registry, since the image is never pulled.
+    local: bool = False
 
 
 class DeclaredVolumesQuery(LookupQuery, frozen=True, kw_only=True):

@@ -37,6 +37,8 @@ class ComposeFacts:
     granted_volumes: Collection[str] = ()
     #: The names of the nodes that are not down, and have failed to list their volumes.
     silent_nodes: Collection[str] = ()
+    #: The option ``--pull``, which overrides the ``pull_policy`` of all services.
+    pull: str = ""
     #: A service is missing if nothing is known of its image.
     image_volumes: ImageVolumes = field(default_factory=dict[str, Collection[str]])
 

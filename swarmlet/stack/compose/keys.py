@@ -4,6 +4,7 @@ import re
 from typing import Final
 
 from swarmlet.model import host_access
+from swarmlet.model.basic_labels import NEVER, PULL
 from swarmlet.model.template_expansion import is_template
 from swarmlet.model.templates import BadTemplate, Template
 from swarmlet.stack.compose.commands import split_as_compose
@@ -25,6 +26,8 @@ from swarmlet.stack.spec_parts import split_command
 def translate_keys(root: YamlNode, rewriting: Rewriting) -> YamlNode:
     def translated(name: str, service: YamlNode) -> YamlNode:
         reader = rewriting.reader(name, service)
+        if (rewriting.facts.pull or node_at(service, "pull_policy").text) == NEVER:
+            service = with_label(service, ("deploy", "labels"), PULL.name, NEVER)
         service = without_keys(service, *HARMLESS)
         service = _without_mount_hints(service)
         service = _without_default_security(service)

@@ -3,6 +3,7 @@
 import pytest
 from swarmlet.cli.stand_in import PULLS, SCRIPT_FOLDER
 
+from tests.commands.stacks.shop import Shop
 from tests.sim.cluster.image_store import push_to_store
 from tests.sim.cluster.laptop.blocking import wait
 
@@ -105,8 +106,49 @@ def test_up_builds_an_image_that_it_cannot_pull(compose, shop, builder, service,
 def test_an_image_that_is_never_pulled_gets_no_digest(compose, shop, policy, line, is_looked_up):
     service = f"{{image: 'db:17', pull_policy: {policy}}}"
     shop.write(f"services: {{web: {service}}}")
+    shop.engine.images.add("db:17")
     compose(line)
+    assert ("swarmlet.image.pull" in shop.spec("web")["Labels"]) != is_looked_up
     assert ("@" in shop.container("web")["Image"]) == is_looked_up
+
+
+NEVER_PULLED = "services: {web: {image: 'db:17', pull_policy: never, restart: always}}"
+
+
+@pytest.mark.parametrize(
+    "line", ["compose up -d", "stack deploy --as-compose --timeout 2m -c compose.yml shop"]
+)
+def test_a_node_that_lacks_an_image_with_pull_policy_never_does_not_get_the_registrys(shop, line):
+    shop.write(NEVER_PULLED)
+    result = shop.cluster.run(*line.split())
+    assert result.status != 0
+    assert "its pull_policy is never" in result.err
+    assert shop.running() == []
+    assert not any(name.startswith("db:17") for name in shop.engine.images)
+
+
+def test_pull_policy_never_holds_on_the_node_that_takes_over(make_cluster):
+    cluster = make_cluster(workers=1)
+    cluster.world.registry.push("db:17")
+    shop = Shop(cluster)
+    shop.engine.images.add("db:17")
+    shop.run("node update --availability=pause n2")
+    shop.write(NEVER_PULLED)
+    shop.run("compose -p shop up -d")
+    shop.run("node update --availability=active n2")
+    cluster.run("node", "update", "--availability=drain", "n1")
+    cluster.sleep(30)
+    assert not cluster.machines["n2"].engine.running()
+    assert "pull_policy is never" in shop.run("service ps --no-trunc shop_web").out
+
+
+def test_an_image_that_is_never_pulled_has_the_volumes_of_the_nodes_copy(compose, shop):
+    shop.move_tag("db:17", "strange", volumes=["/strange"])
+    shop.engine.images.add("db:17")
+    shop.engine.image_details["db:17"] = {"Config": {"Volumes": {"/data": {}}}}
+    shop.write(NEVER_PULLED)
+    compose("up -d")
+    assert [mount["Target"] for mount in shop.container("web")["Mounts"]] == ["/data"]
 
 
 def test_build_passes_its_options_on_and_also_builds_the_services_used_as_contexts(

@@ -25,6 +25,7 @@ _TRANSLATED: Final = {
     *(label.name for label in hooks.GROUP.labels),
     *(label.name for label in sidecars.GROUP.labels),
     basic_labels.LINKS.name,
+    basic_labels.PULL.name,
     basic_labels.RERUN.name,
     dependencies.DEPENDS_ON.name,
     publish_addresses.ADDRESS.name,

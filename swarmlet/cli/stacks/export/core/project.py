@@ -11,7 +11,7 @@ from swarmlet.cli.stacks.export.core.differences import differences_of
 from swarmlet.cli.stacks.export.core.mounts import MountTranslator
 from swarmlet.model import allowed_clients, autoscaling, sidecars
 from swarmlet.model.api.stacks import ExportedService, StackExport
-from swarmlet.model.basic_labels import LINKS, ON_CHANGE, RERUN
+from swarmlet.model.basic_labels import LINKS, ON_CHANGE, PULL, RERUN
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in
 from swarmlet.model.file_archives import ArchiveEntry
@@ -99,7 +99,7 @@ class _Translator:
         keys: Keys = {
             "image": image.name if image else spec.image,
             # A registry may have a stranger's image under the name of one that was built here.
-            "pull_policy": "never" if image else None,
+            "pull_policy": "never" if image or PULL.read(spec.labels) else None,
             "container_name": spec.labels.get(CONTAINER_NAME_LABEL) if is_single else None,
             "profiles": [_MANUAL] if is_manual else None,
             "scale": scale if scale > 1 else None,
