@@ -26,8 +26,16 @@ from swarmlet.cli.secret import create_body, read_data
 from swarmlet.cli.stacks import packing, unneeded
 from swarmlet.cli.stacks.checkout import Checkout, read_checkout
 from swarmlet.cli.stacks.commands import editable_services
-from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options, with_volumes_of_tags
-from swarmlet.cli.stacks.data_check import DataCheck
+from swarmlet.cli.stacks.compose_facts import (
+    gather_facts,
+    with_path_options,
+    with_pull_option,
+    with_volumes_of_tags,
+)
+from swarmlet.cli.stacks.data import volumes_in_use
+from swarmlet.cli.stacks.data_check import require_own_data
+from swarmlet.cli.stacks.data_notes import leave_notes
+from swarmlet.cli.stacks.local_files import LocalFiles
 from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
@@ -105,15 +113,14 @@ class StackInputs(NamedTuple):
     no_send: Sequence[str] = ()
     locate: Locator = str
     image_volumes: Mapping[str, Sequence[str]] = {}
-    #: Whether the files were found by their usual names; and the one that holds standard input.
-    has_default_files: bool = False
+    #: The file that holds standard input.
     stdin_copy: str = ""
     #: The short names of the services to deploy, if the inputs of the others may be missing.
     only: Collection[str] | None = None
+    #: The option ``--pull``. By default, each service's ``pull_policy`` counts.
+    pull: str = "policy"
     #: The files and their paths are on the machine from which an import takes them.
     is_imported: bool = False
-    #: The command has named the stack, so no rename of a folder or edit of a file has done that.
-    is_name_given: bool = False
 
 
 class LoadedStack(NamedTuple):
@@ -137,7 +144,8 @@ class LoadedStack(NamedTuple):
     rewrite_with: Callable[[ImageVolumes], tuple[Stack, list[str]]] | None = None
     #: Only if it was loaded to be deployed.
     checkout: Checkout | None = None
-    data_check: DataCheck | None = None
+    #: Writes into the project's folder that its data is in the cluster.
+    leave_notes: Callable[[], None] | None = None
     #: The files' other services, if the command deploys only some.
     left_out: Sequence[ServiceSpec] = ()
 
@@ -164,7 +172,7 @@ def load_stack(
     lacking: list[StackFileObject] = []
     decisions: list[str] = []
     rewrite_with = None
-    data_check = None
+    note_writer = None
     as_compose = sources.as_compose
     if as_compose is None:
         existing = (sources.existing or {}).values()
@@ -188,13 +196,16 @@ def load_stack(
                 app, project, name, sources.existing, is_imported=sources.is_imported
             )
             facts = with_path_options(facts, sources.send, sources.no_send)
+            if sources.existing is not None:
+                facts = with_pull_option(app, facts, project, sources.pull)
             if sources.existing is not None and not deploys:
                 facts = with_volumes_of_tags(app, facts, project)
                 facts = replace(facts, silent_nodes=())  # what is only shown harms no volume
             facts = replace(facts, image_volumes={**facts.image_volumes, **sources.image_volumes})
             if deploys and sources.existing is not None and not sources.is_imported:
-                data_check = DataCheck(app, project, facts, sources.existing)
-                data_check.require_meant_data(is_name_given=sources.is_name_given)
+                require_own_data(app, project, facts)
+                facts = LocalFiles(app, project, facts, volumes_in_use(sources.existing)).compare()
+                note_writer = partial(leave_notes, app, project, facts)
             original = project
             project, decisions = rewrite_project(project, facts)
             rewrite_with = partial(_rewrite_again, app, original, facts, decisions)
@@ -227,12 +238,7 @@ def load_stack(
     local_paths = [] if as_compose else [*mounted_paths(project)]
     checkout = None
     if deploys:
-        checkout = read_checkout(
-            as_read,
-            name,
-            has_default_files=sources.has_default_files,
-            stdin_copy=sources.stdin_copy,
-        )
+        checkout = read_checkout(as_read, name, stdin_copy=sources.stdin_copy)
     return LoadedStack(
         stack,
         project.root,
@@ -244,7 +250,7 @@ def load_stack(
         local_paths,
         rewrite_with,
         checkout,
-        data_check,
+        note_writer,
     )
 
 
@@ -277,9 +283,9 @@ def read_project(sources: StackInputs, name: str) -> Project:
     )
 
 
-def with_stored_dotenv(sources: StackInputs, turns: StackTurns | None) -> StackInputs:
+def with_stored_dotenv(sources: StackInputs, stack: str, turns: StackTurns | None) -> StackInputs:
     folder = folder_of(_split_file_list(sources.files[0])[0])
-    return sources._replace(locate=dotenv_locator(turns, folder))
+    return sources._replace(locate=dotenv_locator(stack, turns, folder))
 
 
 def load_builds(app: App, sources: StackInputs, name: str) -> dict[str, ImageBuild]:
@@ -389,7 +395,7 @@ def config(
     if name and sources.as_compose:
         sources = sources._replace(existing=_existing_services(app, name))
     if sources.existing is not None:
-        sources = with_stored_dotenv(sources, read_turns(app, name))
+        sources = with_stored_dotenv(sources, name, read_turns(app, name))
     loaded = load_stack(app, sources, name or UNNAMED, after="nothing to show", has_name=bool(name))
     if app.style == "json":
         app.out_document(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))
@@ -486,7 +492,7 @@ def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:
         name = f"{name}.{content_digest(file, data)}"
         labels[VERSION_LABEL] = file.name
     body = create_body(name, data, labels, file.driver)
-    return DesiredFile(file.kind, file.name, name, body, fixed=file.fixed)
+    return DesiredFile(file.kind, file.name, name, body, file.fixed, file.is_packed)
 
 
 def content_digest(file: StackFileObject, data: bytes) -> str:

@@ -23,7 +23,7 @@ from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.handover import Handover, PlanTooLarge
-from swarmlet.cli.stacks.origins import announce, warn_of_unread_dotenv
+from swarmlet.cli.stacks.origins import announce, note_unread_dotenv
 from swarmlet.cli.stacks.planning import Planner
 from swarmlet.cli.stacks.ports import describe_published_ports
 from swarmlet.cli.stacks.steps import StackChange, describe_migrations
@@ -43,7 +43,7 @@ REPLACE: Final = click.option(
 ACCEPT_INPUTS: Final = click.option(
     "--accept-inputs",
     is_flag=True,
-    help="Go on even if the last deployment used other files, more variables or a newer secret.",
+    help="Go on even if a variable without a default is unset, and has a value in the cluster.",
 )
 
 
@@ -144,7 +144,7 @@ def deploy(
         is_default_timeout=source is ParameterSource.DEFAULT,
     )
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"], how["as_compose"])
-    sources = sources._replace(send=how["send"], no_send=how["no_send"], is_name_given=True)
+    sources = sources._replace(send=how["send"], no_send=how["no_send"])
     _deploy_files(app, sources, name, options)
 
 
@@ -161,7 +161,7 @@ def _deploy_files(app: App, sources: StackInputs, name: str, options: DeployOpti
     except SwarmletError:
         load(sources)  # the mistakes of a file are reported even without a cluster
         raise
-    loaded = load(config.with_stored_dotenv(sources._replace(existing=existing), turns))
+    loaded = load(config.with_stored_dotenv(sources._replace(existing=existing), name, turns))
     # Else nothing would say where the values come from, which may be those of a removed stack.
     if loaded.checkout and turns and turns.dotenv is not None:
         announce(app, name, loaded.checkout)
@@ -180,14 +180,14 @@ def deploy_stack(
     options = options._replace(turns=options.turns or read_turns(app, name))
     turn = Turn(app, name, options.kind, options.turns) if options.turns else None
     if loaded.checkout and options.turns:
-        warn_of_unread_dotenv(app, name, loaded.checkout, options.turns)
+        note_unread_dotenv(app, name, loaded.checkout, options.turns)
     planner = Planner(app, loaded, name, existing, options)
     if options.dry:
         change = planner.work_out(stores_needs=turn is not None)
         _print_plan(app, change, options, turn)
         return change.asked
-    if loaded.data_check:
-        loaded.data_check.leave_marks()
+    if loaded.leave_notes:
+        loaded.leave_notes()
     if _only_prepares_one_off(existing, options):
         return planner.work_out(stores_needs=False).asked
     change, outcome = _carry_out(app, name, planner, turn, options)
@@ -217,9 +217,12 @@ def _only_prepares_one_off(existing: Mapping[str, EditableService], options: Dep
 
 
 def _print_plan(app: App, change: StackChange, options: DeployOptions, turn: Turn | None) -> None:
-    changes.print_plan(
-        app, {name: change.desired[name] for name in change.asked}, fields=options.diff
-    )
+    # A pipeline's log has more readers than the cluster's .env, and any field may quote that.
+    hides_values = turn is not None and turn.has_stored_dotenv
+    services = {name: change.desired[name] for name in change.asked}
+    changes.print_plan(app, services, fields=options.diff and not hides_values)
+    if options.diff and hides_values:
+        app.note("the fields' values are not shown, since they may come from the cluster's .env")
     for name in sorted(change.in_the_way | change.obsolete) if options.prune else ():
         app.out(f"service {name}  would be removed")
     if turn is None:
