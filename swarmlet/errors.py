@@ -100,7 +100,11 @@ class AlreadyExists(SwarmletError):
     code, http_status, exit_status = "exists", 409, 4
 
 
-class OutOfSequence(SwarmletError):
+class Collision(SwarmletError):
+    """A conflict that Docker's routes answer with the status 500. swarmlet's own answer 409."""
+
+
+class OutOfSequence(Collision):
     """The object changed since the version that the update names (Docker's wording)."""
 
     code, http_status, exit_status = "conflict", 500, 4
@@ -293,7 +297,7 @@ class VolumeInUse(SwarmletError):
     code = "volume-in-use"
 
 
-class PortTaken(SwarmletError):
+class PortTaken(Collision):
     """A requested host port is already published by a service (HTTP status as in Docker)."""
 
     code, exit_status = "port-taken", 4

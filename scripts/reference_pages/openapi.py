@@ -1,15 +1,18 @@
 """The OpenAPI document of the routes below ``/swarmlet/``, from their declarations."""
 
+import enum
 import inspect
 import json
 import re
 from collections.abc import Iterator
-from typing import Any, Final, get_args, get_origin
+from typing import Annotated, Any, Final, get_args, get_origin
 
 import msgspec
 from scripts.reference_pages.routes import declared_routes, meaning_of, roles_of
-from swarmlet import __version__
+from scripts.reference_pages.schemas import schemas_of
+from swarmlet import __version__, errors
 from swarmlet.api.routing import Route
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import (
     AnyRoute,
     ApiQuery,
@@ -22,10 +25,24 @@ from swarmlet.model.api_routes import (
 )
 from swarmlet.model.json_types import JsonObject
 
-_REFERENCE: Final = "#/components/schemas/{name}"
+_INTRODUCTION: Final = (
+    "The routes that swarmlet serves beside Docker's Engine API. docs/programs.md says how to "
+    "deploy with them, and what becomes of a field that a route does not know."
+)
+
+#: Generators of clients omit a body whose media type they do not know. With this, they pass it on.
+_BYTES: Final = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
 
 #: A reference or a literal in a docstring.
 _MARKUP: Final = re.compile(r"(?::\w+:`|``)([^`]+)``?")
+
+
+_ERRORS: Final = (
+    kind
+    for kind in vars(errors).values()
+    if isinstance(kind, type) and issubclass(kind, errors.SwarmletError)
+)
+ErrorCode = enum.StrEnum("ErrorCode", {kind.code: kind.code for kind in _ERRORS})  # type: ignore[misc]
 
 
 class MissingObjects(msgspec.Struct):
@@ -39,7 +56,8 @@ class Error(msgspec.Struct):
     """Why a request has failed. Programs decide by the code, and show the texts."""
 
     message: str
-    code: str = ""
+    #: Such as ``conflict``, after which you read the object again and repeat the request.
+    code: Annotated[str, documented_as(ErrorCode | str)] = ""
     advice: str = ""
     missing: MissingObjects | msgspec.UnsetType = msgspec.UNSET
 
@@ -47,10 +65,7 @@ class Error(msgspec.Struct):
 def document() -> str:
     routes = declared_routes()
     kinds = [Error, *(kind for _, each in routes for kind in _json_types(each))]
-    references, components = msgspec.json.schema_components(
-        kinds, ref_template=_REFERENCE, schema_hook=_any_value
-    )
-    schemas = dict(zip(kinds, references, strict=True))
+    schemas, components = schemas_of(kinds)
     paths: dict[str, JsonObject] = {}
     for route, declared in routes:
         operation = _operation(route, declared, schemas, components)
@@ -58,7 +73,7 @@ def document() -> str:
     queries = {kind.__name__ for kind in kinds if _is_query(kind)}  # they are parameters
     whole = {
         "openapi": "3.1.0",
-        "info": {"title": "swarmlet", "version": __version__},
+        "info": {"title": "swarmlet", "version": __version__, "description": _INTRODUCTION},
         "paths": paths,
         "components": {"schemas": {n: s for n, s in components.items() if n not in queries}},
     }
@@ -75,11 +90,6 @@ def _in_lines(value: object, *, depth: int, indent: str = "") -> str:
         for key, each in value.items()
     )
     return "{\n" + ",\n".join(entries) + f"\n{indent}}}"
-
-
-def _any_value(_: type) -> JsonObject:
-    """The schema of a field of a spec that is stored as it comes."""
-    return {"description": "Any JSON."}
 
 
 def _is_a(kind: object, base: type | tuple[type, ...]) -> bool:
@@ -106,14 +116,20 @@ def _operation(
     components: JsonObject,
 ) -> JsonObject:
     operation: JsonObject = {
+        "operationId": _operation_id(route),
+        "tags": [route.resource],
         "summary": meaning_of(route),
-        "description": f"Since {declared.since}. Roles: {roles_of(route)}.",
+        "description": _description(route, declared),
         "parameters": list(_parameters(declared, components)),
     }
     if not _is_query(declared.request):
         operation["requestBody"] = {"required": True, **_content(schemas[declared.request])}
     elif _is_a(declared.request, UploadQuery):
-        operation["requestBody"] = {"required": True, "content": {TarArchive.media_type: {}}}
+        operation["requestBody"] = {
+            "required": True,
+            "description": inspect.getdoc(TarArchive),
+            "content": _BYTES,
+        }
     operation["responses"] = {
         str(declared.status): _success(declared, schemas),
         "default": {"description": "Failure.", **_content(schemas[Error])},
@@ -121,6 +137,24 @@ def _operation(
     if declared.may_be_empty:
         operation["responses"]["204"] = {"description": "Success, with nothing to report."}
     return operation
+
+
+def _operation_id(route: Route) -> str:
+    """Such as ``get_stack_plan``. It is made of the path, so that it never changes."""
+    words = [route.method.lower()]
+    for segment in route.pattern[1:]:
+        if segment.startswith("{"):
+            words[-1] = words[-1].removesuffix("s")
+        else:
+            words.append(segment.replace("-", "_"))
+    return "_".join(words)
+
+
+def _description(route: Route, declared: AnyRoute) -> str:
+    text = f"Since {declared.since}. Roles: {roles_of(route)}."
+    if declared.ignores:
+        text += f" Without effect here: {', '.join(declared.ignores)}."
+    return text
 
 
 def _success(declared: AnyRoute, schemas: dict[Any, JsonObject]) -> JsonObject:
@@ -131,9 +165,12 @@ def _success(declared: AnyRoute, schemas: dict[Any, JsonObject]) -> JsonObject:
         return {"description": "The connection is upgraded, as `Upgrade: tcp` must ask."}
     if get_origin(reply) is Lines:
         line = {"application/x-ndjson": {"schema": schemas[get_args(reply)[0]]}}
-        return {"description": "A stream. The schema is that of each line.", "content": line}
+        return {
+            "description": "A stream. The schema is that of each line.",
+            "content": line | _BYTES,
+        }
     if _is_a(reply, RawReply):
-        return {"description": inspect.getdoc(reply), "content": {reply.media_type: {}}}
+        return {"description": inspect.getdoc(reply), "content": {reply.media_type: {}} | _BYTES}
     return {"description": "Success.", **_content(schemas[reply])}
 
 

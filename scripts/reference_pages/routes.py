@@ -36,7 +36,7 @@ def page() -> Iterator[str]:
     )
     yield (
         "[openapi.json](openapi.json) has the requests and replies of all these routes, "
-        "so that you can generate a client."
+        "so that you can [generate a client](../programs.md)."
     )
     yield table(("request", "role", "since", "meaning"), starmap(_row, declared_routes()))
 

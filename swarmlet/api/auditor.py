@@ -18,7 +18,7 @@ from swarmlet.api.backend import Backend
 from swarmlet.api.core import audit_actions, bodies, filters, shapes
 from swarmlet.api.core.audit_actions import AuditRules, RequestAction, changed_fields
 from swarmlet.api.core.versions import split_version
-from swarmlet.api.handler import parse_query
+from swarmlet.api.handler import error_status, parse_query
 from swarmlet.api.http.exchange import ClientGone, Exchange
 from swarmlet.api.local_user import identify_local_user, ssh_client_of
 from swarmlet.api.routes.remote_containers import RecentExecs, find_container_task
@@ -463,7 +463,8 @@ def _add_from_body(entry: AuditEntry, body: bytes | None, rules: AuditRules) -> 
 def _set_result(entry: AuditEntry, exchange: Exchange, error: BaseException | None) -> None:
     entry.status = exchange.status
     if isinstance(error, SwarmletError):
-        entry.status, entry.error = getattr(error, "status", error.http_status), error.code
+        entry.status = error_status(error, is_own_route=exchange.is_own_route)
+        entry.error = error.code
     has_failed = entry.action in audit_actions.PROGRESS_ACTIONS and (
         b'"errorDetail"' in exchange.last_chunk
     )

@@ -19,6 +19,7 @@ from swarmlet.engine.connection import PushbackStream, RawHeaders
 from swarmlet.engine.core.versions import clamp, format_version
 from swarmlet.engine.http import EngineHttpClient, EngineResponse
 from swarmlet.errors import (
+    Collision,
     InvalidInput,
     LeaderTimeout,
     NoQuorum,
@@ -179,13 +180,17 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
 
 def parse_query(raw: bytes) -> dict[str, str]:
     """Parse a query string; the first value of a repeated name wins, as in Go."""
+    return dict(reversed(query_pairs(raw)))
+
+
+def query_pairs(raw: bytes) -> list[tuple[str, str]]:
+    """The names and values of a query string, in their order. Raises InvalidInput."""
     try:
-        pairs = parse_qsl(
+        return parse_qsl(
             raw.decode("ascii"), keep_blank_values=True, errors="strict", max_num_fields=100
         )
     except (UnicodeDecodeError, ValueError) as exc:
         raise InvalidInput(f"malformed query: {exc}") from exc
-    return dict(reversed(pairs))
 
 
 def require_upgrade(call: ApiCall) -> None:
@@ -199,15 +204,21 @@ async def upgrade(call: ApiCall) -> PushbackStream:
     return await call.exchange.hijack(101, [(b"Connection", b"Upgrade"), (b"Upgrade", b"tcp")])
 
 
-def error_response(exc: SwarmletError) -> ApiResponse:
+def error_status(exc: SwarmletError, *, is_own_route: bool) -> int:
+    """The HTTP status of an error, on one of Docker's routes or one below ``/swarmlet/``."""
+    if is_own_route and isinstance(exc, Collision):
+        return 409  # a program takes a 500 for a broken server
+    return getattr(exc, "status", exc.http_status)  # an EngineError keeps the engine's status
+
+
+def error_response(exc: SwarmletError, *, is_own_route: bool = False) -> ApiResponse:
     body: Json = {"message": exc.message, "code": exc.code}
     if exc.advice:
         body["advice"] = exc.advice
     # What is missing was named by the client. The objects of other errors may be hidden from it.
     if isinstance(exc, NotFound) and exc.about:
         body["missing"] = {"kind": exc.about.kind, "names": exc.about.names}
-    status = getattr(exc, "status", exc.http_status)  # an EngineError keeps the engine's status
-    return ApiResponse(body, status)
+    return ApiResponse(body, error_status(exc, is_own_route=is_own_route))
 
 
 # The errors raised when the replica cannot be confirmed to be up to date.

@@ -2,18 +2,17 @@
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from functools import cache, wraps
-from typing import Any, Final, TypeVar
+from functools import wraps
+from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 import msgspec
 
 from swarmlet.api.handler import ApiCall, ApiResponse
+from swarmlet.api.typed_requests import read_request, report_ignored_parts
 from swarmlet.errors import InvalidInput
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import AnyRoute, ApiQuery, Nothing, Reply, Request, TypedRoute
-
-Query = TypeVar("Query", bound=ApiQuery)
+from swarmlet.model.api_routes import AnyRoute, Nothing, Reply, Request, TypedRoute
 
 # Short names for the rows of route tables.
 VIEW: Final = Permission.VIEW
@@ -90,7 +89,7 @@ def typed_route(
 
     @wraps(handle)
     async def with_request(call: ApiCall) -> Reply | ApiResponse:
-        return await handle(call, await _read_request(call, declared.request))
+        return await handle(call, await read_request(call, declared.request))
 
     return typed_reply(declared, with_request)
 
@@ -98,36 +97,17 @@ def typed_route(
 def typed_reply(
     declared: TypedRoute[Any, Reply], handle: Callable[[ApiCall], Awaitable[Reply | ApiResponse]]
 ) -> Route:
-    """Like :func:`typed_route`, for a handler that decides itself when and how to read the body."""
+    """Like :func:`typed_route`, for a handler that makes checks before it converts the body."""
 
     @wraps(handle)
     async def handler(call: ApiCall) -> ApiResponse:
+        await report_ignored_parts(call, declared)
         reply = await handle(call)
         if isinstance(reply, ApiResponse):
             return reply
         return ApiResponse(None if isinstance(reply, Nothing) else reply, declared.status)
 
     return Route(declared.method, _pattern(declared.path), declared.permission, handler, declared)
-
-
-async def _read_request(call: ApiCall, kind: type[Request]) -> Request:
-    return read_query(call, kind) if issubclass(kind, ApiQuery) else await call.body(kind)
-
-
-def read_query(call: ApiCall, kind: type[Query]) -> Query:
-    """Convert the URL's query parameters to a typed object. Raises InvalidInput."""
-    values: dict[str, object] = dict(call.query)
-    for name in _switches_of(kind):
-        values[name] = call.flag(name)  # by Docker's rule, which knows more words than msgspec
-    try:
-        return msgspec.convert(values, kind, strict=False)
-    except msgspec.ValidationError as exc:
-        raise InvalidInput(f"invalid request: {exc}") from exc
-
-
-@cache
-def _switches_of(kind: type[ApiQuery]) -> list[str]:
-    return [field.encode_name for field in msgspec.structs.fields(kind) if field.type is bool]
 
 
 class Router:

@@ -103,7 +103,7 @@ class Api:
         except SwarmletError as exc:
             if exchange.started:  # too late for an error response: cut the connection and log
                 raise ResponseTruncated(exc.message) from exc
-            await self._respond(exchange, error_response(exc))
+            await self._respond(exchange, error_response(exc, is_own_route=exchange.is_own_route))
 
     async def _dispatch_unwrapped(self, exchange: Exchange, caller: Caller) -> None:
         with unwrap_errors():
@@ -141,6 +141,7 @@ class Api:
         if matched is None:
             raise NotFound(messages.PAGE_NOT_FOUND, about=UNKNOWN_ROUTE)
         route, params = matched
+        exchange.is_own_route = route.declared is not None
         require_route(caller, route, params)
         call = self._call(exchange, caller, version, params, query)
         started_at = trio.current_time()

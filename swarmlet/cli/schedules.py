@@ -18,9 +18,9 @@ from swarmlet.client.typed import ask
 from swarmlet.display.amounts import run_time
 from swarmlet.errors import NotFound
 from swarmlet.model import older_texts
-from swarmlet.model.api import jobs
+from swarmlet.model.api import schedules as jobs
 from swarmlet.model.api.grants import Changes
-from swarmlet.model.api.jobs import JobHistory, JobReport, LoggedRun
+from swarmlet.model.api.schedules import JobHistory, JobReport, LoggedRun
 from swarmlet.model.api_routes import Nothing, TypedRoute
 from swarmlet.model.cron import parse_zone
 from swarmlet.runtime.clock import format_moment

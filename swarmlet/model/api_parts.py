@@ -1,9 +1,10 @@
-"""Declares which fields an object of Docker's API sends, and which it leaves out when empty."""
+"""Declares the fields of the API's objects: which are sent when empty, and what they hold."""
 
 from copy import copy
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
+from msgspec import inspect
 
 from swarmlet.model.naming import docker_name
 
@@ -23,3 +24,16 @@ def always(default: T, *, name: str | None = None) -> T:
     if isinstance(default, dict):
         return msgspec.field(default_factory=lambda: copy(default), name=name)
     return msgspec.field(default_factory=lambda: default, name=name)
+
+
+def documented_as(kind: object) -> msgspec.Meta:
+    """Annotates a field that is read loosely, as a string or as JSON, with the type that it has.
+
+    The OpenAPI document shows that type.
+    """
+    return msgspec.Meta(extra={"documented_as": kind})
+
+
+def documented_type(field: inspect.Metadata) -> Any:  # noqa: ANN401 - any annotation
+    """The type that a field is :func:`documented_as`; None if it has other annotations."""
+    return (field.extra or {}).get("documented_as")

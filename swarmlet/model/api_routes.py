@@ -1,25 +1,28 @@
 """Declares a route of swarmlet's own API once, for its handler, its clients and the reference."""
 
 import enum
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.naming import docker_name
-from swarmlet.model.since import SwarmletRelease
+from swarmlet.model.since import FORMATS, SwarmletRelease, knows
 
 Request = TypeVar("Request")
 Reply = TypeVar("Reply")
 Line = TypeVar("Line")
+
+#: The last release whose routes have accepted unknown fields.
+_LAST_LENIENT: Final = FORMATS["0.6"]
 
 
 class ApiBody(msgspec.Struct, frozen=True, rename=docker_name):
     """Base of replies, and of requests that are sent as JSON.
 
     A command reads the replies of earlier and later releases too. So a field that is younger than
-    its route has a default, and a word of an enum is a plain string.
+    its route has a default, and a word of an enum is a plain string, ``documented_as`` it.
     """
 
 
@@ -100,6 +103,19 @@ class TypedRoute(NamedTuple, Generic[Request, Reply]):
     audit: Audit = Audit()
     #: A success with nothing to report has the status 204, and no body.
     may_be_empty: bool = False
+    #: The fields of a request's type that only other routes with that type read.
+    ignores: tuple[str, ...] = ()
+    #: Its request may hold the whole state of a cluster, which is far larger than any other.
+    takes_state: bool = False
+
+    @property
+    def takes_json(self) -> bool:
+        return not issubclass(self.request, ApiQuery)
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether it refuses what it would not read. Older routes warn, so that scripts go on."""
+        return not knows(_LAST_LENIENT, self)
 
     def on_node(self, node_id: str) -> "TypedRoute[Request, Reply]":
         """The variant of this route that a manager forwards to a node; see ``OF_NODES``."""

@@ -7,16 +7,20 @@ epoch, amounts are bytes and billionths of a core.
 """
 
 import operator
-from typing import Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec.structs import astuple
 
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.api_parts import documented_as
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.problems import ClusterProblem
 from swarmlet.model.risks import Risk
 from swarmlet.model.specs import PortConfig
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
+
+_TASK_STATES: Final = Literal[tuple(state.api_name for state in TaskState)]
 
 # --- board --------------------------------------------------------------------------------------
 
@@ -48,7 +52,7 @@ class NodeRow(BoardRow, frozen=True):
 
     name: str
     role: str
-    state: str
+    state: Annotated[str, documented_as(NodeState)]
     availability: str
     manager: bool = False
     leader: bool = False
@@ -128,7 +132,7 @@ class TaskRow(BoardRow, frozen=True):
     """
 
     service: str
-    state: str
+    state: Annotated[str, documented_as(_TASK_STATES)]
     desired: str
     since: Instant
     created: Instant

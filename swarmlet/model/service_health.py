@@ -1,11 +1,11 @@
 """The health of a service as a manager sends it to clients: ``Health`` in the service's JSON."""
 
 import enum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
-from swarmlet.model.api_parts import Part, always
+from swarmlet.model.api_parts import Part, always, documented_as
 
 #: An update that goes on after failures may end with only the old tasks.
 NOT_UPDATED: Final = "no task runs the new version"
@@ -127,7 +127,7 @@ class OutcomeReport(msgspec.Struct, frozen=True, rename="pascal"):
 class HealthReport(Part, frozen=True):
     """A :class:`swarmlet.control.health.ServiceHealth` as sent. Older managers omit some fields."""
 
-    state: str = ""
+    state: Annotated[str, documented_as(ServiceState)] = ""
     running_tasks: int = always(0)
     desired_tasks: int = always(0)
     completed_tasks: int = always(0)

@@ -197,6 +197,8 @@ class Plan(_Record, frozen=True, kw_only=True):
     begun_volumes: tuple[str, ...] = ()
     #: Of a removal with volumes: the generation of its first leader (:mod:`.lineage`).
     generation: int | None = None
+    #: A hash of the request that has begun it; "" while a manager is older than 0.7.
+    request_digest: str = ""
 
     @property
     def is_open(self) -> bool:

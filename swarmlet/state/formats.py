@@ -38,6 +38,7 @@ from swarmlet.model.recovery import VolumeGap
 from swarmlet.model.schedules.runs import JobRun
 from swarmlet.model.since import FORMATS, NEWEST_FORMAT
 from swarmlet.model.specs import ResourceRequirements, Role
+from swarmlet.model.stack_plans import Plan
 from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.model.volumes import records as volumes
 
@@ -108,6 +109,7 @@ V0_6: Final = FORMATS["0.6"]
 #: The record of a backup says whether it was made without a pause.
 #: The present version of a service has an outcome, with the incidents of its replicas.
 #: A database knows its setup, the results of its trial replays, and whether it has unlogged tables.
+#: A plan has a hash of its request.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -159,6 +161,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "newest_format": V0_7,
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
+    Plan: {"request_digest": V0_7},
     JobRun: {"timed_out": V0_3, "only_exit_code": V0_5},
     ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},
     Task: {

@@ -37,9 +37,12 @@ def _router():
 
 
 def _form(value):
-    """The keys and the types of a JSON value."""
+    """The keys, the types and the states of a JSON value."""
     if isinstance(value, dict):
-        return tuple((key, _form(each)) for key, each in value.items())
+        return tuple(
+            (key, each if key == "State" and isinstance(each, str) else _form(each))
+            for key, each in value.items()
+        )
     return frozenset(map(_form, value)) if isinstance(value, list) else type(value)
 
 
@@ -55,7 +58,7 @@ def require_documented(method, target, status, body):
     if "content" not in responses[key]:
         assert not body, f"{method} {path} has answered with a body"
         return
-    (content,) = responses[key]["content"].values()
+    content, *_ = responses[key]["content"].values()
     if "schema" not in content:
         return
     schema = content["schema"] | {"components": document()["components"]}
@@ -71,6 +74,7 @@ def require_documented(method, target, status, body):
 def documented_answers():
     """Records the answers of all daemons as (method, target, status, body), and checks them."""
     answers = []
+    warned = []
     handle = Api.handle
 
     async def handle_and_record(api, exchange, caller):
@@ -89,6 +93,8 @@ def documented_answers():
         try:
             await handle(api, exchange, caller)
         finally:
+            if exchange.extra_headers and request.header(b"user-agent").startswith("swarmlet/"):
+                warned.append((request.target, exchange.extra_headers))
             if exchange.started:
                 body = b"".join(chunks) or exchange.last_chunk
                 answers.append((request.method, request.target, exchange.status, body))
@@ -96,5 +102,6 @@ def documented_answers():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Api, "handle", handle_and_record)
         yield answers
+    assert not warned, f"a command has sent what its route does not read: {warned}"
     for answer in answers:
         require_documented(*answer)

@@ -54,7 +54,7 @@ def parse(data: bytes) -> Json:
 def convert(raw: Json, kind: type[T]) -> T:
     """Convert a parsed request body into a struct. Raises InvalidInput."""
     try:
-        shape = _type_of(kind)  # type: ignore[arg-type]  # mypy doubts that classes are hashable
+        shape = type_of(kind)  # type: ignore[arg-type]  # mypy doubts that classes are hashable
         return msgspec.convert(_normalize(raw, shape, 0), kind)
     except msgspec.ValidationError as exc:
         raise InvalidInput(_with_path(str(exc))) from exc
@@ -62,7 +62,7 @@ def convert(raw: Json, kind: type[T]) -> T:
 
 def ignored_values(raw: Json, kind: type) -> list[str]:
     """Warnings about the unknown fields and values that :func:`convert` ignored in a body."""
-    return list(islice(_ignored_fields(raw, _type_of(kind), ""), _MAX_WARNINGS))
+    return list(islice(_ignored_fields(raw, type_of(kind), ""), _MAX_WARNINGS))
 
 
 def _ignored_fields(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
@@ -70,7 +70,7 @@ def _ignored_fields(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
         for index, item in enumerate(raw):
             yield from _ignored_fields(item, items, f"{path}[{index}]")
     elif isinstance(raw, dict) and (struct := _struct(kind)):
-        fields, folded_names = _fields_of(struct.cls)
+        fields, folded_names = fields_of(struct.cls)
         for key, value in raw.items():
             name = folded_names.get(key.casefold())
             key_path = f"{path}.{key[:80]}".removeprefix(".")
@@ -85,7 +85,7 @@ def _ignored_fields(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
 
 
 @functools.cache
-def _type_of(kind: type) -> inspect.Type:
+def type_of(kind: type) -> inspect.Type:
     return inspect.type_info(kind)
 
 
@@ -119,7 +119,7 @@ def _normalize_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> d
             key: _normalize(empty if value is None else value, values, depth + 1)
             for key, value in raw.items()
         }
-    fields, folded_names = _fields_of(struct.cls)
+    fields, folded_names = fields_of(struct.cls)
     normalized: dict[str, Json] = {}
     for key in sorted(raw, key=fields.__contains__):  # the exact spelling comes last and wins
         name = key if key in fields else folded_names.get(key.casefold())
@@ -136,14 +136,17 @@ def _normalize_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> d
 
 
 @functools.cache
-def _fields_of(cls: type) -> tuple[Mapping[str, inspect.Type], Mapping[str, str]]:
-    struct = _type_of(cls)
+def fields_of(cls: type) -> tuple[Mapping[str, inspect.Type], Mapping[str, str]]:
+    """The types of a struct's fields by their names in JSON, and those names by their casefolds."""
+    struct = type_of(cls)
     assert isinstance(struct, inspect.StructType)
     fields = {field.encode_name: field.type for field in struct.fields}
     return fields, {name.casefold(): name for name in fields}
 
 
 def _alternatives(kind: inspect.Type) -> tuple[inspect.Type, ...]:
+    if isinstance(kind, inspect.Metadata):
+        kind = kind.type
     return kind.types if isinstance(kind, inspect.UnionType) else (kind,)
 
 

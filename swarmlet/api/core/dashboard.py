@@ -16,7 +16,7 @@ from swarmlet.api.core.filters import template_of
 from swarmlet.control import lost_nodes
 from swarmlet.control.decision import short_reason
 from swarmlet.control.health import ServiceHealth, evaluate_health, total_completions
-from swarmlet.control.https.certificate_status import CertificateState, certificate_status
+from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.control.service_notes import named_times, service_notes
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.display.cells import mode_of, short_image
@@ -36,7 +36,7 @@ from swarmlet.model.dashboard import (
     image_version,
     task_label,
 )
-from swarmlet.model.https.reports import NameReport, NameState
+from swarmlet.model.https.reports import CertificateState, NameReport, NameState
 from swarmlet.model.https.requests import RouteLoads, route_name
 from swarmlet.model.https.routes import RouteRecord
 from swarmlet.model.ids import SHORT_ID

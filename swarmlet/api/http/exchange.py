@@ -176,6 +176,10 @@ class Exchange:
         self.status = 0
         self.last_chunk = b""
         self.closing = False
+        #: Whether it is for one of swarmlet's own routes, and not for one of Docker's.
+        self.is_own_route = False
+        #: Headers that the response gets, whatever it is.
+        self.extra_headers: RawHeaders = []
         self._draining = draining
         self._connection = connection
         self._send_seconds = send_seconds
@@ -275,6 +279,7 @@ class Exchange:
         self.started, self.status = True, status
         self.is_streaming = self._connection.hijacked = True
         first = self._connection.buffered
+        headers = [*headers, *self.extra_headers]
         if status == 101:
             head = self._connection.http.send(
                 h11.InformationalResponse(status_code=101, headers=headers, reason=b"UPGRADED")
@@ -304,6 +309,7 @@ class Exchange:
 
     def _head(self, status: int, headers: RawHeaders) -> h11.Response:
         self.started, self.status = True, status
+        headers = [*headers, *self.extra_headers]
         if self.closing or self._draining.is_set():
             headers = [*headers, (b"connection", b"close")]
         return response_head(status, headers)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, fresh_view
-from swarmlet.api.routing import read_query
+from swarmlet.api.typed_requests import read_query
 from swarmlet.control.images import logins, mirror, tags
 from swarmlet.control.images import store as images
 from swarmlet.control.platforms import candidate_platforms, check_platform

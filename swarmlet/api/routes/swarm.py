@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.api import https
 from swarmlet.api.backend import InitRequest, JoinRequest
-from swarmlet.api.core import bodies, shapes
+from swarmlet.api.core import shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster, require_unedited
 from swarmlet.control import connectivity, older_managers
 from swarmlet.errors import InvalidInput
@@ -208,12 +208,6 @@ async def unlock_swarm(call: ApiCall) -> ApiResponse:
 # Backups travel unencrypted, with secrets and the CA's key: API access is root on every host
 # anyway. The command line encrypts them for the disk (:mod:`swarmlet.security.backups`).
 
-# The largest state that can be restored, in bytes of base64; more than any manager can hold.
-STATE_BYTES: Final = 512 * 1024 * 1024
-
-# Timeout in seconds for uploading that state.
-_STATE_SECONDS: Final = 300.0
-
 # Bytes of the state in one chunk; a multiple of three, so that base64 adds no padding.
 _CHUNK_BYTES: Final = 3 << 16
 
@@ -232,12 +226,6 @@ async def create_backup(call: ApiCall, _: Nothing) -> ApiResponse:
     return ApiResponse(headers=[(b"Content-Type", b"application/json")], stream=send)
 
 
-async def read_state_body(call: ApiCall) -> bytes:
-    """The body of a request that may hold a cluster's whole state."""
-    return await call.exchange.read_body(limit=STATE_BYTES, seconds=_STATE_SECONDS)
-
-
-async def restore_backup(call: ApiCall) -> RestoreResult:
+async def restore_backup(call: ApiCall, request: RestoreRequest) -> RestoreResult:
     """``POST /swarmlet/restore``: make this node the only manager of a cluster from a backup."""
-    raw = await read_state_body(call)
-    return await call.backend.lifecycle.restore(bodies.decode_body(raw, RestoreRequest))
+    return await call.backend.lifecycle.restore(request)

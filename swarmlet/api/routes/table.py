@@ -83,7 +83,7 @@ _ROWS: Final = routes(
     ("POST", "/networks/{id}/disconnect", ADMIN, containers.disconnect_container),
     # Beyond the Engine API.
     typed_route(SAVE_STATE, swarm.create_backup),
-    typed_reply(RESTORE_STATE, swarm.restore_backup),
+    typed_route(RESTORE_STATE, swarm.restore_backup),
     typed_route(METRICS, system.get_metrics),
     typed_route(HOST_FACTS, system.get_host_facts),
     typed_route(service_checks.PORT_CONFLICTS, port_conflicts.list_port_conflicts),

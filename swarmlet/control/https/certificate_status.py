@@ -1,6 +1,5 @@
 """What users see of a certificate: in the API, ``service why`` and the dashboard. No keys."""
 
-import enum
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -8,23 +7,10 @@ from swarmlet.control.https import certificate_orders, wildcards
 from swarmlet.model.https.acme_settings import DNS, AcmeSettings
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate, is_acme
 from swarmlet.model.https.names import is_wildcard_host, wildcard_above
+from swarmlet.model.https.reports import CertificateState
 from swarmlet.model.objects import Service
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.store import StoreView
-
-
-class CertificateState(enum.StrEnum):
-    """Whether a name has the certificate that its routes ask for."""
-
-    #: It has not yet, and nothing has failed.
-    PENDING = "pending"
-    READY = "ready"
-    #: It has, but a renewal fails or the certificate expires.
-    WARNING = "warning"
-    #: It has not and the last attempt failed, or its certificate has expired.
-    FAILED = "failed"
-    #: The name has no route with TLS.
-    UNUSED = "unused"
 
 
 class CertificateStatus(NamedTuple):

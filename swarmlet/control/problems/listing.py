@@ -10,7 +10,7 @@ from swarmlet.control import connectivity, lost_nodes
 from swarmlet.control.cluster_backups.health import repository_problems
 from swarmlet.control.cluster_backups.timing import backup_problems
 from swarmlet.control.health import Steps
-from swarmlet.control.https.certificate_status import CertificateState, certificate_status
+from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.control.problems.clients import client_problems
 from swarmlet.control.problems.left_data import left_data_problem
 from swarmlet.control.problems.services import absent_nodes, service_problems, stack_rollbacks
@@ -20,6 +20,7 @@ from swarmlet.control.recovery.progress import recovery_problems
 from swarmlet.control.volumes import left_data, protection
 from swarmlet.control.volumes.settings import is_ready, services_of
 from swarmlet.control.work.listing import find_work
+from swarmlet.model.https.reports import CertificateState
 from swarmlet.model.notifications.records import ReceiverForm
 from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind

@@ -10,8 +10,8 @@ from swarmlet.display.reads import ApiRead
 from swarmlet.display.resources import services
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec
 from swarmlet.display.times import from_stamp, local_time, time_left
-from swarmlet.model.api import jobs
-from swarmlet.model.api.jobs import JobHistory, JobReport, LoggedRun
+from swarmlet.model.api import schedules as jobs
+from swarmlet.model.api.schedules import JobHistory, JobReport, LoggedRun
 from swarmlet.model.dashboard import BoardRow, ServiceRow
 
 _STYLES: Final = {"complete": "good", "scheduled": "good", "running": "busy", "failed": "bad"}

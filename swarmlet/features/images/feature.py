@@ -23,7 +23,6 @@ from swarmlet.api.routing import (
     DEPLOY,
     OPERATE,
     routes,
-    typed_reply,
     typed_route,
 )
 from swarmlet.control.images import holders as image_holders
@@ -48,6 +47,7 @@ from swarmlet.model.api.images import (
     ListedImage,
     PrunedImages,
     StoreLogin,
+    StorePruneQuery,
     StoreSweep,
     StoreUsage,
 )
@@ -229,13 +229,12 @@ async def remove_image(call: ApiCall, _: Nothing) -> ImageRemoval | ApiResponse:
     return ImageRemoval(kept_for=tuple(users)) if users else ApiResponse(status=204)
 
 
-async def prune_images(call: ApiCall) -> PrunedImages:
+async def prune_images(call: ApiCall, query: StorePruneQuery) -> PrunedImages:
     """Remove unused images; tagged ones only with ``all``."""
     deleted: list[str] = []
     if call.backend.view().images:
         catalog = (await _store(call)).catalog()
-        # Read strictly: a mistyped value must not remove the tagged images.
-        deleted = await catalog.prune(tagged=call.checked_flag("all"))
+        deleted = await catalog.prune(tagged=query.all)
     return PrunedImages(images_deleted=tuple(deleted))
 
 
@@ -299,7 +298,7 @@ ROUTES: Final = routes(
     typed_route(STORE_USAGE, get_usage),
     typed_route(STORE_LOGIN, get_login),
     typed_route(CONNECT_TO_STORE, connect),
-    typed_reply(PRUNE_STORE, prune_images),
+    typed_route(PRUNE_STORE, prune_images),
     typed_route(SWEEP_STORE, sweep),
     typed_route(REMOVE_IMAGE, remove_image),
     ("POST", "/images/prune", ADMIN, pruning.prune_images),

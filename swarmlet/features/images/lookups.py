@@ -11,7 +11,7 @@ import trio
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, error_response, fresh_view
 from swarmlet.api.routes.images import REGISTRY_PATIENCE, ask_registry, stored_login
-from swarmlet.api.routing import read_query
+from swarmlet.api.typed_requests import read_query
 from swarmlet.control.images import mirror, tags
 from swarmlet.control.images import store as decisions
 from swarmlet.errors import InvalidInput, SwarmletError, Unavailable

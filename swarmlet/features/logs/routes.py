@@ -1,7 +1,7 @@
 """``GET /swarmlet/logs``: the merged logs of services, stacks and tasks, as JSON lines."""
 
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -63,7 +63,7 @@ async def read_logs(call: ApiCall, query: LogQuery) -> ApiResponse:
     lines = _parse_filter(call, query)
     view = await fresh_view(call)
     selection = await select_logs(call, view, services=services, stacks=stacks, tasks=tasks)
-    return _respond(call, selection, lines)
+    return _respond(call, selection, lines, follow=query.follow)
 
 
 async def read_requests(call: ApiCall, query: LineQuery) -> ApiResponse:
@@ -73,20 +73,18 @@ async def read_requests(call: ApiCall, query: LineQuery) -> ApiResponse:
         raise InvalidInput(f"name at most {MAX_NAMES} services or host names")
     lines, view = _parse_filter(call, query), await fresh_view(call)
     services = [s for name in names or [""] for s in routed_services(view, name) or [name] if s]
-    return _respond(call, await select_logs(call, view, services=services, kind=REQUESTS), lines)
+    selection = await select_logs(call, view, services=services, kind=REQUESTS)
+    return _respond(call, selection, lines, follow=query.follow)
 
 
-def _respond(call: ApiCall, selection: LogSelection, lines: LogFilter) -> ApiResponse:
-    log = ClusterLog(call, selection, lines, follow=_is_on(call.query, "follow"))
+def _respond(
+    call: ApiCall, selection: LogSelection, lines: LogFilter, *, follow: bool
+) -> ApiResponse:
+    log = ClusterLog(call, selection, lines, follow=follow)
     return ApiResponse(
         headers=[(b"Content-Type", b"application/x-ndjson")],
         stream=lambda: stream_to_client(call, lambda: _send_json(log)),
     )
-
-
-def _is_on(query: Mapping[str, str], name: str) -> bool:
-    """Read a switch. Unlike other routes, these take every unknown word for "off"."""
-    return query.get(name, "").lower() in ("1", "true")
 
 
 def _parse_filter(call: ApiCall, query: LineQuery) -> LogFilter:
@@ -104,7 +102,7 @@ def _parse_filter(call: ApiCall, query: LineQuery) -> LogFilter:
         since=log_time(since) if since else BEGINNING,
         until=log_time(until) if query.until else END,
         text=text,
-        ignore_case=_is_on(call.query, "ignore-case"),
+        ignore_case=query.ignore_case,
         tail=_parse_count(query.tail, "tail"),
         last=last,
     )

@@ -7,11 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from swarmlet.api.core import bodies
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, fresh_view, require_cluster
-from swarmlet.api.routes.swarm import read_state_body
-from swarmlet.api.routing import routes, typed_reply, typed_route
+from swarmlet.api.routing import routes, typed_route
 from swarmlet.control.recovery import beginning, progress
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.features.base import Feature
@@ -30,26 +28,25 @@ else:  # it needs the state machine, which workers do not load
     opening = LazyModule("swarmlet.features.recovery.opening")
 
 
-async def _open(call: ApiCall) -> tuple[RecoveryRequest, opening.OpenedBackup]:
-    request = bodies.decode_body(await read_state_body(call), RecoveryRequest)
+async def _open(call: ApiCall, request: RecoveryRequest) -> opening.OpenedBackup:
     try:
         for subnet in request.subnets:
             IPv4Network(subnet)
     except ValueError as exc:
         raise InvalidInput(f"invalid Subnets: {exc}") from None
     await load(opening)
-    return request, await opening.open_backup(request, call.backend.now())
+    return await opening.open_backup(request, call.backend.now())
 
 
-async def survey(call: ApiCall) -> FoundBackup:
+async def survey(call: ApiCall, request: RecoveryRequest) -> FoundBackup:
     """Describe what a recovery from a backup would restore, without changing anything."""
-    _, opened = await _open(call)
+    opened = await _open(call, request)
     return await opening.describe(opened)
 
 
-async def begin(call: ApiCall) -> RestoredNode:
+async def begin(call: ApiCall, request: RecoveryRequest) -> RestoredNode:
     """Restore a cluster here, with all services stopped."""
-    request, opened = await _open(call)
+    opened = await _open(call, request)
     restore = RestoreRequest(
         state=opening.encode_state(opened),
         listen_addr=request.listen_addr,
@@ -101,8 +98,8 @@ async def inspect(call: ApiCall, _: Nothing) -> RecoveryStatus:
 
 
 ROUTES: Final = routes(
-    typed_reply(declared.SURVEY, survey),
-    typed_reply(declared.BEGIN, begin),
+    typed_route(declared.SURVEY, survey),
+    typed_route(declared.BEGIN, begin),
     typed_route(declared.LOAD, load_data),
     typed_route(declared.SHOW, inspect),
 )

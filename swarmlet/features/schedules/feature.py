@@ -16,8 +16,8 @@ from swarmlet.control.schedules.runs import has_only_exit_code, waiting_reason
 from swarmlet.control.schedules.timing import SchedulePlan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
-from swarmlet.model.api import jobs as declared
-from swarmlet.model.api.jobs import JobHistory, JobReport, LoggedRun, RunReport
+from swarmlet.model.api import schedules as declared
+from swarmlet.model.api.schedules import JobHistory, JobReport, LoggedRun, RunReport
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.objects import Service
 from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy

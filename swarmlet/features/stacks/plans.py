@@ -20,6 +20,7 @@ from swarmlet.control.stacks.pulls import pulls_of
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.control.volumes.notes import second_user_warnings
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, NotSupported, OutOfSequence
+from swarmlet.features.stacks import repeats
 from swarmlet.features.stacks.handover import admit_plan
 from swarmlet.features.stacks.removals import admit_cleanup, require_replaceable
 from swarmlet.model import capabilities
@@ -97,6 +98,8 @@ async def join_line(call: ApiCall, request: TurnRequest) -> PlanProgress:
         by_deployer=not call.caller.is_admin,
     )
     await call.backend.propose(JoinLine(stack=call.params["name"], plan=plan))
+    if (known := _find(call)).kind is not request.kind:
+        raise repeats.id_is_taken(call, known)
     return await _progress(call, known=0)
 
 
@@ -110,6 +113,7 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
     _require_new_id(call, view)
     known = find_plan(view, stack, ident)
     if known is not None and known.state is not PlanState.WAITING:
+        await repeats.require_same_request(call, known)
         return await _progress(call, known=0)
     replaced = _replaced_plans(call, view, request)
     if request.seen is not None and request.seen != service_versions(view, stack):
@@ -126,7 +130,7 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
         )
     command = BeginPlan(
         stack=stack,
-        plan=admitted.plan,
+        plan=replace(admitted.plan, request_digest=await repeats.request_digest(call)),
         deployment=admitted.deployment,
         after_deployment=last.id if last else "",
         seen=request.seen,
@@ -134,6 +138,7 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
         replaced=replaced,
     )
     await call.backend.propose(command)
+    await repeats.require_same_request(call, _find(call))  # two may have come at the same moment
     for action, name in removals:
         call.record_step(action, name)
     with trio.move_on_after(_FIRST_LOOK), call.backend.changes() as next_change:

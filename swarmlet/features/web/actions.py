@@ -12,7 +12,8 @@ from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources.work import cancel_effect
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
-from swarmlet.model.api import grants, jobs, nodes
+from swarmlet.model.api import grants, nodes
+from swarmlet.model.api import schedules as jobs
 from swarmlet.model.api.docker.nodes import ApiNode
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.stacks import ROLL_BACK, RollbackBody, ServiceStep

@@ -1,10 +1,11 @@
 """The routes of the TCP API's clients: their certificates and rights."""
 
-from typing import Final
+from typing import Annotated, Final
 
 from msgspec import UNSET, UnsetType
 
 from swarmlet.model.access.roles import ClientRole, Permission
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
 
 
@@ -16,7 +17,7 @@ class CertificateRequest(ApiBody, frozen=True, kw_only=True):
 
 class NewClient(CertificateRequest, frozen=True, kw_only=True):
     name: str = ""
-    role: str = ClientRole.ADMIN.value
+    role: Annotated[str, documented_as(ClientRole)] = ClientRole.ADMIN.value
     stacks: tuple[str, ...] = ()
     deploy_only: bool = False
 
@@ -47,7 +48,7 @@ class ClientReport(ApiBody, frozen=True, kw_only=True):
 
     name: str
     #: Absent before 0.3, when every client was an admin.
-    role: str | UnsetType = UNSET
+    role: Annotated[str | UnsetType, documented_as(ClientRole)] = UNSET
     stacks: tuple[str, ...] = ()
     serial: str = ""
     #: Absent before 0.4, which had no such limit.
@@ -85,7 +86,7 @@ class CallerReport(ApiBody, frozen=True, kw_only=True):
 
     #: "" on the local socket.
     name: str
-    role: str
+    role: Annotated[str, documented_as(ClientRole)]
     stacks: tuple[str, ...] = ()
     created_at: str | UnsetType = UNSET
     expires_at: str | UnsetType = UNSET

@@ -64,4 +64,5 @@ RESTORE_STATE: Final = TypedRoute(
     RestoreResult,
     "0.1",
     audit=Audit("swarm.restore"),
+    takes_state=True,
 )

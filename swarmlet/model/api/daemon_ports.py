@@ -1,10 +1,11 @@
 """The routes of the daemons' optional ports: remote access, metrics and the web page."""
 
-from typing import Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, TypedRoute
 
 
@@ -22,8 +23,8 @@ class PortLabels(ApiBody, frozen=True, kw_only=True):
 class PortOnNode(ApiBody, frozen=True, kw_only=True):
     node_id: str = ""
     hostname: str
-    #: on, off, failed, or unknown if the node does not answer.
-    state: str
+    #: It is unknown if the node does not answer.
+    state: Annotated[str, documented_as(Literal["on", "off", "failed", "unknown"])]
     address: str
     #: The daemon's own setting decides, and not the cluster's.
     own_setting: bool

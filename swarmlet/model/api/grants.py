@@ -5,6 +5,7 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Nothing, Recording, TypedRoute
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NetworkSpec
@@ -22,13 +23,33 @@ class GrantChange(ApiBody, frozen=True, kw_only=True):
     remove_all: bool = False
 
 
+class NetworkToCreate(NetworkSpec, frozen=True):
+    """The body of ``POST /networks/create``."""
+
+    check_duplicate: bool = False
+
+
+class SecretToCreate(SecretSpec, frozen=True):
+    """The body of ``POST /secrets/create``. The check does not need its data."""
+
+    data: str = ""
+
+
+class ConfigToCreate(ConfigSpec, frozen=True):
+    """The body of ``POST /configs/create``. The check does not need its data."""
+
+    data: str = ""
+
+
 class PlannedStack(ApiBody, frozen=True, kw_only=True):
     """What a deployment would write, push or remove. Its services refer to objects by name."""
 
     services: Annotated[tuple[ServiceSpec, ...], _LIMITED] = ()
-    networks: Annotated[tuple[NetworkSpec, ...], _LIMITED] = ()
-    secrets: Annotated[tuple[SecretSpec, ...], _LIMITED] = ()
-    configs: Annotated[tuple[ConfigSpec, ...], _LIMITED] = ()
+    networks: Annotated[
+        tuple[NetworkSpec, ...], _LIMITED, documented_as(list[NetworkToCreate])
+    ] = ()
+    secrets: Annotated[tuple[SecretSpec, ...], _LIMITED, documented_as(list[SecretToCreate])] = ()
+    configs: Annotated[tuple[ConfigSpec, ...], _LIMITED, documented_as(list[ConfigToCreate])] = ()
     images: Annotated[tuple[str, ...], _LIMITED] = ()
     obsolete: Annotated[tuple[str, ...], _LIMITED] = ()
 
@@ -84,7 +105,7 @@ class StackCheck(ApiBody, frozen=True):
 
     denials: tuple[DeniedSetting, ...] = ()
     denial_count: int = 0
-    services: tuple[Json, ...] = ()
+    services: Annotated[tuple[Json, ...], documented_as(list[ServiceSpec])] = ()
     warnings: tuple[str, ...] = ()
     limits: str = ""
 

@@ -3,12 +3,13 @@
 They travel as JSON between nodes, so each may be missing. None or empty means "not probed".
 """
 
-from typing import Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.address_conflicts import AddressConflict
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import Nothing, TypedRoute
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.encryption import Encryption
@@ -74,7 +75,9 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
     ``missed`` are other managers that answer but accept no connections.
     """
 
-    state: str = "inactive"
+    state: Annotated[
+        str, documented_as(Literal["inactive", "pending", "active", "error", "locked"])
+    ] = "inactive"
     error: str = ""
     address: str = ""
     address_trouble: str = ""

@@ -1,11 +1,12 @@
 """The API routes that report on HTTP routes and certificates, never with private keys."""
 
-from typing import Final
+from typing import Annotated, Final
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, ApiQuery, Nothing, TypedRoute
 from swarmlet.model.https.acme_settings import LegoVerdict
-from swarmlet.model.https.reports import RoutesReport
+from swarmlet.model.https.reports import CertificateState, RoutesReport
 
 
 class RoutesQuery(ApiQuery, frozen=True):
@@ -16,7 +17,7 @@ class RoutesQuery(ApiQuery, frozen=True):
 
 class ListedCertificate(ApiBody, frozen=True, kw_only=True):
     host: str
-    state: str
+    state: Annotated[str, documented_as(CertificateState)]
     message: str
     source: str
     issuer: str

@@ -73,5 +73,5 @@ SILENCE: Final = TypedRoute(
     "POST", "/swarmlet/silences/create", _ADMIN, SilenceRequest, SilenceReport, "0.3", 201
 )
 END_SILENCE: Final = TypedRoute(
-    "POST", "/swarmlet/silences/end", _ADMIN, SilenceRequest, Nothing, "0.3"
+    "POST", "/swarmlet/silences/end", _ADMIN, SilenceRequest, Nothing, "0.3", ignores=("Duration",)
 )

@@ -27,6 +27,7 @@ RUN_TOOLS: Final = TypedRoute(
     "0.5",
     101,
     audit=Audit(shows=("Image", "User", "Privileged")),
+    ignores=("Slot", "WriteVolumes", "TaskTemplate", "SharesVolumes", "LentPaths"),
 )
 FORWARD_PORT: Final = TypedRoute(
     "POST",

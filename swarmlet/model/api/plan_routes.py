@@ -8,13 +8,24 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.service_history import AuthorReport
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Nothing, Recording, TypedRoute
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.json_types import Json
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.origins import Origin
-from swarmlet.model.stack_plans import Cleanup, Goal, PlanKind, StepAction
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_plans import (
+    Cleanup,
+    FailureCause,
+    Goal,
+    PlanKind,
+    PlanState,
+    StepAction,
+    StepEffect,
+)
 
 #: The largest request with a plan. Stored, the plan must fit into one entry of the Raft log.
 MAX_PLAN_BYTES: Final = 900 * 1024
@@ -24,7 +35,8 @@ class PlanSummary(ApiBody, frozen=True, kw_only=True):
     """An operation on a stack: a plan, a rollback, or a deployment by an older client."""
 
     id: str
-    kind: str
+    #: A kind of plan, or ``rollback``.
+    kind: Annotated[str, documented_as(PlanKind | str)]
     author: AuthorReport | None
     began_at: str
 
@@ -56,7 +68,7 @@ class StepRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     action: StepAction = StepAction.RUN
     after: tuple[Dependency, ...] = ()
     stops_for: tuple[str, ...] = ()
-    spec: Json = None
+    spec: Annotated[Json, documented_as(ServiceSpec | None)] = None
     #: Without a spec: the service gets new tasks.
     restarts: bool = False
     reruns_if_ended: bool = False
@@ -102,7 +114,7 @@ class StepReport(ApiBody, frozen=True, kw_only=True):
     """A step that a plan has taken, as the API reports it (:class:`..stack_plans.TakenStep`)."""
 
     service: str
-    effect: str
+    effect: Annotated[str, documented_as(StepEffect)]
     was_started: bool = False
     without: tuple[str, ...] = ()
     warnings: tuple[SpecNotice, ...] = ()
@@ -111,14 +123,15 @@ class StepReport(ApiBody, frozen=True, kw_only=True):
 class FailureReport(ApiBody, frozen=True, kw_only=True):
     """Why a plan has failed, as the API reports it (:class:`..stack_plans.PlanFailure`)."""
 
-    cause: str
+    cause: Annotated[str, documented_as(FailureCause | str)]
     message: str
     service: str = ""
     code: str = ""
 
 
 class PlanProgress(PlanSummary, frozen=True, kw_only=True):
-    state: str
+    #: It has ended when this is ``succeeded`` or ``failed``.
+    state: Annotated[str, documented_as(PlanState)]
     #: While it waits: what comes before it. Without any, its turn has come.
     ahead: tuple[PlanSummary, ...] = ()
     #: The jobs that other plans have run, or waited for, while this one was in line.
@@ -144,7 +157,7 @@ class PlanProgress(PlanSummary, frozen=True, kw_only=True):
     #: The newest later deployment or rollback of the stack, if there is one.
     successor: PlanSummary | None = None
     #: The services of the stack, as from ``GET /services?health=true``.
-    services: tuple[Json, ...] = ()
+    services: Annotated[tuple[Json, ...], documented_as(list[ApiService])] = ()
     #: Only in the answer to the handover: the warnings about its specs.
     warnings: tuple[SpecNotice, ...] = ()
 

@@ -14,7 +14,11 @@ class RestoredNode(ApiBody, frozen=True, kw_only=True):
 _ADMIN: Final = Permission.ADMIN
 _PATH: Final = "/swarmlet/recovery"
 
-SURVEY: Final = TypedRoute("POST", f"{_PATH}/survey", _ADMIN, RecoveryRequest, FoundBackup, "0.5")
-BEGIN: Final = TypedRoute("POST", f"{_PATH}/begin", _ADMIN, RecoveryRequest, RestoredNode, "0.5")
+SURVEY: Final = TypedRoute(
+    "POST", f"{_PATH}/survey", _ADMIN, RecoveryRequest, FoundBackup, "0.5", takes_state=True
+)
+BEGIN: Final = TypedRoute(
+    "POST", f"{_PATH}/begin", _ADMIN, RecoveryRequest, RestoredNode, "0.5", takes_state=True
+)
 LOAD: Final = TypedRoute("POST", f"{_PATH}/load", _ADMIN, Nothing, Nothing, "0.5")
 SHOW: Final = TypedRoute("GET", _PATH, _ADMIN, Nothing, RecoveryStatus, "0.5")

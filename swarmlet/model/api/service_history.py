@@ -1,8 +1,9 @@
 """The API route for a service's history, and the type for the author of a change."""
 
-from typing import Final
+from typing import Annotated, Final, Literal
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
 from swarmlet.model.spec_diff import FieldDiff
 
@@ -38,7 +39,7 @@ class ServiceRevision(ApiBody, frozen=True, kw_only=True):
 
     version: RevisionNumber
     at: str
-    action: str
+    action: Annotated[str, documented_as(Literal["create", "update", "rollback"])]
     reason: str
     by_hand: bool = False
     #: None if the cluster made the change itself.

@@ -6,18 +6,20 @@ import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.service_history import AuthorReport
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, Audit, Nothing, Recording, TypedRoute
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.origins import Origin
 from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.model.specs import ContainerSpec, ServiceSpec
+from swarmlet.model.stacks import Action, DeploymentState
 
 
 class ServiceStep(ApiBody, frozen=True):
     """What a deployment did to a service, or a rollback will do: a :class:`..stacks.Action`."""
 
     service: str
-    action: str
+    action: Annotated[str, documented_as(Action)]
     differences: tuple[FieldDiff, ...] = ()
 
 
@@ -26,7 +28,7 @@ class DeploymentReport(ApiBody, frozen=True, kw_only=True):
 
     id: str = ""
     version: int = 0
-    state: str = ""
+    state: Annotated[str, documented_as(DeploymentState)] = ""
     message: str = ""
     #: The service that made it fail; "" if no single one did, None from swarmlet 0.4 and older.
     failed_service: str | None = None

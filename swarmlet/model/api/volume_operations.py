@@ -1,10 +1,11 @@
 """The API routes that move, back up and restore a volume, and transfer its files."""
 
-from typing import Final
+from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, UnsetType
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import (
     ApiBody,
     ApiQuery,
@@ -53,8 +54,7 @@ class AcceptedRequest(ApiBody, frozen=True):
 
 
 class RequestProgress(ApiBody, frozen=True):
-    #: "running", "done" or "failed".
-    state: str
+    state: Annotated[str, documented_as(Literal["running", "done", "failed"])]
     message: str = ""
     output: str = ""
 
@@ -132,6 +132,8 @@ class UploadedVolumes(ApiBody, frozen=True):
 
 _VOLUME: Final = "/swarmlet/volumes/{name}"
 _DEPLOY: Final = Permission.DEPLOY
+_OF_BACKUPS: Final = ("Pause", "NewRepository")
+_OF_RESTORES: Final = ("Name", "Replace", "Discard", "Until")
 
 MOVE: Final = TypedRoute(
     "POST",
@@ -143,7 +145,13 @@ MOVE: Final = TypedRoute(
     audit=Audit(shows=("Node", "Source", "Force")),
 )
 BACK_UP: Final = TypedRoute(
-    "POST", f"{_VOLUME}/backup", _DEPLOY, VolumeBackupRequest, AcceptedRequest, "0.2"
+    "POST",
+    f"{_VOLUME}/backup",
+    _DEPLOY,
+    VolumeBackupRequest,
+    AcceptedRequest,
+    "0.2",
+    ignores=("Backup", "Node", *_OF_RESTORES),
 )
 RESTORE: Final = TypedRoute(
     "POST",
@@ -153,9 +161,16 @@ RESTORE: Final = TypedRoute(
     AcceptedRequest,
     "0.2",
     audit=Audit(shows=("Name", "Replace", "Discard", "Backup", "Node")),
+    ignores=_OF_BACKUPS,
 )
 VERIFY: Final = TypedRoute(
-    "POST", f"{_VOLUME}/verify", _DEPLOY, VolumeBackupRequest, AcceptedRequest, "0.3"
+    "POST",
+    f"{_VOLUME}/verify",
+    _DEPLOY,
+    VolumeBackupRequest,
+    AcceptedRequest,
+    "0.3",
+    ignores=(*_OF_BACKUPS, *_OF_RESTORES),
 )
 CANCEL: Final = TypedRoute("POST", f"{_VOLUME}/cancel", _DEPLOY, Nothing, AcceptedRequest, "0.2")
 SHOW_REQUEST: Final = TypedRoute(

@@ -1,10 +1,11 @@
 """The API routes for the login links and the sessions of the web page."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
-from swarmlet.model.access.roles import Permission
+from swarmlet.model.access.roles import ClientRole, Permission
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, Audit, Nothing, TypedRoute
 
 _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
@@ -28,9 +29,9 @@ class LoginRequest(ApiBody, frozen=True, kw_only=True):
 class SessionReport(ApiBody, frozen=True, kw_only=True):
     id: str
     name: str
-    role: str
+    role: Annotated[str, documented_as(ClientRole)]
     stacks: tuple[str, ...]
-    state: str
+    state: Annotated[str, documented_as(Literal["unused link", "logged in"])]
     address: str
     created_at: str
     expires_at: str

@@ -5,10 +5,11 @@ It is not stored. :mod:`swarmlet.control.work.listing` derives it from the recor
 
 import enum
 import hashlib
-from typing import Final
+from typing import Annotated, Final
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, ApiQuery, TypedRoute
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import Instant
@@ -54,11 +55,11 @@ class Work(ApiBody, frozen=True, kw_only=True):
     id: str
     #: A noun, such as ``deployment``.
     kind: str
-    subject: str
+    subject: Annotated[str, documented_as(WorkSubject)]
     name: str
     #: The other volumes of its group.
     other_names: tuple[str, ...] = ()
-    state: str = WorkState.RUNNING
+    state: Annotated[str, documented_as(WorkState)] = WorkState.RUNNING
     #: What it does or waits for, or how it has ended.
     details: str = ""
     #: What a person can do if it has not succeeded, or in place of cancelling it.

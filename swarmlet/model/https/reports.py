@@ -3,9 +3,11 @@
 import enum
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from typing import Annotated
 
 import msgspec
 
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.paths import name_some
 
 
@@ -64,10 +66,24 @@ class NameReport(msgspec.Struct, frozen=True, rename="pascal"):
     is_unreachable: bool = False
 
 
+class CertificateState(enum.StrEnum):
+    """Whether a name has the certificate that its routes ask for."""
+
+    #: It has not yet, and nothing has failed.
+    PENDING = "pending"
+    READY = "ready"
+    #: It has, but a renewal fails or the certificate expires.
+    WARNING = "warning"
+    #: It has not and the last attempt failed, or its certificate has expired.
+    FAILED = "failed"
+    #: The name has no route with TLS.
+    UNUSED = "unused"
+
+
 class CertificateReport(msgspec.Struct, frozen=True, rename="pascal"):
     """The certificate of a host name. ``expires_at`` is in RFC 3339, or "" without one."""
 
-    state: str
+    state: Annotated[str, documented_as(CertificateState)]
     summary: str
     issuer: str = ""
     expires_at: str = ""

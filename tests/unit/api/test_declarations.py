@@ -34,3 +34,8 @@ def test_each_field_that_the_audit_log_shows_is_in_the_request():
         if name not in route.request.__struct_encode_fields__
     ]
     assert unknown == []
+
+
+def test_each_field_that_a_route_ignores_is_in_the_request():
+    for route in declarations():
+        assert set(route.ignores) <= set(route.request.__struct_encode_fields__), route.path

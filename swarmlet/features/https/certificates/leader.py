@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.control.https.certificate_status import CertificateState, certificate_status
+from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.https.certificates.delivery import CertificateCourier
 from swarmlet.features.https.certificates.lego_programs import lego_programs
@@ -14,6 +14,7 @@ from swarmlet.features.https.certificates.orderer import CertificateOrderer
 from swarmlet.features.https.certificates.rows import CertificateRows
 from swarmlet.features.https.certificates.signer import CertificateSigner
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model.https.reports import CertificateState
 from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.clock import SECOND

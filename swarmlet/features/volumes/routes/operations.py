@@ -580,6 +580,8 @@ async def restore_volume(call: ApiCall, body: VolumeBackupRequest) -> AcceptedRe
     if re.fullmatch(labels.VOLUME_NAME, body.repository) and not body.name:
         if body.until:
             raise InvalidInput(f"volume {body.repository} has no log, so it has no earlier moments")
+        if body.backup:
+            raise InvalidInput(f"{body.repository} is a volume, so it has no backup {body.backup}")
         _require_allowed(call, name, body=VolumeBackupRequest(name=body.repository))
         return await _restore_from_volume(call, stored, body.repository, node_id)
     _require_allowed(call, name, body=body)

@@ -8,7 +8,8 @@ import msgspec
 
 from swarmlet.display.reads import AnyRead, ApiRead
 from swarmlet.features.web.core.places import PagePlace
-from swarmlet.model.api import jobs, notifications
+from swarmlet.model.api import notifications
+from swarmlet.model.api import schedules as jobs
 from swarmlet.model.api.audit import READ_AUDIT, AuditSelection
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.service_history import SERVICE_HISTORY

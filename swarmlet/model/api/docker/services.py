@@ -1,9 +1,10 @@
 """The form of services in the replies of Docker's API."""
 
-from typing import Final, Generic
+from typing import Annotated, Final, Generic
 
 from swarmlet.model.api.docker.base import Editable, JobIteration, Kind, SpecForm, Stored
-from swarmlet.model.api_parts import Part, always
+from swarmlet.model.api_parts import Part, always, documented_as
+from swarmlet.model.objects import UpdateState
 from swarmlet.model.service_health import HealthReport
 from swarmlet.model.specs import EndpointSpec, PortConfig, ServiceSpec
 
@@ -42,7 +43,7 @@ class ApiUpdateStatus(Part, frozen=True):
     The fields after ``message`` extend Docker's API. Releases up to 0.4 lack them.
     """
 
-    state: str = ""
+    state: Annotated[str, documented_as(UpdateState)] = ""
     started_at: str = ""
     completed_at: str = ""
     message: str = always("")

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.control.https.certificate_status import CertificateState, certificate_status
+from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.control.https.route_notes import guard_problems
 from swarmlet.features.https.proxy.core.messages import HealthStatus, ProxyCheck, ProxyStatus
 from swarmlet.features.https.status.core.names import name_report
@@ -19,6 +19,7 @@ from swarmlet.model.https.certificates import is_acme
 from swarmlet.model.https.http2 import asks_for_http2, offers_http2
 from swarmlet.model.https.reports import (
     CertificateReport,
+    CertificateState,
     NameReport,
     NodeProxyReport,
     ProxyState,

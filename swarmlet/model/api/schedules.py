@@ -1,16 +1,20 @@
 """The routes of scheduled jobs and their runs."""
 
-from typing import Final
+from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, UnsetType
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.schedules.runs import RunState
+
+JobState = Literal["scheduled", "waiting", "running", "suspended", "stopped", "inactive"]
 
 
 class RunReport(ApiBody, frozen=True, kw_only=True):
     number: int
-    state: str
+    state: Annotated[str, documented_as(RunState)]
     #: How many runs in a row it stands for, if they were skipped or missed.
     times: int = 1
     #: "" for a run that was started by hand.
@@ -37,7 +41,7 @@ class JobReport(ApiBody, frozen=True, kw_only=True):
     name: str = ""
     schedule: str
     zone: str
-    state: str
+    state: Annotated[str, documented_as(JobState)]
     #: "" if none is due.
     next_run: str = ""
     last_run: RunReport | None = None
