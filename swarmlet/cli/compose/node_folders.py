@@ -5,9 +5,8 @@ Services keep their data in a node's folder, so a local archive of that path wou
 
 import os
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
-from itertools import islice, product
 from pathlib import Path
 from typing import Final
 
@@ -23,16 +22,10 @@ from swarmlet.client.typed import ask
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.system_paths import is_system_path, is_within
-from swarmlet.model.volumes.anchors import anchor_of, is_anchor
+from swarmlet.model.volumes.anchors import FOLDER_LABEL, anchor_of, is_anchor
 
 #: The file of the notes, in the folder that the steps of a script share.
 _NOTES: Final = "node-folders"
-
-#: What may stand between the words of a path, the likeliest first.
-_SEPARATORS: Final = ("/", "-", "_", ".", "/.", " ")
-
-#: The spellings that are tried for one anchor, since each copy of a script waits for that.
-_MOST_SPELLINGS: Final = 10_000
 
 
 class Notes(msgspec.Struct, frozen=True):
@@ -46,6 +39,8 @@ class Notes(msgspec.Struct, frozen=True):
     places: dict[str, str] = {}
     #: By its key, the node of each anchor. After ``down``, only they tell of a folder.
     anchors: dict[str, str] = {}
+    #: The folders that the labels of those anchors name.
+    anchored: frozenset[str] = frozenset()
 
 
 # --- the notes of a script ------------------------------------------------------------------------
@@ -75,11 +70,13 @@ def _write(script_folder: Path, notes: Notes) -> None:
 
 def _with_present_folders(app: App, notes: Notes) -> Notes:
     own_node = _own_node(app)
-    anchors = {
-        volume.name.rpartition("_")[2]: volume.node
+    volumes = [
+        volume
         for volume in ask(app.client, LIST_VOLUMES, VolumeListQuery()).volumes
         if is_anchor(volume.name) and volume.node_id != own_node
-    }
+    ]
+    anchors = {volume.name.rpartition("_")[2]: volume.node for volume in volumes}
+    anchored = {volume.labels[FOLDER_LABEL] for volume in volumes if FOLDER_LABEL in volume.labels}
     places = {
         mount.source: f"{service.spec.name}:{mount.target}"
         for service in list_services(app)
@@ -89,7 +86,12 @@ def _with_present_folders(app: App, notes: Notes) -> Notes:
         # On a node, a path is the services' own folder, unless their anchor is on another one.
         if not own_node or anchor_of(mount.source).key in anchors
     }
-    return replace(notes, places=notes.places | places, anchors=notes.anchors | anchors)
+    return replace(
+        notes,
+        places=notes.places | places,
+        anchors=notes.anchors | anchors,
+        anchored=notes.anchored | anchored,
+    )
 
 
 def _own_node(app: App) -> str:
@@ -103,13 +105,13 @@ def _own_node(app: App) -> str:
 def _folders(notes: Notes, near: str) -> list[str]:
     """The folders on nodes that the running script's services are known to use.
 
-    Those known only by their anchor volume are searched for from the path ``near``.
+    An anchor that does not tell its folder counts if it is that of ``near``, or of a folder above.
     """
-    known = {anchor_of(folder).key for folder in notes.places}
-    anchored = (_folder_of(key, Path(near)) for key in notes.anchors.keys() - known)
+    above = map(str, (Path(near), *Path(near).parents))
+    anchored = (folder for folder in above if anchor_of(folder).key in notes.anchors)
     return [
         folder
-        for folder in sorted({*notes.places, *filter(None, anchored)})
+        for folder in sorted({*notes.places, *notes.anchored, *anchored})
         # A folder around the script's own, such as /home, would refuse each of its copies.
         if not is_system_path(folder) and not is_within(notes.start, folder)
     ]
@@ -118,27 +120,6 @@ def _folders(notes: Notes, near: str) -> list[str]:
 def is_in_node_folder(notes: Notes, path: str) -> bool:
     spellings = {os.path.abspath(path), os.path.realpath(path)}  # noqa: PTH100
     return any(is_within(each, folder) for each in spellings for folder in _folders(notes, each))
-
-
-def _folder_of(key: str, near: Path) -> str:
-    """Guess the host path for which an anchor volume stands; "" if no guess fits its hash."""
-    tried = islice(_spellings(_words_in(key), near), _MOST_SPELLINGS)
-    return next((path for path in tried if anchor_of(path).key == key), "")
-
-
-def _spellings(words: list[str], near: Path) -> Iterator[str]:
-    """Yield the paths that could give an anchor volume's name, closest to ``near`` first."""
-    for first, top in product(range(len(words), -1, -1), map(str, (near, *near.parents))):
-        rest = words[first:]
-        if _words_in(anchor_of("/".join([top, *rest])).key) != words:
-            continue
-        choices = [_SEPARATORS if index else ("/", "/.") for index in range(len(rest))]
-        for separators in product(*choices):
-            yield top.rstrip("/") + "".join(map(str.__add__, separators, rest))
-
-
-def _words_in(key: str) -> list[str]:
-    return key.split("-")[:-1]
 
 
 # --- messages -------------------------------------------------------------------------------------

@@ -457,7 +457,9 @@ def _way_for_data(path: str, volume: str) -> str:
     typed = shlex.quote(os.path.relpath(path))
     as_it_is = "--no-unpack " if is_tar_name(path) else ""
     return (
-        f"; if it is data, deploy with --no-send {typed}; to copy it to the cluster, first run: "
+        "; to deploy it with each release, copy it into the image in a Dockerfile; "
+        f"if it is data, deploy with --no-send {typed}; "
+        "to copy it to the cluster, let an admin first run: "
         f"swarmlet volume restore {as_it_is}--upload {typed} {volume}"
     )
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from swarmlet.cli import git
 from swarmlet.cli.app import App
+from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import NotConfirmed
 from swarmlet.cli.stacks import data_marks, volume_export
 from swarmlet.cli.stacks.data import compose_command
@@ -89,7 +90,10 @@ class LocalFiles:
             return self._about_changed_file(data)
         if self._is_copy(data.path, data.volume):
             return ""
-        return self._unsent(data.name, data.name)
+        line = self._unsent(data.name, data.name)
+        if data.local.is_written:
+            return line
+        return f"{line}; to deploy them with each release, copy them into the image"
 
     def _about_absence(self, data: DataPath) -> str:
         # Nobody starts anew under a running service.
@@ -176,9 +180,9 @@ class LocalFiles:
         )
 
     def _restore(self, name: str) -> str:
-        return (
-            f"to replace all data with the files here: {self._compose} restore {shlex.quote(name)}"
-        )
+        who = ", as an admin" if is_limited(self._app) else ""
+        command = f"{self._compose} restore {shlex.quote(name)}"
+        return f"to replace all data with the files here{who}: {command}"
 
 
 def _is_from_git(data: DataPath) -> bool:

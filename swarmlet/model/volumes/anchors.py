@@ -11,6 +11,10 @@ from typing import Final, NamedTuple
 
 SUFFIX: Final = ".anchor"
 
+#: The label with an anchor's folder, which nothing else tells once its services are removed.
+#: Anchors from before 0.7 lack it.
+FOLDER_LABEL: Final = "folder"
+
 
 class Anchor(NamedTuple):
     """An empty volume that ties services to a node: its key in a stack file, and its mount path."""

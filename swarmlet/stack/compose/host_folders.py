@@ -6,7 +6,7 @@ from pathlib import PurePosixPath
 from typing import Final
 
 from swarmlet.model.system_paths import is_system_path, is_within
-from swarmlet.model.volumes.anchors import Anchor, anchor_of, is_anchor
+from swarmlet.model.volumes.anchors import FOLDER_LABEL, Anchor, anchor_of, is_anchor
 from swarmlet.stack.compose.facts import ComposeFacts, Rewriting
 from swarmlet.stack.compose.mount_items import (
     MountItem,
@@ -34,6 +34,10 @@ def anchor_host_folders(root: YamlNode, rewriting: Rewriting) -> YamlNode:
     volumes: dict[str, YamlNode] = {}
     rewrite = partial(_rewrite_service, root, rewriting, folders, volumes)
     rewritten = with_entries(map_entries(root, "services", rewrite), "volumes", volumes)
+    for folder in folders:
+        if (key := anchor_of(folder).key) in volumes and not _is_mounted_unlabelled(key, facts):
+            label = ["volumes", key, "labels", FOLDER_LABEL]
+            rewritten = with_key(rewritten, label, folder)
     new = [folder for folder in folders if not _has_anchor(folder, facts)]
     if new:
         rewriting.decisions.append(
@@ -99,6 +103,16 @@ def _has_anchor(folder: str, facts: ComposeFacts) -> bool:
     anchor = anchor_of(folder)
     is_mounted = any(anchor in _deployed_anchors(name, facts) for name in facts.deployed)
     return is_mounted or f"{facts.stack}_{anchor.key}" in facts.volumes
+
+
+def _is_mounted_unlabelled(key: str, facts: ComposeFacts) -> bool:
+    """Whether a service has this anchor without its label. To add that would restart it."""
+    mounts = (m for spec in facts.deployed.values() for m in spec.task_template.container.mounts)
+    return any(
+        mount.source == f"{facts.stack}_{key}"
+        and FOLDER_LABEL not in (mount.volume_options.labels if mount.volume_options else ())
+        for mount in mounts
+    )
 
 
 def _deployed_anchors(name: str, facts: ComposeFacts) -> list[Anchor]:

@@ -17,7 +17,9 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE, has_note, leave_note
 from swarmlet.cli.stand_in import AS_DOCKER, REFUSALS, SCRIPT_FOLDER
 from swarmlet.client.api import Client
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import DATA_MARKS
+from swarmlet.stack.compose import host_folders
 from swarmlet.stack.compose.paths import PathPlan, volume_name
 
 from tests.commands.outages import take_down
@@ -72,6 +74,14 @@ def install(shop, compose):
             compose("down")
 
     return install
+
+
+@pytest.fixture
+def pipeline(shop, monkeypatch):
+    """A client that may only deploy. On the simulated socket it would take itself for an admin."""
+    shop.run("client create ci --role deployer --stack shop --deploy-only --out ../certs")
+    monkeypatch.setattr("swarmlet.cli.common.limited_access.TlsAddress", object)
+    return Caller(role=ClientRole.DEPLOYER, name="ci", stacks=("shop",), deploy_only=True)
 
 
 def lines_about(result, word):
@@ -289,6 +299,19 @@ def test_a_folder_of_settings_may_be_renamed_and_edited_unless_a_service_keeps_d
     assert seen(shop)["settings"] == ("mine" if written else "edited")
 
 
+def test_a_pipeline_that_may_not_read_volumes_can_rename_settings_but_no_data_folder(
+    compose, pipeline
+):
+    put("conf", {"settings": "mine"})
+    mount("./conf:/conf", "./data:/d")
+    compose("up -d", caller=pipeline)
+    Path("conf").rename("config")
+    mount("./config:/conf", "./data:/d")
+    compose("up -d", caller=pipeline)
+    mount("./config:/conf", "./db:/d")
+    compose("up -d", STOPPED, caller=pipeline)
+
+
 def test_an_empty_file_that_a_service_has_filled_cannot_be_renamed_unnoticed(shop, compose):
     put(".", {"acme.json": "", "keys.json": ""})
     mount("./acme.json:/acme.json")
@@ -457,6 +480,13 @@ def test_up_says_that_the_edits_of_a_large_read_only_folder_are_not_sent(shop, c
     put("site", {"page": "two"})
     follow(shop, compose("up -d"), "to replace")
     assert seen(shop)["page"] == "two"
+
+
+def test_a_pipeline_is_told_to_put_a_large_folder_into_the_image(compose, pipeline):
+    mount("./site:/site:ro")
+    put("site", {"photo": random.Random(1).randbytes(600_000).hex()})
+    advice = compose("up -d", 8, caller=pipeline).err
+    assert advice.index("into the image") < advice.index("let an admin")
 
 
 def test_a_fetch_that_fails_halfway_leaves_the_earlier_copy(shop, compose, install, monkeypatch):
@@ -681,6 +711,21 @@ def test_a_script_cannot_archive_a_nodes_folder_locally_even_after_down(
     script(f"tar cf x.tar compose.yml {photos.parent.parent}/my", status=0)
     assert "do not get its changes here" in script(lambda: put(photos, MONDAY))
     assert refusal in script(lambda: monkeypatch.chdir(photos), "tar cf x.tar .")
+
+
+def test_a_nodes_folder_from_0_6_is_not_restarted_for_its_label_and_still_guarded_after_down(
+    shop, compose, photos, script, monkeypatch
+):
+    videos = photos.with_name("videos")
+    compose("down")
+    mount(f"{videos}:/videos")
+    with monkeypatch.context() as as_in_0_6:
+        as_in_0_6.setattr(host_folders, "_is_mounted_unlabelled", lambda *_: True)
+        compose("up -d")
+    with shop.unchanged():
+        compose("up -d")
+    compose("down")
+    assert f"the data of {videos} is on node n1" in script(f"tar cf x.tar {videos}/film")
 
 
 @pytest.mark.parametrize("restores", [True, False])
