@@ -57,8 +57,8 @@ def lost_values(
         if gap.variable not in running.variables:
             continue
         # Docker's client keeps no record, and may have taken the value away already.
-        if gap.key:
-            has_value = before.get(gap.key, "") not in {"", after.get(gap.key)}
+        if gap.key in before:
+            has_value = before[gap.key] not in {"", after.get(gap.key)}
         else:
             has_value = running.origin is not None and is_as_recorded(new.name, history)
         if has_value:

@@ -167,6 +167,5 @@ def test_build_passes_its_options_on_and_also_builds_the_services_used_as_contex
 
 
 def test_a_refused_up_says_that_its_built_image_stays_for_the_next_up(compose, shop, builder):
-    shop.write("services: {web: {build: ., environment: {KEY: '${KEY:-}'}}}")
-    compose("up -d", env={"KEY": "1"})
-    assert "build stays as shop_web:latest" in compose("up -d --build", 7).err
+    shop.write("services: {web: {build: ., secrets: [key]}}\nsecrets: {key: {external: true}}")
+    assert "build stays as shop_web:latest" in compose("up -d --build", 3).err

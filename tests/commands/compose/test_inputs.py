@@ -333,6 +333,12 @@ def test_a_renamed_service_needs_the_variable_too(compose, shop):
 
 
 @pytest.mark.usefixtures("with_password")
+def test_a_variable_stays_required_where_the_file_moves_it(compose, write):
+    write(environment={"DB_PASSWORD": "${PASSWORD}"})
+    assert "PASSWORD empty for shop_web" in compose("up -d", 7).err
+
+
+@pytest.mark.usefixtures("with_password")
 def test_a_service_that_does_not_use_the_variable_is_deployed_without_it(compose, shop, seen):
     Path("compose.override.yml").write_text("services: {db: {image: 'db:17', restart: always}}")
     compose("up --wait db")
