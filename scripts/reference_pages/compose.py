@@ -30,8 +30,6 @@ _DIFFERENCES: Final = {
     "With `-f`, it goes on when a container ends.",
     "`ps`": "It shows only the file's command, health check and published ports, not the image's. "
     "It lists no one-off and no sleeping service, and heeds `psFormat` only under `as-docker`.",
-    "`restart`, `start`": "They make a new container, so files outside volumes are lost. `up` "
-    "does the same for a service that has ended.",
     "`run`": "It always removes its container, so `--name` has no effect, and it leaves no "
     "orphan. It runs no hooks. If the service is running and `run` starts the same program, the "
     "service's data is mounted [read-only](../one-offs.md#volumes).",

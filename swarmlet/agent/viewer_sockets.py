@@ -55,15 +55,15 @@ class ViewerSockets:
 
         self._start = partial(nursery.start, serve)
 
-    async def provide(self, task: Assignment) -> Assignment:
+    async def provide(self, task: Assignment, first_task: str = "") -> Assignment:
         """Open a task's socket if it has the label, and return the task with the socket mounted.
 
-        Raises PreparationFailed.
+        ``first_task`` is the ID of the task that created its container. Raises PreparationFailed.
         """
         container = task.spec.container
         if not viewer_socket.is_requested(container.labels):
             return task
-        source = str(await self.open(task.task_id, task.name))
+        source = str(await self.open(first_task or task.task_id, task.name))
         kept = [mount for mount in container.mounts if not viewer_socket.is_replaced(mount)]
         targets = [mount.target for mount in container.mounts if viewer_socket.is_replaced(mount)]
         sockets = (

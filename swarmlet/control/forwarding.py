@@ -207,7 +207,7 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         serving=task.serves and not task.status.stands_by,
         weight=0 if is_canary else _task_weight(task),
         canary_weight=_task_weight(task) if is_canary else 0,
-        no_process=no_process and bool(task.spec.container.hostname),
+        no_process=no_process and bool(task.hostname or task.spec.container.hostname),
         listens=task.status.listens or ()
         if task.serves and view.routes.of(task.service_id)
         else (),
@@ -232,7 +232,7 @@ def container_record(view: StoreView, attached: AttachedContainer) -> TaskRecord
 
 def _task_hostname(view: StoreView, task: Task, host: Node) -> str:
     """The hostname from a task's spec, with a template expanded as its node does it."""
-    hostname = task.spec.container.hostname
+    hostname = task.hostname or task.spec.container.hostname
     if not is_template(hostname):
         return hostname
     owner = view.service(task.service_id)

@@ -127,10 +127,10 @@ def _was_healthy(task: Task) -> bool:
 def earlier_run(tasks: Iterable[Task], latest: Task) -> Task | None:
     """The last task of the same version that had a process before a slot's latest one."""
     others = (t for t in tasks if t.id != latest.id and t.spec_version == latest.spec_version)
-    return newest_attempt(filter(_has_had_process, others))
+    return newest_attempt(filter(has_had_process, others))
 
 
-def _has_had_process(task: Task) -> bool:
+def has_had_process(task: Task) -> bool:
     container = task.status.container
     has_process = container is not None and (container.pid > 0 or container.exit_code is not None)
     return has_process or bool(task.running_at)

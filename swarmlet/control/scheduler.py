@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from swarmlet.control import connectivity, evictions, replacement, swaps
+from swarmlet.control import connectivity, evictions, kept_containers, replacement, swaps
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import RECHECK, Gate, preemption_note
@@ -287,7 +287,7 @@ class _SchedulingPass:
             elif task.node_id or data_node:
                 with replacement.room_of_predecessor(self._view, self._nodes.loads, task):
                     self._schedule_preassigned(task, needs, task.node_id or data_node)
-            elif has_mounts and (preferred := self._node_with_data(task, needs)):
+            elif preferred := self._node_with_data(task, needs):
                 with replacement.room_of_predecessor(self._view, self._nodes.loads, task):
                     self._schedule_preassigned(task, needs, preferred)
             elif not (stays and self._stays_on_node(task, needs)):
@@ -296,12 +296,13 @@ class _SchedulingPass:
             self._schedule_unpinned(unpinned, group, needs)
 
     def _node_with_data(self, task: Task, needs: TaskRequirements) -> str:
-        """The best node that has data of a task's volumes, and can take the task; else "".
+        """The best node that has a task's data or container, and can take the task; else "".
 
         Failures there do not count. A database that cannot read its files would run well on an
         empty volume.
         """
-        for node_id in left_data.preferred_nodes(self._view, task):
+        with_volumes = left_data.preferred_nodes(self._view, task) if task.has_mounts else []
+        for node_id in [*with_volumes, kept_containers.preferred_node(self._view, task)]:
             load = self._nodes.loads.get(node_id)
             if load and needs.failed_filter(self._after_predecessor(load, task)) is None:
                 return node_id

@@ -15,10 +15,12 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control.filters import is_eligible
+from swarmlet.model.kept_containers import recreations
 from swarmlet.model.naming import VERSION_LABEL, familiar_image_name
 from swarmlet.model.networks import is_ip_address
 from swarmlet.model.objects import Config, Secret, Service, Task
-from swarmlet.model.specs import DnsConfig, ServiceSpec, TaskSpec
+from swarmlet.model.secret_files import UNPACK
+from swarmlet.model.specs import DnsConfig, SecretReference, ServiceSpec, TaskSpec
 from swarmlet.state.store import StoreView
 
 
@@ -99,6 +101,32 @@ def is_same_version(first: ServiceSpec, second: ServiceSpec) -> bool:
     """Whether two specs create the same containers, ignoring placement, networks and ports."""
     left, right = (_without_placement(replace(s.template, networks=())) for s in (first, second))
     return left == right
+
+
+def is_same_container(old: Task, new: Task) -> bool:
+    """Whether the container of one task can serve as that of another."""
+    if old.spec != new.spec and _definition(old.spec) != _definition(new.spec):
+        return False
+    return old.ports == new.ports and _network_ids(old) == _network_ids(new)
+
+
+def _network_ids(task: Task) -> set[str]:
+    return {attachment.network_id for attachment in task.attachments}
+
+
+def _definition(spec: TaskSpec) -> object:
+    """A task's spec without its restarts and its archives' contents, which each start unpacks."""
+    secrets = tuple(map(_without_contents, spec.container.secrets))
+    container = replace(spec.container, secrets=secrets)
+    return _without_placement(
+        replace(spec, container_spec=container, force_update=recreations(spec))
+    )
+
+
+def _without_contents(reference: SecretReference) -> SecretReference:
+    if reference.file is None or not reference.file.mode & UNPACK:
+        return reference
+    return replace(reference, secret_id="", secret_name="")
 
 
 def is_sent_again(view: StoreView, old: ServiceSpec, new: ServiceSpec) -> bool:

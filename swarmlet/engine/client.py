@@ -251,6 +251,11 @@ class Engine:
         """Start a container; does nothing if it already runs."""
         await self.http.call(_change("POST", f"/containers/{container}/start"))
 
+    async def rename(self, container: str, name: str) -> None:
+        await self.http.call(
+            _change("POST", f"/containers/{container}/rename", query={"name": name})
+        )
+
     async def attach(self, container: str) -> trio.abc.HalfCloseableStream:
         """Connect to a container's standard streams, also before its start."""
         # Without keys for detaching, or Podman would look for them even in a file.

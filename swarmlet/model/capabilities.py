@@ -121,3 +121,4 @@ DATABASE_FINDINGS: Final = Capability("0.7", "cannot store that a database's com
 TRIAL_REPLAYS: Final = Capability("0.7", "does not try whether a database's log can be replayed")
 LOG_ADDITIONS: Final = Capability("0.7", "would restore a database without its latest commits")
 SAVED_LOG_TIMES: Final = Capability("0.7", "cannot store up to when a database's log is saved")
+KEPT_CONTAINERS: Final = Capability("0.7", "gives each task a new container and host name")

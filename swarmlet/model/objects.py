@@ -164,6 +164,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     no_anonymous_volumes: bool = False
     #: For an ended task: its last process was started after a restart of its host or engine.
     was_resumed: bool = False
+    #: For a stopped task: its program was killed, since it had not ended after so many seconds.
+    killed_after: int | None = None
 
     @property
     def other_writer(self) -> str:
@@ -286,6 +288,8 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     unready_since: Instant = Instant(0)
     overridden_at: Instant = Instant(0)
     resumed_at: Instant = Instant(0)
+    #: The host name that its slot keeps; "" if the spec or the engine chooses one.
+    hostname: str = ""
 
     @property
     def up_since(self) -> Instant:

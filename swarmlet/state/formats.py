@@ -105,6 +105,8 @@ V0_5: Final = FORMATS["0.5"]
 V0_6: Final = FORMATS["0.6"]
 #: The format of swarmlet 0.7. The description of a node names the newest format that it reads.
 #: A volume group knows the processor architecture of its data.
+#: A task has its slot's host name, and says whether it was killed at its stop. A start of a
+#: service spares the failed task that has its container.
 #: A database's record has its system ID, a warning about its settings, and why its commits hang.
 #: The record of a backup says whether it was made without a pause.
 #: The present version of a service has an outcome, with the incidents of its replicas.
@@ -173,6 +175,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "unready_since": V0_4,
         "overridden_at": V0_4,
         "resumed_at": V0_6,
+        "hostname": V0_7,
     },
     TaskStatus: {
         "failed_check": V0_3,
@@ -186,6 +189,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "stands_by": V0_5,
         "no_anonymous_volumes": V0_6,
         "was_resumed": V0_6,
+        "killed_after": V0_7,
     },
     VolumeGap: {"offered_node": V0_6},
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5}

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import About, AlreadyExists, InvalidInput, NotFound
 from swarmlet.model.defaults import runs_again
+from swarmlet.model.kept_containers import keeps_containers
 from swarmlet.model.network_policies.labels import needs_address
 from swarmlet.model.objects import (
     THE_CLUSTER,
@@ -44,6 +45,7 @@ from swarmlet.state import (
     encryption,
     formats,
     history,
+    hostnames,
     images,
     ingress,
     notifications,
@@ -479,8 +481,14 @@ def _forget_failures(store: Store, service: Service, now: Instant) -> None:
     """Remove failed tasks, or a slot that has used up its restarts would stay down at a start."""
     if service.spec.is_job:
         return  # a failed migration must not run again only because its stack starts
+    is_kept = store.effective_format >= formats.V0_7 and keeps_containers(service.spec)
     for task in _replay_order(store, store.tasks_of_service(service.id)):
-        if task.status.state in {TaskState.FAILED, TaskState.REJECTED}:
+        if task.status.state not in {TaskState.FAILED, TaskState.REJECTED}:
+            continue
+        if is_kept and task.container_id and store.task_by_container(task.container_id) is task:
+            # Its container would go with it. The restart policy counts no task of another version.
+            _update_task(store, task, now, spec_version=0)
+        else:
             _update_task(store, task, now, desired=TaskState.REMOVE)
 
 
@@ -615,6 +623,7 @@ def _create_tasks(store: Store, command: commands.CreateTasks, now: Instant) -> 
         task = _new_task(store, service, spec, new, now)
         task = sidecars.in_group(store, task)
         task = _with_derived_fields(task, now)
+        task = hostnames.with_hostname(store, service, task)
         if command.run is not None:
             task = replace(task, job_iteration=command.run)
             if not schedules.run_accepts(store, task):

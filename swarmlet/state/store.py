@@ -405,9 +405,10 @@ class StoreView:
         return self._tasks.get(task_id)
 
     def task_by_container(self, container: str) -> Task | None:
-        """The task of a container, by a prefix of its identifier of at least ``SHORT_ID``."""
+        """The latest task of a container, by a prefix of its ID of at least ``SHORT_ID``."""
         tasks = self._tasks_by_container.get(container[:SHORT_ID], _NONE).values()
-        return next((task for task in tasks if task.container_id.startswith(container)), None)
+        users = (task for task in tasks if task.container_id.startswith(container))
+        return max(users, key=lambda task: (task.is_placed, task.created_at, task.id), default=None)
 
     def tasks(self) -> Iterable[Task]:
         return self._tasks.values()

@@ -14,6 +14,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import h11
 import trio
+from swarmlet.engine.core.convert import task_id_in
 from swarmlet.engine.core.networks import GATEWAY_MODE
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.model.json_types import JsonObject
@@ -129,7 +130,7 @@ class FakeEngine:
         (container,) = (
             c
             for c in self.containers.values()
-            if c["Config"]["Labels"].get("swarmlet.task") == task_id
+            if task_id_in(c["Config"]["Labels"], c["Name"]) == task_id
         )
         return container
 
@@ -276,6 +277,8 @@ class FakeEngine:
             if name not in self.images:
                 raise Refusal(404, f"No such image: {name}")
             return {"Id": f"sha256:{name}", "RepoDigests": []} | self.image_details.get(name, {})
+        if path.endswith("/rename"):
+            return self.rename(self._find(path.split("/")[2])["Id"], query["name"])
         return self._of_container(method, path)
 
     def _of_networks(self, method: str, path: str, query: JsonObject, body: JsonObject) -> Any:
@@ -375,7 +378,11 @@ class FakeEngine:
         self.containers[container_id] = {
             "Id": container_id,
             "Name": f"/{name}",
-            "Config": {"Labels": body.get("Labels", {}), "Healthcheck": body.get("Healthcheck")},
+            "Config": {
+                "Labels": body.get("Labels", {}),
+                "Healthcheck": body.get("Healthcheck"),
+                "Hostname": body.get("Hostname", ""),
+            },
             "HostConfig": body.get("HostConfig", {}),
             "NetworkSettings": {"Networks": {}},
             "State": {

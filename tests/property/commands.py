@@ -176,6 +176,7 @@ statuses = st.builds(
     cause=st.none() | st.sampled_from(TaskCause),
     no_anonymous_volumes=st.booleans(),
     was_resumed=st.booleans(),
+    killed_after=st.none() | st.integers(0, 60),
 )
 labels = st.dictionaries(st.sampled_from(["zone", "disk"]), st.sampled_from(["a", "b"]))
 

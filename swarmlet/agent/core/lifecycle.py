@@ -4,7 +4,8 @@
 report. It keeps no state, so a restarted daemon continues from what the engine shows. Observed
 states only advance; a restart by policy is a new task, created by a manager. The one exception
 restarts a container *within* its task: if it was stopped for the host's shutdown, or went down with
-the host or the engine (:mod:`.host_exits`).
+the host or the engine (:mod:`.host_exits`). A new task may take over its predecessor's container,
+which then counts as one that it has created (:class:`ContainerTakeover`).
 """
 
 import enum
@@ -63,6 +64,35 @@ class ActionFailure(msgspec.Struct, frozen=True):
     message: str
 
 
+class ContainerTakeover(msgspec.Struct, frozen=True, kw_only=True):
+    """The record that a task has taken over the container of an earlier one. It is kept on disk."""
+
+    container_id: str
+    #: The task that created the container. The sources of its mounts are named after that one.
+    first_task: str
+    #: When the last process of the earlier tasks had started.
+    earlier_start: Instant
+    #: From then on, the lines of the container's log are this task's.
+    at: Instant
+
+    def applied_to(self, container: Container) -> Container:
+        """The container as new, until this task has started it. The last exit was not its own."""
+        is_unstarted = not container.running and container.started_at == self.earlier_start
+        if container.id != self.container_id or not is_unstarted:
+            return container
+        return replace(
+            container,
+            state="created",
+            exit_code=0,
+            oom_killed=False,
+            error="",
+            health="",
+            last_check=None,
+            failed_checks=(),
+            failing_streak=0,
+        )
+
+
 class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The state of one task as this node has observed it.
 
@@ -98,6 +128,11 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     prepared: Instant = Instant(0)
     #: Why the ``pre_stop`` hooks have failed.
     unprepared_stop: str = ""
+    #: The grace period in seconds, if the engine had to kill the process at its end.
+    killed_after: int | None = None
+    #: It is prepared, but the container that it will take over still belongs to its predecessor.
+    awaits_container: bool = False
+    takeover: ContainerTakeover | None = None
 
     def state(self, task: Assignment) -> TaskState:
         """The task's state on this node or in the manager's assignment, whichever is further."""
@@ -182,6 +217,9 @@ def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> Life
             err=observed.failure.message,
             cause=TaskCause.FAILED,
         )
+    if observed.awaits_container:
+        # An update stops the predecessor only after this report.
+        return _report(observed, now, TaskState.READY, "prepared", TaskAction.WAIT)
     if observed.hold:
         return LifecycleStep(TaskAction.WAIT)
     return LifecycleStep(TaskAction.PULL if observed.image_missing else TaskAction.CREATE)
@@ -201,7 +239,8 @@ def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
             err=err,
             cause=TaskCause.NOT_STARTED if is_unused else TaskCause.FAILED,
         )
-    if state < TaskState.READY:
+    lacks_container = observed.status is not None and observed.status.container is None
+    if state < TaskState.READY or (state is TaskState.READY and lacks_container):
         return _report(observed, now, TaskState.READY, "prepared", TaskAction.WAIT)
     if task.desired <= TaskState.READY or observed.hold or observed.slot_busy:
         return LifecycleStep(TaskAction.WAIT)
@@ -374,6 +413,7 @@ def _report(  # noqa: PLR0913 - the fields of a status
         failed_check="" if state is TaskState.SHUTDOWN else observed.failed_check,
         no_anonymous_volumes=container is not None and container.no_anonymous_volumes,
         was_resumed=state.ended and observed.was_resumed,
+        killed_after=observed.killed_after if state is TaskState.SHUTDOWN else None,
     )
     return LifecycleStep(action, status)
 

@@ -42,6 +42,13 @@ class MainTask(NamedTuple):
         return None if self.halted or self.observed.state(self.task).ended else container
 
     @property
+    def container_id(self) -> str:
+        """The ID of the container that the main task has, or is about to take over; else ""."""
+        if self.observed.container is not None:
+            return self.observed.container.id
+        return self.task.kept_container if self.observed.awaits_container else ""
+
+    @property
     def must_stop(self) -> bool:
         return self.observed.must_stop(self.task)
 
@@ -108,7 +115,7 @@ def sidecar_step(
     if observed.state(task).ended or task.desired > TaskState.RUNNING:
         return lifecycle.next_step(task, observed, now)  # it ends like any other task
     if container is None:
-        if main is None or main.observed.container is None:
+        if main is None or not main.container_id:
             # It is created inside the main container's namespace, so that must exist first.
             observed = replace(observed, hold=True)
         return lifecycle.next_step(task, observed, now)

@@ -1,6 +1,6 @@
 """Reads the log of a task's container from an engine."""
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import cycle
@@ -23,7 +23,7 @@ from swarmlet.engine.core.log_rotation import (
 )
 from swarmlet.engine.core.log_stream import EngineLogParser, LogCursor
 from swarmlet.engine.http import EngineHttpClient
-from swarmlet.errors import EngineError
+from swarmlet.errors import EngineError, NotFound
 from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import GapReason, LogEntry, LogGap, LogOrigin, entries_size, log_time
 from swarmlet.runtime.clock import SECOND, Seconds
@@ -51,10 +51,12 @@ class ContainerLog:
     """The log of one container. ``origin`` gains the engine's details, if they are read.
 
     ``inspected`` is set for a local engine, whose log files reveal rotations and damage.
+    If several tasks have had the container, the log is that of one: it begins at ``since``, and is
+    not found any more once ``is_passed_on``.
     Reads raise NotFound, EngineError and EngineUnavailable. Their callers close them explicitly.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - which log, and which part of it
         self,
         engine: EngineHttpClient,
         container_id: str,
@@ -62,9 +64,14 @@ class ContainerLog:
         *,
         tty: bool,
         inspected: Json = None,
+        since: int = 0,
+        is_passed_on: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._since = since
+        self._is_passed_on = is_passed_on
         self.origin = origin
         self._engine = engine
+        self._container_id = container_id
         self._path = f"/containers/{container_id}"
         self._tty = tty
         self._start: bytes | None = None
@@ -81,7 +88,7 @@ class ContainerLog:
         details: bool = False,
     ) -> AsyncGenerator[list[LogEntry], None]:
         """Yield batches of pieces after the cursor. ``since`` and ``tail`` apply to a new one."""
-        request = partial(self._read_once, cursor, since, tail, details=details)
+        request = partial(self._read_once, cursor, max(since, self._since), tail, details=details)
         # After each rotation, all files are read once to catch up, and then followed again.
         modes = cycle((True, False)) if follow else (False,)
         for is_following in modes:
@@ -95,6 +102,8 @@ class ContainerLog:
     async def _read_once(
         self, cursor: LogCursor, since: int, tail: int | None, *, follow: bool, details: bool
     ) -> AsyncGenerator[list[LogEntry], None]:
+        if self._is_passed_on():
+            raise NotFound("the container belongs to a later task")
         if not follow or self._start is None:  # a rotation since the last whole read counts too
             self._start = await self._start_of_file()
         followed_file = self._start if follow else None
@@ -106,13 +115,20 @@ class ContainerLog:
                 # Before the cursor moves: after a rotation, the chunk may repeat or skip lines.
                 if followed_file is not None and await self._was_rotated(followed_file):
                     raise _RotatedError
-                pieces = await run_step(lambda: cursor.advance(parser.feed(chunk)))  # noqa: B023
+                pieces = await run_step(lambda: cursor.advance(self._own(parser.feed(chunk))))  # noqa: B023
                 if parser.details and parser.details != self.origin.details:
                     self.origin = replace(self.origin, details=parser.details)
                 yield pieces  # noqa: ASYNC119
                 if parser.error:  # only now, or the lines before the error would be lost
                     raise EngineError(parser.error, status=500)
-            yield cursor.advance(parser.flush())  # noqa: ASYNC119
+            yield cursor.advance(self._own(parser.flush()))  # noqa: ASYNC119
+
+    def _own(self, pieces: list[LogEntry]) -> list[LogEntry]:
+        """The pieces without those of earlier tasks. The engine filters only by whole seconds."""
+        if not self._since:
+            return pieces
+        first = log_time(self._since)
+        return [piece for piece in pieces if piece.time >= first]
 
     def _logs_request(
         self, cursor: LogCursor, since: int, tail: int | None, *, follow: bool, details: bool
@@ -175,20 +191,23 @@ class ContainerLog:
         limit = rotation.size * max(rotation.files - 1, 1)
         if not lines or not (is_full or may_have_wrapped(lines, started_at, limit)):
             return None
-        first = log_time(convert.parse_instant(details.get("Created", "")))
+        first = log_time(self._since or convert.parse_instant(details.get("Created", "")))
+        if self._since and lines[0].time <= first:
+            return None  # only lines of earlier tasks are gone
         return LogGap(origin=self.origin, reason=GapReason.ROTATED, first=first, last=lines[0].time)
 
     async def _first_pieces(self, count: int) -> list[LogEntry]:
         pieces = list[LogEntry]()
         size = 0
-        start = self._start  # the read below would overwrite it
-        async with aclosing(self.read(LogCursor())) as batches:
+        whole = ContainerLog(
+            self._engine, self._container_id, self.origin, tty=self._tty, inspected=self._inspected
+        )
+        async with aclosing(whole.read(LogCursor())) as batches:
             async for batch in batches:
                 pieces += batch
                 size += entries_size(batch)
                 if len(pieces) >= count or size >= _SAMPLE_BYTES:
                     break
-        self._start = start
         return pieces[:count]
 
 

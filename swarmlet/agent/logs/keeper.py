@@ -124,9 +124,15 @@ def log_origin(task: Assignment) -> LogOrigin:
 
 
 class TaskContainer:
-    """A started container of a task, whose log is in the engine until ``is_removed``."""
+    """A started container of a task, whose log is in the engine until ``is_removed``.
 
-    def __init__(self, task: Assignment, container_id: str, started_at: Instant) -> None:
+    That is also set when a later task takes it over. Lines before ``since`` are of earlier tasks.
+    """
+
+    def __init__(
+        self, task: Assignment, container_id: str, started_at: Instant, since: int = 0
+    ) -> None:
+        self.since = since
         self.task = task
         self.id = container_id
         self.started_at = started_at
@@ -181,7 +187,10 @@ class LogKeeper:
         if container is None:
             if observed is None or observed.created:
                 return
-            container = TaskContainer(task, observed.id, observed.started_at)
+            since = seen.takeover.at if seen.takeover else 0
+            if since > observed.started_at:
+                since = 0  # the clock was set back, which would hide all lines of this task
+            container = TaskContainer(task, observed.id, observed.started_at, since)
             self.containers[task.task_id] = container
             self.container_added.notify()
         container.task = task
@@ -273,7 +282,14 @@ class LogKeeper:
             if origin.service_name.startswith(f"{stack}_"):
                 origin = replace(origin, stack=stack)
         tty = bool(config.get("Tty"))
-        source = ContainerLog(self._engine.http, container.id, origin, tty=tty, inspected=details)
+        source = ContainerLog(
+            self._engine.http,
+            container.id,
+            origin,
+            tty=tty,
+            inspected=details,
+            since=container.since,
+        )
         limit = min(settings.task_size, settings.node_size // 2)
         trimmed = GapReason.TRIMMED
         # A copy takes up to twice its limit for a while, and must leave room for other logs.
@@ -281,7 +297,8 @@ class LogKeeper:
         if space // 4 < limit:
             limit = max(space // 4, log_files.BLOCK_SIZE)
             trimmed = GapReason.DISK_FULL
-        start = log_time(convert.parse_instant(details.get("Created", "")) or container.started_at)
+        created_at = convert.parse_instant(details.get("Created", ""))
+        start = log_time(container.since or created_at or container.started_at)
         with closing(log_files.LogFileWriter(self.archive.path(origin.task_id), limit)) as writer:
 
             async def append(entries: list[LogEntry]) -> None:

@@ -1,5 +1,6 @@
 """The executor: calls to the engine that carry out the next step of a task."""
 
+import math
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -20,6 +21,7 @@ from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.start_checks import require_architecture
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles, TaskPersister
+from swarmlet.agent.tasks.takeover import ContainerHandover
 from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.agent.volumes import other_writers
 from swarmlet.agent.volumes.pause import ContainerPauser
@@ -49,6 +51,10 @@ from swarmlet.model.template_expansion import TemplateContext, has_templates
 from swarmlet.model.volumes.labels import DATABASE, is_local_volume
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime import log
+from swarmlet.runtime.clock import WallClock
+
+#: The exit code of a process that got SIGKILL.
+_KILLED: Final = 137
 
 
 class TaskExecutor:
@@ -69,6 +75,7 @@ class TaskExecutor:
         logs: LogKeeper | None = None,
         viewer_sockets: ViewerSockets,
         puller: ImagePuller,
+        clock: WallClock,
     ) -> None:
         self._viewer_sockets = viewer_sockets
         self._engine = engine
@@ -87,12 +94,21 @@ class TaskExecutor:
         self._hooks = HookRunner(engine, watcher.secrets_of)
         self._version_trials = VersionTrials(engine)
         self._open_files = DefaultOpenFiles(engine)
+        self._handover = ContainerHandover(
+            engine,
+            watcher,
+            handles,
+            persister,
+            archive_log=self._archive_log,
+            expand=self._templates.expand,
+            clock=clock,
+        )
         # Fewer creates at once than starts, so that the first tasks start while others are created.
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
 
     def awaits_payloads(self, handle: TaskHandle) -> bool:
         """Whether a task needs secrets or configs not received since the daemon started."""
-        return self._payloads.awaits_payloads(handle.task)
+        return self._payloads.awaits_payloads(handle.as_mounted(handle.task))
 
     async def execute(self, handle: TaskHandle, action: TaskAction) -> None:
         """Run one lifecycle action. Raises EngineUnavailable, or an EngineError worth a retry.
@@ -122,13 +138,16 @@ class TaskExecutor:
             case TaskAction.STOP:
                 await self._stop(handle)
             case TaskAction.REMOVE:
-                if self._logs is not None:
-                    await self._logs.archive_before_removal(handle.task.task_id)
+                await self._archive_log(handle.task.task_id)
                 async with self._calls:
                     await self._engine.remove(handle.container_ref)
                 self._watcher.observe(handle, None)
             case _:
                 assert_never(action)
+
+    async def _archive_log(self, task_id: str) -> None:
+        if self._logs is not None:
+            await self._logs.archive_before_removal(task_id)
 
     async def _record_and_start(self, handle: TaskHandle) -> None:
         await self._require_only_postgres(handle)
@@ -203,6 +222,8 @@ class TaskExecutor:
         A restart after a crash must not bring a database its tag's next major release.
         """
         task = handle.task
+        if task.kept_container:
+            return False
         same_service = (h for h in self._handles if h.task.service_id == task.service_id)
         return not any(h.observed.container and h.task.spec == task.spec for h in same_service)
 
@@ -219,6 +240,10 @@ class TaskExecutor:
                 handle.preparing = None
         if scope.cancel_called:
             return
+        main = self._handles.main_of(handle)
+        if await self._handover.is_possible(handle, main.container_id if main else ""):
+            await self._take_over(handle)
+            return
         async with self._creates:
             if unsupported := convert.too_new(handle.task, parse_version(self._engine.api_version)):
                 raise PreparationFailed(unsupported)
@@ -234,9 +259,9 @@ class TaskExecutor:
             body = convert.create_body(mounted, endpoints, files, api=str(self._engine.api or ""))
             if task.main_task:
                 main = self._handles.main_of(handle)
-                if main is None or main.observed.container is None:
+                if main is None or not main.container_id:
                     return  # it was removed meanwhile
-                body = convert.in_namespace_of(body, main.observed.container.id)
+                body = convert.in_namespace_of(body, main.container_id)
             body["Image"] = image
             if task.desired is TaskState.READY:  # a task that works may stop for this one
                 await require_architecture(self._engine, body["Image"], task)
@@ -247,14 +272,34 @@ class TaskExecutor:
                     body["HostConfig"]["LogConfig"] = config
             await self._open_files.add_to(body, self._watcher.incarnation)
             container_id = await self._engine.create(handle.task.name, body)
+        self._handles.record_takeover(handle, None)
         task_id = handle.task.task_id
         volumes = frozenset(m.source for m in task.spec.container.mounts if m.type == "volume")
-        created = Container(id=container_id, task_id=task_id, state="created", volumes=volumes)
+        joined = main.container_id if main else ""
+        created = Container(
+            id=container_id,
+            task_id=task_id,
+            first_task=task_id,
+            state="created",
+            volumes=volumes,
+            joined_container=joined,
+        )
         self._watcher.observe(handle, created)
         if any(mount.source and not mount.read_only for mount in task.spec.container.mounts):
             # Only an inspection shows whether its image makes it a database.
             handle.stale = True
         handle.observe(remark=await self._volume_warnings(task, container_id))
+
+    async def _take_over(self, handle: TaskHandle) -> None:
+        """Prepare a task with the container of its predecessor, once that has ended."""
+        task = await self._templates.expand(handle.task)
+        await require_volumes(self._engine, task, self._protected_volumes)
+        self._record_incarnation(handle)
+        await self._handover.take(handle)
+        if handle.observed.container is not None:
+            # A trial of its database has used them. The container mounts those of its first task.
+            self._payloads.release(task.task_id)
+            handle.observe(remark=await self._volume_warnings(task, handle.container_ref))
 
     async def _require_usable_data(self, handle: TaskHandle) -> None:
         """Raise PreparationFailed if a database's new task cannot open the running server's data.
@@ -309,22 +354,32 @@ class TaskExecutor:
             await require_volumes(self._engine, task, self._protected_volumes)
         if handle.task.confined_to:  # another task may have created a volume since the last check
             await require_confined_volumes(self._engine, await self._templates.expand(handle.task))
-        files = await self._payloads.prepare(handle.task, self._templates.for_task)
+        files = await self._payloads.prepare(
+            handle.as_mounted(handle.task), self._templates.for_task
+        )
         if needs_work(handle.task.spec.container):
-            task = await self._templates.expand(handle.task)
+            task = handle.as_mounted(await self._templates.expand(handle.task))
             unapplied = await self._mounts.before_start(task, files, handle.container_ref)
             handle.observe(unapplied="; ".join(unapplied))
-        await self._viewer_sockets.provide(handle.task)
-        if len(handle.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
-            connected = convert.networks_of(await self._engine.inspect(handle.container_ref))
-            for endpoint in await self._networks.prepare(handle.task):
-                if endpoint.network not in connected:
-                    await self._engine.connect(
-                        endpoint.network, handle.container_ref, endpoint.address
-                    )
+        await self._viewer_sockets.provide(handle.task, handle.files_id)
+        await self._connect(handle)
         if not handle.task.main_task or await self._may_join(handle):
             await self._engine.start(handle.container_ref)
             self._watcher.mark_running(handle)
+
+    async def _connect(self, handle: TaskHandle) -> None:
+        """Connect a container to those networks of its task in which it lacks its address."""
+        is_taken_over = handle.observed.takeover is not None
+        has_all = len(handle.task.attachments) <= 1 and not is_taken_over
+        if has_all and (await self._engine.dialect()).makes_bridges:
+            return
+        endpoints = await self._networks.prepare(handle.task)
+        if is_taken_over:
+            await self._handover.refit(handle, endpoints)
+        connected = convert.networks_of(await self._engine.inspect(handle.container_ref))
+        for endpoint in endpoints:
+            if endpoint.network not in connected:
+                await self._engine.connect(endpoint.network, handle.container_ref, endpoint.address)
 
     async def _run_post_start(self, handle: TaskHandle) -> None:
         container = handle.observed.container
@@ -383,11 +438,14 @@ class TaskExecutor:
         with self._pauser.stopping(handle.container_ref) if self._pauser else nullcontext():
             if hooks_of(handle.task.spec, PRE_STOP):
                 await self._run_pre_stop(handle)
+            began = trio.current_time()
             await self._engine.stop(handle.container_ref, grace=grace)
+            took = trio.current_time() - began
         if has_lost_main:
             # Otherwise its exit would count as a failure, even if its main task recovers.
             handle.observe(host_ended=True)
         await self._watcher.inspect(handle)
+        handle.observe(killed_after=_killed_after(handle.observed.container, grace, took))
 
     async def _drain_connections(self, handle: TaskHandle, served: Assignment) -> None:
         """Wait until the clients of ``served`` have finished: this task, or its main task."""
@@ -446,6 +504,14 @@ class TaskExecutor:
             handle.observe(
                 failure=ActionFailure(action=TaskAction.CREATE, message=conflict.message)
             )
+
+
+def _killed_after(container: Container | None, grace: float | None, took: float) -> int | None:
+    """The grace period in whole seconds, if a stop that ``took`` so long ended with a kill."""
+    if container is None or grace is None or took < grace:
+        return None
+    is_killed = container.exit_code == _KILLED and not container.oom_killed
+    return math.ceil(grace) if is_killed else None
 
 
 def _needs_draining(handle: TaskHandle) -> bool:

@@ -134,9 +134,12 @@ class EngineWatcher:
 
     async def _find(self, name_or_id: str) -> Container | None:
         try:
-            return convert.parse_container(await self._engine.inspect(name_or_id))
+            return self._with_owner(convert.parse_container(await self._engine.inspect(name_or_id)))
         except NotFound:
             return None
+
+    def _with_owner(self, container: Container) -> Container:
+        return replace(container, task_id=self._handles.owner_id(container.id, container.task_id))
 
     def observe(self, handle: TaskHandle, container: Container | None) -> None:
         """Update a task's handle with the state of its container; None if it has none."""
@@ -159,7 +162,7 @@ class EngineWatcher:
 
     def _with_corrections(self, handle: TaskHandle, container: Container) -> Container:
         """Correct the health and state that the engine reports, where the agent knows better."""
-        container = self._health_checker.with_health(container)
+        container = _as_own(handle, self._health_checker.with_health(container))
         if healthcheck.is_unhealthy_from_pause(container, self._was_paused):
             # Otherwise a pause for the copy of a volume would get its task killed.
             container = replace(container, health="starting" if container.running else "")
@@ -195,7 +198,7 @@ class EngineWatcher:
 
     def secrets_of(self, handle: TaskHandle) -> list[str] | None:
         """The secret values to mask in the output of a task's commands; None if unknown."""
-        secrets = self._secret_values(handle.task)
+        secrets = self._secret_values(handle.as_mounted(handle.task))
         if secrets is not None:
             secrets += check_report.secret_variables(handle.task.spec.container.env)
         return secrets
@@ -321,7 +324,8 @@ class EngineWatcher:
             self._stream.cancel()
 
     def _on_event(self, event: ContainerEvent) -> None:
-        handle = self._handles.get(event.attributes.get(convert.TASK_LABEL, ""))
+        named_task = convert.task_id_in(event.attributes, event.attributes.get("name", ""))
+        handle = self._handles.get(self._handles.owner_id(event.container_id, named_task))
         if handle is None:
             return  # not an assigned task
         container = handle.observed.container
@@ -350,7 +354,8 @@ class EngineWatcher:
         entries = await self._engine.containers(labels=[convert.TASK_LABEL])
         containers = await self._inspect([entry["Id"] for entry in entries])
         for entry in entries:
-            self._handles.register_container(convert.task_id_of(entry), convert.orphan_slot(entry))
+            task_id = self._handles.owner_id(entry["Id"], convert.task_id_of(entry))
+            self._handles.register_container(task_id, convert.orphan_slot(entry))
         self._incarnation = incarnation
         self._classify_exits(containers)
         for handle in [*self._handles, *self._handles.orphans.values()]:
@@ -377,14 +382,14 @@ class EngineWatcher:
 
     async def _inspect(self, container_ids: list[str]) -> dict[str, Container]:
         """Inspect containers in parallel, and return those that still exist by task ID."""
-        containers: dict[str, Container] = {}
+        containers: list[Container] = []
         failures: list[EngineUnavailable] = []
 
         async def inspect(container_id: str) -> None:
             try:
                 async with self._calls:
                     if container := await self._find(container_id):
-                        containers[container.task_id] = container
+                        containers.append(container)
             except EngineUnavailable as exc:
                 failures.append(exc)
 
@@ -393,7 +398,8 @@ class EngineWatcher:
                 nursery.start_soon(inspect, container_id)
         if failures:
             raise failures[0]
-        return containers
+        # A task may have taken one over while the others were inspected.
+        return {each.task_id: each for each in map(self._with_owner, containers)}
 
     def _classify_exits(self, containers: dict[str, Container]) -> None:
         """Mark the tasks whose containers ended because the host or the engine went down."""
@@ -407,8 +413,8 @@ class EngineWatcher:
                 runs_once=runs_once(handle.task),
             )
             for task_id, container in containers.items()
-            if not (container.running or container.created)
-            and (handle := self._handles.get(task_id)) is not None
+            if (handle := self._handles.get(task_id)) is not None
+            and not (container.running or _as_own(handle, container).created)
             and not handle.observed.state(handle.task).ended
             and not handle.observed.interrupted
         ]
@@ -416,6 +422,12 @@ class EngineWatcher:
             log.warning("task-ended-by-host", task=task_id)
             if handle := self._handles.get(task_id):
                 handle.observe(host_ended=True)
+
+
+def _as_own(handle: TaskHandle, container: Container) -> Container:
+    """A container without the exit of an earlier task that had it."""
+    takeover = handle.observed.takeover
+    return takeover.applied_to(container) if takeover else container
 
 
 # --- engine health ------------------------------------------------------------------------------

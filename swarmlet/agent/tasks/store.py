@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.check_report import CheckReport
 from swarmlet.agent.core.healthcheck import EarlyHealth
-from swarmlet.agent.core.lifecycle import ObservedTask, ShutdownPhase
+from swarmlet.agent.core.lifecycle import ContainerTakeover, ObservedTask, ShutdownPhase
 from swarmlet.agent.core.sidecars import MainTask
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import DiskFailed
@@ -50,6 +50,7 @@ class StoredTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     joined: Instant = Instant(0)
     interrupted: bool = False
     prepared: Instant = Instant(0)
+    takeover: ContainerTakeover | None = None
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
@@ -172,6 +173,21 @@ class TaskHandle:
         return is_unwanted and self.has_process
 
     @property
+    def is_over(self) -> bool:
+        """Whether the task has ended, and does nothing more to its container."""
+        return self.observed.state(self.task).ended and not self.has_process
+
+    @property
+    def files_id(self) -> str:
+        """The task ID in the paths of the secrets, files and socket that its container mounts."""
+        takeover = self.observed.takeover
+        return takeover.first_task if takeover else self.task.task_id
+
+    def as_mounted(self, task: Assignment) -> Assignment:
+        """``task`` with the ID that leads to the paths which this task's container mounts."""
+        return replace(task, task_id=self.files_id)
+
+    @property
     def container_ref(self) -> str:
         """The container's ID, or its name while the ID is unknown."""
         container = self.observed.container
@@ -197,6 +213,8 @@ class TaskHandles:
         self._by_id: dict[str, TaskHandle] = {}
         self._by_slot: dict[tuple[str, int], set[TaskHandle]] = {}
         self._by_main: dict[str, dict[str, TaskHandle]] = {}
+        #: By the ID of a container: the task that has taken it over.
+        self._heirs: dict[str, TaskHandle] = {}
         #: Containers with a task label whose tasks have not been assigned to this node.
         self.orphans: dict[str, TaskHandle] = {}
 
@@ -224,6 +242,7 @@ class TaskHandles:
     def remove(self, handle: TaskHandle) -> None:
         """Remove the handle of a task that is unassigned and cleaned up."""
         del self._by_id[handle.task.task_id]
+        self.record_takeover(handle, None)
         others = self._by_slot[handle.slot]
         others.discard(handle)
         if not others:
@@ -232,6 +251,42 @@ class TaskHandles:
             del sidecars[handle.task.task_id]
             if not sidecars:
                 del self._by_main[handle.task.main_task]
+
+    def record_takeover(self, handle: TaskHandle, takeover: ContainerTakeover | None) -> None:
+        """Record which container a task has taken over; None if it has none, or a new one."""
+        if former := handle.observed.takeover:
+            del self._heirs[former.container_id]
+        if takeover is not None:
+            if former_heir := self._heirs.get(takeover.container_id):
+                former_heir.observe(takeover=None)
+            self._heirs[takeover.container_id] = handle
+        handle.observe(takeover=takeover)
+
+    def owner_id(self, container_id: str, named_task: str) -> str:
+        """The ID of a container's task. The record of a takeover precedes the container's name."""
+        heir = self._heirs.get(container_id)
+        return heir.task.task_id if heir else named_task
+
+    def holder_for(self, heir: TaskHandle) -> TaskHandle | None:
+        """The task of the same slot that has the container which ``heir`` is to take over."""
+        for other in self.in_slot_of(heir) if heir.task.kept_container else ():
+            container = other.observed.container
+            if container is not None and container.id == heir.task.kept_container:
+                return other
+        return None
+
+    def awaits_holder(self, heir: TaskHandle) -> bool:
+        """Whether the container that ``heir`` is to take over cannot be given up yet."""
+        holder = self.holder_for(heir)
+        if holder is None:
+            return False
+        # Until its main task has taken over too, the old group may need it for a restart.
+        main = self.main_of(heir)
+        return not holder.is_over or (main is not None and main.observed.container is None)
+
+    def in_slot_of(self, handle: TaskHandle) -> list[TaskHandle]:
+        """The other tasks of a task's slot."""
+        return [other for other in self._by_slot.get(handle.slot, ()) if other is not handle]
 
     def sidecars_of(self, handle: TaskHandle) -> Collection[TaskHandle]:
         """The tasks that run, or ran, in a task's network namespace."""
@@ -330,6 +385,7 @@ class TaskHandles:
                 joined=handle.joined,
                 interrupted=handle.observed.interrupted,
                 prepared=handle.observed.prepared,
+                takeover=handle.observed.takeover,
             )
             for handle in self._by_id.values()
         ]
@@ -365,6 +421,7 @@ class _PersistedState(NamedTuple):
     seen_in: str
     joined: Instant
     interrupted: bool
+    takeover: ContainerTakeover | None
 
 
 class TaskPersister:
@@ -390,8 +447,13 @@ class TaskPersister:
 
         One write serves all waiters.
         """
+        observed = handle.observed
         expected = _PersistedState(
-            handle.task.desired, handle.seen_in, handle.joined, handle.observed.interrupted
+            handle.task.desired,
+            handle.seen_in,
+            handle.joined,
+            observed.interrupted,
+            observed.takeover,
         )
         if self._is_on_disk(handle, expected):
             return True
@@ -431,7 +493,9 @@ class TaskPersister:
             self._retry_at = trio.current_time() + TRY_AGAIN
         else:
             self._on_disk = {
-                k.task.task_id: _PersistedState(k.task.desired, k.seen_in, k.joined, k.interrupted)
+                k.task.task_id: _PersistedState(
+                    k.task.desired, k.seen_in, k.joined, k.interrupted, k.takeover
+                )
                 for k in records
             }
             saved = True

@@ -140,6 +140,7 @@ class Worker:
                 logs=logs,
                 viewer_sockets=self._viewer_sockets,
                 puller=puller or ImagePuller(engine),
+                clock=clock,
             ),
             gate=StartGate(self._handles, self._has_leader),
             publish=self._publish,
@@ -155,9 +156,7 @@ class Worker:
         """
         for record in await self._persister.load():
             self._restore(record)
-        self._payload_store.prune(
-            handle.task.task_id for handle in self._handles if _may_start(handle)
-        )
+        self._payload_store.prune(handle.files_id for handle in self._handles if _may_start(handle))
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -269,6 +268,7 @@ class Worker:
             handle.observe(prepared=record.prepared)
             handle.seen_in = record.seen_in
             handle.joined = record.joined
+            self._handles.record_takeover(handle, record.takeover)
             return
         observed = ObservedTask(
             status=record.status, interrupted=record.interrupted, prepared=record.prepared
@@ -276,6 +276,7 @@ class Worker:
         handle = TaskHandle(record.task, observed, seen_in=record.seen_in)
         handle.joined = record.joined
         self._handles.add(handle)
+        self._handles.record_takeover(handle, record.takeover)
         if self._assignments_received.is_set():
             self._unassign(handle)
 
@@ -294,11 +295,22 @@ class Worker:
         handle.gone = False
         if task.desired > TaskState.RUNNING and handle.pulling is not None:
             handle.pulling.cancel()  # the image is no longer needed
-        if not _may_start(handle):
-            self._payload_store.release(task.task_id)
+        if not _may_start(handle) and not self._has_heir(handle):
+            self._payload_store.release(handle.files_id)
         self._supervise_soon(handle)
         handle.wake()
         self._update_group(handle)
+
+    def _has_heir(self, handle: TaskHandle) -> bool:
+        """Whether a later task needs the files and the socket that are named after this one."""
+        others = self._handles.in_slot_of(handle)
+        return any(o.files_id == handle.files_id and not o.is_over for o in others)
+
+    def _release_files(self, handle: TaskHandle) -> None:
+        """Remove the files and close the socket of a task that has ended."""
+        if not self._has_heir(handle):
+            self._payload_store.release(handle.files_id)
+            self._viewer_sockets.close(handle.files_id)
 
     def _unassign(self, handle: TaskHandle) -> None:
         self._apply_assignment(msgspec.structs.replace(handle.task, desired=TaskState.REMOVE))
@@ -356,11 +368,11 @@ class Worker:
             await self._supervisor.supervise(handle)
             self._handles.wake_slot(handle)
             self._handles.wake_group(handle)
+            self._release_files(handle)
             self._handles.remove(handle)
             if self._logs is not None:
                 self._on_observed(handle)
                 self._logs.forget(handle.task.task_id)
-            self._viewer_sockets.close(handle.task.task_id)
             self._networks.set_halted(self._handles.halted())
             self._persister.mark_dirty()
         finally:
@@ -392,8 +404,7 @@ class Worker:
         self._persister.mark_dirty()
         self._update_group(handle)
         if status.state.ended:
-            self._payload_store.release(handle.task.task_id)
-            self._viewer_sockets.close(handle.task.task_id)
+            self._release_files(handle)
             self._handles.wake_slot(handle)
             if status.container and status.container.oom_killed:
                 self._on_out_of_memory(handle.task)
@@ -520,6 +531,8 @@ class TaskSupervisor:
             return True
         on_hold = self._host_stops or not self._released or self._executor.awaits_payloads(handle)
         handle.observe(hold=on_hold, slot_busy=self._handles.slot_busy(handle))
+        if handle.observed.awaits_container:
+            handle.observe(awaits_container=self._handles.awaits_holder(handle))
         self._watcher.watch_serving(handle)
         step = self._gate.checked(handle, self._next_step(handle))
         if step.status and step.status.state is TaskState.READY and step.action is TaskAction.WAIT:

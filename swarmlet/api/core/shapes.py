@@ -530,6 +530,7 @@ def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> ApiTaskSt
         failed_check=status.failed_check,
         unready=status.unready,
         cause=status.cause.value if status.cause else "",
+        killed_after=status.killed_after,
         container_status=_container_status(status.container),
         port_status=PortStatus(ports=bound),
     )

@@ -114,7 +114,7 @@ def print_tasks(app: App, tasks: Sequence[ApiTask], *, no_resolve: bool) -> None
     before = ""
     for task in tasks:
         name = names.task(task)
-        error = errors.get(task.id, task.error)
+        error = "; ".join(filter(None, (errors.get(task.id, task.error), task.forced_stop)))
         label = f" \\_ {name}" if name == before else name
         before = name
         cells.append(_row(task, label, names.node(task.node_id), error, no_trunc=app.no_trunc))

@@ -11,15 +11,15 @@ from swarmlet.cli.stand_in import is_standing_in
 
 @contextmanager
 def reporting_starts(app: App, project: ComposeProject, names: Collection[str]) -> Generator[None]:
-    """Under ``as-docker``, name the containers that these services have got by the block's end."""
+    """Under ``as-docker``, name the containers of these services that the block has started."""
     if not is_standing_in():
         yield
         return
-    earlier = {container.id for container in _containers(app, project, names)}
+    earlier = {container.task.id for container in _containers(app, project, names)}
     yield
     project.read_again()
     for container in _containers(app, project, names):
-        if container.state in {"running", "exited"} and container.id not in earlier:
+        if container.state in {"running", "exited"} and container.task.id not in earlier:
             app.note(f" Container {container.name} Started")
 
 

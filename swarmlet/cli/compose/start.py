@@ -54,7 +54,7 @@ def start(app: App, names: tuple[str, ...], wait_timeout: int, *, wait: bool) ->
 @flags.STOP_TIMEOUT
 @pass_app
 def restart(app: App, names: tuple[str, ...], *, no_deps: bool) -> None:
-    """Replace the tasks of services, and send them the mounted files that have changed.
+    """Restart the containers of services, and send them the mounted files that have changed.
 
     As in Compose, changes of the Compose file or of variables need compose up.
     """

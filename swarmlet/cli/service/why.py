@@ -237,7 +237,11 @@ def task(app: App, name: str) -> None:
         f"{names.task(details)} ({details.id}){f' on {node_name}' if node_name else ''}",
         f"It has been {status.state}{f' for {age}' if age else ''}.",
         f"It should be {details.desired_state}.",
-        *(f"  {message}" for message in (status.message, details.error) if message),
+        *(
+            f"  {message}"
+            for message in (status.message, details.error, details.forced_stop)
+            if message
+        ),
     ]
     if container.container_id:
         # The API also reports exit code 0 for a container that has not started.

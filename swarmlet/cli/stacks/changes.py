@@ -16,6 +16,7 @@ from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.json_types import Json
+from swarmlet.model.kept_containers import RECREATION, keeps_containers
 from swarmlet.model.naming import AS_COMPOSE_LABEL, IMAGE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.publish_addresses import ANY_IPV4, named_addresses, names_single_ports
@@ -36,6 +37,7 @@ class DesiredService(NamedTuple):
 
     ``digest`` is the resolved image, and ``headers`` has its registry login. ``is_unbuilt``: a dry
     run has skipped the build of the image. ``is_forced``: its tasks are replaced in any case.
+    ``is_recreated``: they also get new containers, which a restart would not give them.
     ``is_idle``: if it exists, it is left alone; else it is created, and stays stopped.
     ``is_start_wanted``: the user expects that it is started if it is stopped.
     ``reruns``: whether it runs again although it is unchanged; None leaves that to its spec.
@@ -49,6 +51,7 @@ class DesiredService(NamedTuple):
     headers: Mapping[str, str]
     is_unbuilt: bool = False
     is_forced: bool = False
+    is_recreated: bool = False
     is_idle: bool = False
     is_start_wanted: bool = False
     reruns: bool | None = None
@@ -71,7 +74,8 @@ class DesiredService(NamedTuple):
         desired = preserve_unmanaged_fields(self.spec_json, self.existing.spec_json, self.digest)
         if self.is_forced or self.reruns:
             template = desired["TaskTemplate"]
-            template["ForceUpdate"] = template.get("ForceUpdate", 0) + 1
+            step = RECREATION if self.is_recreated and keeps_containers(self.spec) else 1
+            template["ForceUpdate"] = template.get("ForceUpdate", 0) + step
         is_same = desired == comparable(self.existing.spec_json)
         if is_same and not self.paused and not self.runs_again:
             return None

@@ -82,7 +82,7 @@ def _gets_new_volumes(service: DesiredService, new: Json, options: DeployOptions
     old = service.existing.details.spec
     if AS_COMPOSE_LABEL not in old.labels or old.is_job or is_opted_out(old.labels):
         return False  # nobody expects that its files last
-    if service.needs_start or treatment in {Treatment.REPLACE, Treatment.RESTART}:
+    if treatment is Treatment.REPLACE:
         return True
     added = _targets(decode(new, ServiceSpec)) - _targets(old)
     return bool(added) and not treatment.keeps_settings

@@ -24,7 +24,7 @@ class Treatment(Enum):
 
     #: It gets what the file says, as in any deployment.
     UPDATE = auto()
-    #: It gets what the file says, and new tasks even if nothing has changed.
+    #: It gets what the file says, and new containers even if nothing has changed.
     REPLACE = auto()
     #: It keeps its spec, and is started if it is stopped.
     KEEP = auto()
@@ -92,6 +92,7 @@ def _treated(service: DesiredService, treatment: Treatment | None) -> DesiredSer
         return service
     service = service._replace(
         is_forced=treatment in {Treatment.REPLACE, Treatment.RESTART},
+        is_recreated=treatment is Treatment.REPLACE,
         is_idle=treatment is Treatment.IDLE,
         is_start_wanted=True,
     )

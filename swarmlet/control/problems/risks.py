@@ -419,7 +419,7 @@ def _anonymous_data(found: Sequence[AnonymousFiles]) -> Risk | None:
     names = list(dict.fromkeys(f"{each.path} of {each.service}" for each in found))
     return Risk(
         kind=RiskKind.ANONYMOUS_DATA,
-        title=f"the files in {name_first(names, _NAMED)} are lost at the next restart or update",
+        title=f"the files in {name_first(names, _NAMED)} are lost when their container is replaced",
         advice=f"save them, and mount a named volume there: {found[0].saving_command}",
     )
 

@@ -30,8 +30,9 @@ from swarmlet.model.volumes.labels import is_local_volume
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant, Nanos, Seconds
 
-#: Marks the containers of tasks; its value is the task's ID. They also get Docker's swarm labels,
-#: for clients, but so do the containers of a real Swarm, which must never be touched.
+#: Marks the containers of tasks. They also get Docker's swarm labels, for clients, but so do the
+#: containers of a real Swarm, which must never be touched. Its value is the ID of the task that
+#: created the container; :func:`task_id_in` tells which task has it now.
 TASK_LABEL: Final = "swarmlet.task"
 
 #: Marks a plain container with attachments; its value is its identifier in the cluster.
@@ -138,6 +139,17 @@ def networks_of(details: JsonObject) -> set[str]:
     """The IDs of the engine's networks that an inspected container is connected to."""
     endpoints = (details.get("NetworkSettings") or {}).get("Networks") or {}
     return {str(endpoint.get("NetworkID") or "") for endpoint in endpoints.values()}
+
+
+def outdated_networks(details: JsonObject, endpoints: Sequence[Endpoint]) -> list[str]:
+    """The networks in which a stopped container does not have the address of its task, by name."""
+    wanted = {(endpoint.network, endpoint.address) for endpoint in endpoints}
+    outdated = []
+    for name, endpoint in ((details.get("NetworkSettings") or {}).get("Networks") or {}).items():
+        address = (endpoint.get("IPAMConfig") or {}).get("IPv4Address")
+        if (endpoint.get("NetworkID"), address) not in wanted:
+            outdated.append(name)
+    return outdated
 
 
 def container_labels(task: Assignment) -> dict[str, str]:
@@ -396,6 +408,8 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     task_id: str
+    #: The task that created it, which is another one if it was taken over.
+    first_task: str = ""
     state: str
     pid: int = 0
     exit_code: int = 0
@@ -430,6 +444,8 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     shows_ports: bool = False
     #: An address at which its host reaches it, if it has one.
     address: str = ""
+    #: The ID of the container whose network namespace it shares, or "".
+    joined_container: str = ""
 
     @property
     def running(self) -> bool:
@@ -473,7 +489,8 @@ def parse_container(details: JsonObject) -> Container:
     variables = dict(entry.partition("=")[::2] for entry in config.get("Env") or ())
     return Container(
         id=details["Id"],
-        task_id=(config.get("Labels") or {}).get(TASK_LABEL, ""),
+        task_id=task_id_in(config.get("Labels") or {}, details.get("Name") or ""),
+        first_task=(config.get("Labels") or {}).get(TASK_LABEL, ""),
         state=state.get("Status", ""),
         pid=state.get("Pid", 0),
         exit_code=state.get("ExitCode", 0),
@@ -496,6 +513,7 @@ def parse_container(details: JsonObject) -> Container:
         exposed=frozenset(int(n) for n, _, kind in ports if n.isdecimal() and kind in {"", "tcp"}),
         shows_ports=not is_on_host and bool(_PLAIN_RUNTIME.search(host.get("Runtime") or "runc")),
         address="127.0.0.1" if is_on_host else next(addresses, ""),
+        joined_container=(host.get("NetworkMode") or "").partition("container:")[2],
         volumes=volumes,
         mount_paths=frozenset(filter(None, (mount.get("Destination") for mount in mounts or ()))),
         argv=(*(config.get("Entrypoint") or ()), *(config.get("Cmd") or ())),
@@ -564,7 +582,19 @@ def parse_instant(text: str) -> Instant:
 
 def task_id_of(summary: Mapping[str, Any]) -> str:
     """The task ID of an entry of ``GET /containers/json``; "" if the container is not a task."""
-    return str((summary.get("Labels") or {}).get(TASK_LABEL, ""))
+    return task_id_in(summary.get("Labels") or {}, next(iter(summary.get("Names") or ()), ""))
+
+
+def task_id_in(labels: Mapping[str, str], name: str) -> str:
+    """The ID of the task that has a container with these labels and this name, or "".
+
+    Labels cannot be changed. So a task that takes a container over puts its own ID into the name.
+    """
+    first_task = labels.get(TASK_LABEL, "")
+    slot = labels.get(f"{_SWARM_PREFIX}task.name", "").rpartition(".")[0]
+    named_slot, _, named_task = name.lstrip("/").rpartition(".")
+    is_task_name = bool(slot) and named_slot == slot and len(named_task) == len(first_task)
+    return named_task if is_task_name else first_task
 
 
 def is_one_off(summary: Mapping[str, Any]) -> bool:

@@ -183,17 +183,24 @@ class _NodeCatalog:
         )
         if is_over or not self._request.selector.matches(origin):
             return None
-        open_log = partial(self._open, container.id, origin)
+        open_log = partial(self._open, container, origin)
         live = LiveContainer(open_log, container.started_at, lambda: container.ended_at)
         return TaskLog(origin, selection, live, self._keeper.archive)
 
-    async def _open(self, container_id: str, origin: LogOrigin) -> ContainerLog:
+    async def _open(self, container: TaskContainer, origin: LogOrigin) -> ContainerLog:
         if trio.current_time() >= self._engine_silent_until:  # one timeout, not one for each task
             with trio.move_on_after(ENGINE_TIMEOUT):
-                details = await self._engine.inspect_logging(container_id)
+                details = await self._engine.inspect_logging(container.id)
                 tty = bool((details.get("Config") or {}).get("Tty"))
-                http = self._engine.http
-                return ContainerLog(http, container_id, origin, tty=tty, inspected=details)
+                return ContainerLog(
+                    self._engine.http,
+                    container.id,
+                    origin,
+                    tty=tty,
+                    inspected=details,
+                    since=container.since,
+                    is_passed_on=lambda: container.is_removed,
+                )
             self._engine_silent_until = trio.current_time() + ENGINE_TIMEOUT
         raise EngineUnavailable(_NO_ENGINE)
 

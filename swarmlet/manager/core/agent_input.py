@@ -130,7 +130,7 @@ def report_commands(view: StoreView, node_id: str, report: StatusReport) -> list
 
 
 def _with_own_container(view: StoreView, task_id: str, status: TaskStatus) -> TaskStatus:
-    """A status without its container if the ID is malformed or already belongs to another task.
+    """A status without its container if the ID is malformed or belongs to another slot or node.
 
     Requests for a container are routed to the node of its task.
     """
@@ -138,7 +138,11 @@ def _with_own_container(view: StoreView, task_id: str, status: TaskStatus) -> Ta
         return status
     ident = status.container.container_id
     holder = view.task_by_container(ident)
-    if ENGINE_ID.fullmatch(ident) and (holder is None or holder.id == task_id):
+    task = view.task(task_id)
+    is_own = holder is None or (
+        task is not None and (holder.slot_key, holder.node_id) == (task.slot_key, task.node_id)
+    )
+    if ENGINE_ID.fullmatch(ident) and is_own:
         return status
     return replace(status, container=None)
 

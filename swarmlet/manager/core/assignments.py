@@ -10,6 +10,7 @@ from swarmlet.control import rehearsal
 from swarmlet.control.filters import would_run_wrongly
 from swarmlet.control.images.logins import is_same_registry
 from swarmlet.control.images.store import image_source
+from swarmlet.control.kept_containers import container_to_take
 from swarmlet.control.lost_nodes import is_withdrawn
 from swarmlet.control.running_jobs import is_deployed_job
 from swarmlet.control.serving import with_other_replicas
@@ -86,6 +87,8 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
     grants = grants_of(view, stack if spec.container.mounts else "")
     is_confined = task.service_name in grants.confined
     spec = _with_defaults(view, replace(spec, networks=_NO_NETWORK) if task.main_task else spec)
+    if task.hostname:
+        spec = replace(spec, container_spec=replace(spec.container, hostname=task.hostname))
     return Assignment(
         task_id=task.id,
         service_id=task.service_id,
@@ -109,6 +112,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         serving=_serving_rule(view, service, task) if service else None,
         withdrawn=is_withdrawn(view, task),
         delays_reboot=service is not None and is_deployed_job(view, service),
+        kept_container=container_to_take(view, task),
     )
 
 
@@ -181,7 +185,7 @@ def one_off_assignment(
     view: StoreView, service: Service, draft: Task, *, by_deployer: bool
 ) -> Assignment:
     """An assignment for a client's one-off, from a task that is not stored."""
-    assignment = replace(build_assignment(view, draft), serving=None)
+    assignment = replace(build_assignment(view, draft), serving=None, kept_container="")
     if not is_same_registry(service.stable.spec, replace(service.spec, task_template=draft.spec)):
         assignment = replace(assignment, registry_auth="")  # the node would send it there
     if not by_deployer:

@@ -243,6 +243,8 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     start_order: StartOrder | None = None
     #: It is the job of a deployment, which a reboot of its host lets end.
     delays_reboot: bool = False
+    #: The ID of a predecessor's container, which the task takes over in place of a new one.
+    kept_container: str = ""
 
     @property
     def name(self) -> str:

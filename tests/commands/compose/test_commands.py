@@ -113,8 +113,10 @@ def test_a_service_that_is_down_gets_the_corrected_version_of_its_mounted_file(
     compose("up -d")
     if state == "paused":
         shop.engine.programs[shop.running_images("web")[0].partition("@")[0]] = "crashes"
-        shop.run("service update --force --update-order=stop-first shop_web", 9)
+        shop.run("service update --env-add A=1 --update-order=stop-first shop_web", 9)
         shop.engine.programs.clear()
+        for container in shop.engine.containers.values():
+            container["Program"] = None
     else:
         shop.engine.end(shop.containers("web")[0]["Id"], 1)
     shop.cluster.until(lambda: health(shop)["State"] == state and not health(shop)["RunningTasks"])
@@ -245,7 +247,7 @@ def test_ps_shows_the_present_container_of_each_replica(compose, shop):
     ]
     running, waiting = compose("ps -q").out.split()
     assert running == first["Id"]
-    assert shop.engine.containers[waiting]["State"]["Status"] == "created"
+    assert waiting == second["Id"]
     assert compose("ps --services --filter status=exited").out == "db\n"
     assert compose("ps -q tools").out == ""
     first["Program"] = "deaf"

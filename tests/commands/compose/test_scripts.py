@@ -235,7 +235,7 @@ def test_a_container_that_a_script_stops_stays_stopped_until_the_script_starts_i
 
 @pytest.fixture
 def give_anonymous_volume(api, compose, monkeypatch):
-    """Restarts a service with an anonymous volume at /db, as an image's ``VOLUME`` makes one."""
+    """Recreates a service with an anonymous volume at /db, as an image's ``VOLUME`` makes one."""
 
     def restart(service, engine):
         volume = "a" * 64
@@ -250,7 +250,7 @@ def give_anonymous_volume(api, compose, monkeypatch):
 
         with monkeypatch.context() as patch:
             patch.setattr(engine, "_create", create_with_volume)
-            compose(f"restart {service}")
+            compose(f"up -d --force-recreate --no-deps {service}")
         return volume
 
     return restart
@@ -302,9 +302,9 @@ def test_files_in_an_anonymous_volume_are_reported_and_block_replacing_their_con
     stranger = replace(DEPLOYER, stacks=("blog",))
     assert script("GET /swarmlet/anonymous-files", caller=stranger).body["Found"] == []
 
+    compose("restart web")
     with shop.unchanged():
-        assert "anonymous volume" in script("POST /containers/front/restart").body
-        assert "swarmlet cp shop_web:/db" in compose("restart web", 1).err
+        assert "swarmlet cp shop_web:/db" in compose("up -d --force-recreate web", 1).err
         shop.write(FILE.replace('"site:/site"', '"site:/site", /db'))
         assert "swarmlet cp shop_web:/db" in compose("up -d", 1).err
     compose("stop web")
@@ -313,7 +313,7 @@ def test_files_in_an_anonymous_volume_are_reported_and_block_replacing_their_con
     compose("up -d")
 
 
-def test_a_restart_waits_for_a_busy_node_to_look_for_anonymous_files_and_never_guesses(
+def test_a_recreation_waits_for_a_busy_node_to_look_for_anonymous_files_and_never_guesses(
     shop, compose, cluster, give_anonymous_volume, monkeypatch
 ):
     """Only db runs on the worker n2."""
@@ -330,9 +330,9 @@ def test_a_restart_waits_for_a_busy_node_to_look_for_anonymous_files_and_never_g
 
     monkeypatch.setattr(Engine, "volume", look_up_slowly)
     with shop.unchanged():
-        assert "swarmlet cp shop_db:/db" in compose("restart db", 1).err
+        assert "swarmlet cp shop_db:/db" in compose("up -d --force-recreate db", 1).err
         delay = 3600
-        assert "node n2 does not tell" in compose("restart db", 1).err
+        assert "node n2 does not tell" in compose("up -d --force-recreate db", 1).err
     compose("restart web")
 
 

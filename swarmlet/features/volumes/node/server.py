@@ -348,6 +348,7 @@ class VolumeServer(NodePart):
         await self._storage.require_no_writer(request.names)
         replayed = await self._logs.take_over(request)
         await self._guards.dismiss(request.names, request.attempt)
+        await self._storage.remove_ended_writers(request.names, self._agent.log_keeper)
         asides = await self._storage.install(request.names, request.snapshot, request.labels)
         await self._logs.after_install(request.names, request.snapshot)
         while request.discards and asides:

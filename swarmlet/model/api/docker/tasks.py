@@ -25,7 +25,10 @@ class PortStatus(Part, frozen=True):
 
 
 class ApiTaskStatus(Part, frozen=True):
-    """The status of a task. ``failed_check``, ``unready`` and ``cause`` extend Docker's API."""
+    """The status of a task.
+
+    ``failed_check``, ``unready``, ``cause`` and ``killed_after`` extend Docker's API.
+    """
 
     timestamp: str = ""
     state: str = ""
@@ -34,6 +37,7 @@ class ApiTaskStatus(Part, frozen=True):
     failed_check: str = ""
     unready: str = ""
     cause: str = ""
+    killed_after: int | None = None
     container_status: ApiContainerStatus = NO_CONTAINER
     port_status: PortStatus = always(PortStatus())
 
@@ -105,6 +109,14 @@ class ApiTask(TaskObject[TaskSpec], frozen=True, kw_only=True):
         if not error and self.status.state == "failed" and code:
             error = f"task: non-zero exit ({code})"
         return "; ".join(filter(None, (self.status.failed_check, self.status.unready, error)))
+
+    @property
+    def forced_stop(self) -> str:
+        """A remark if the task's program had to be killed at its stop, else ""."""
+        seconds = self.status.killed_after
+        if seconds is None:
+            return ""
+        return f"killed after {seconds} s, since it had not ended at its stop signal"
 
 
 TASKS: Final = Kind("/tasks", ApiTask)

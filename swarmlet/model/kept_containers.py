@@ -1,0 +1,53 @@
+"""What a service with Compose's meaning keeps from one task to the next: container and host name.
+
+A restart is a new task for every service, so that failures are counted and delayed in one way. But
+Compose starts the same container again, and programs rely on what they have left in it. So the new
+task takes over its predecessor's container (:mod:`swarmlet.control.kept_containers`).
+"""
+
+import hashlib
+from typing import Final
+
+from swarmlet.model import host_access
+from swarmlet.model.access import viewer_socket
+from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.model.specs import ServiceSpec, TaskSpec
+
+#: A restart adds 1 to ``ForceUpdate``, and ``--force-recreate`` adds this much. The count has no
+#: field or label of its own, because Docker's client, deployments and rollbacks all preserve
+#: ``ForceUpdate``. If one of them dropped the count, every container would be replaced.
+RECREATION: Final = 10**12
+
+#: As long as the host name that an engine gives.
+_NAME_LENGTH: Final = 12
+
+
+def keeps_containers(spec: ServiceSpec) -> bool:
+    """Whether a service's tasks take over their predecessors' containers. A job starts afresh."""
+    return AS_COMPOSE_LABEL in spec.labels and not spec.is_job
+
+
+def recreations(spec: TaskSpec) -> int:
+    """How often new containers have been forced."""
+    return spec.force_update // RECREATION
+
+
+def leaves_hostname_open(spec: TaskSpec) -> bool:
+    """Whether the cluster may choose the host name of a container."""
+    container = spec.container
+    if container.hostname:
+        return False
+    is_on_host = any(network.target == "host" for network in spec.networks)
+    if is_on_host or "uts" in host_access.parse_host_access(container.labels).namespaces:
+        return False  # it has the name of its node
+    # Such programs find their own container by the host name, which must be the container's ID.
+    has_socket = any(map(viewer_socket.is_replaced, container.mounts))
+    return not (has_socket or viewer_socket.is_requested(container.labels))
+
+
+def first_hostname(service_name: str, place: str) -> str:
+    """The host name of a slot's first container. ``place`` is the slot's number or its node.
+
+    It depends on no ID, so that data which is restored into another cluster meets its name again.
+    """
+    return hashlib.sha256(f"{service_name}.{place}".encode()).hexdigest()[:_NAME_LENGTH]
