@@ -3,12 +3,11 @@
 import os
 import shutil
 import time
-from contextlib import nullcontext
 
 import pytest
 from swarmlet.engine.client import Engine
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node.postgres import replay
+from swarmlet.features.volumes.node.postgres import replay, tablespaces
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
 from swarmlet.model.volumes import wal
@@ -112,14 +111,35 @@ async def test_a_replay_that_leaves_out_only_the_last_commit_is_noticed(history,
     assert history.rows() == 3
 
 
-@pytest.mark.parametrize("library", ["plpgsql", "plpgsql,amcheck"])
-async def test_a_trial_starts_the_server_with_the_settings_that_await_a_restart(history, library):
-    history.make(THREE_COMMITS)
-    line = f"shared_preload_libraries = '\"{library}\"'\n"  # as ALTER SYSTEM quotes it
-    (history.base / "postgresql.auto.conf").write_text(line)
-    refusal = pytest.raises(FailedPrecondition, match="does not start with the new shared_preload")
-    with refusal if "," in library else nullcontext():
-        assert await history.replay(pending_settings=("shared_preload_libraries",)) == ""
+NEW_TABLESPACE = (
+    "mkdir /lab/space; sql \"create tablespace s location '/lab/space'\"; "
+    f"sql 'alter table t set tablespace s'; {THREE_COMMITS}"
+)
+
+
+async def test_a_tablespace_that_has_come_and_gone_is_replayed_and_leaves_nothing(history):
+    drop = "sql 'alter table t set tablespace pg_default'; sql 'drop tablespace s'"
+    history.make(f"{NEW_TABLESPACE}; {drop}")
+    assert await history.replay() == ""
+    assert history.rows() == 3
+    assert not DataFolder(history.base, "data").obstacle()
+    assert not (history.base / tablespaces.FOLDER).exists()
+
+
+async def test_the_rows_of_a_tablespace_that_remains_are_kept_in_the_data_folder(history):
+    history.make(NEW_TABLESPACE)
+    shutil.rmtree(history.top / "space")
+    assert await history.replay() == ""
+    assert history.rows() == 3
+
+
+def test_a_tablespace_that_was_replayed_into_the_container_is_noticed(tmp_path):
+    (tmp_path / "pg_tblspc").mkdir()
+    (tmp_path / "pg_tblspc/16400").symlink_to("/var/lib/postgresql")
+    with pytest.raises(
+        FailedPrecondition, match="cannot keep the tablespace in /var/lib/postgresql"
+    ):
+        tablespaces.settle(DataFolder(tmp_path, "data"))
 
 
 async def test_a_log_with_large_segments_is_replayed(history):

@@ -296,7 +296,7 @@ def after_report(
 
 def _with_finding(group: VolumeGroup, finding: DatabaseFinding) -> VolumeGroup:
     if group.database and group.database.error and not finding.error:
-        # Its cause may be in the log since the latest backup, as a tablespace that was dropped.
+        # Its cause may be in the log since the latest backup, as ``wal_level=minimal`` would be.
         group = with_untried_backup(group)
     assert group.database is not None
     copy_error = finding.obstacle or group.database.copy_error
@@ -329,10 +329,10 @@ def _with_setup(view: StoreView, group: VolumeGroup, new: ServerSetup | None) ->
     record = replace(record, setup=new, trial=_due_again(record.trial))
     if old:
         record = replace(record, setup_since=view.index)
-        is_started_otherwise = old.started_at != new.started_at and old.digest != new.digest
-        if is_started_otherwise and log_backups(view, group):
-            # Settings are not in the log, and the new server may write what needs them: with fewer
-            # prepared transactions allowed than its log has, a restored database would not start.
+        # Settings are not in the log. A new server may write what needs them, such as more prepared
+        # transactions than the backup allows; and a backup that has failed lacks their correction.
+        matters = old.started_at != new.started_at or bool(record.trial and record.trial.error)
+        if old.digest != new.digest and matters and log_backups(view, group):
             group = replace(group, owed_since=group.owed_since or view.index)
     if group.background and group.background.kind is OperationKind.REPLAY:
         group = replace(group, background=None)

@@ -109,9 +109,7 @@ def _database(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> Datab
     if _fetches_log(op):
         return _for_replay(*source_groups(view, group, op), group)
     if op.kind is Kind.REPLAY:
-        setup = group.database and group.database.setup
-        pending = setup.pending_settings if setup else ()
-        return replace(_for_replay(group), must_be_complete=True, pending_settings=pending)
+        return replace(_for_replay(group), must_be_complete=True)
     if op.kind is Kind.FAILOVER and (group.database or op.has_all_commits):
         return replace(_for_replay(group), must_be_complete=op.has_all_commits)
     access = databases.access(view, group) if op.kind in {Kind.COPY, Kind.BACKUP} else None

@@ -151,7 +151,9 @@ def _with_reply(
 ) -> TrialReplay:
     last = last or TrialReplay()
     if not reply.error:
-        return TrialReplay(tried_at=now, passed_at=now, passes=last.passes + 1)
+        return TrialReplay(
+            tried_at=now, passed_at=now, passes=last.passes + 1, unstarted=reply.message
+        )
     if reply.refused:  # nothing was learnt, so the last result stands
         return replace(last, tried_at=now, retries=last.retries + 1, obstacle=reply.error)
     retries = last.retries + 1
@@ -180,6 +182,8 @@ def _line(subject: str, trial: TrialReplay | None) -> Iterator[str]:
         return
     if trial.passed_at:
         line = f"a trial replay onto {subject} has passed ({format_time(trial.passed_at)})"
+        if trial.unstarted:
+            line += f", but did not show that the service starts: {trial.unstarted}"
         yield f"{line}; the next one is put off: {trial.obstacle}" if trial.obstacle else line
     else:
         line = f"no replay onto {subject} has been tried yet"

@@ -25,18 +25,18 @@ from swarmlet.control.volumes import (
 )
 from swarmlet.control.volumes.saved_log import HeardLog
 from swarmlet.control.volumes.settings import is_backed_up_to, is_lost, is_ready
-from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError, Unavailable
+from swarmlet.errors import FailedPrecondition, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes import database_calls
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import (
     PrefetchImages,
     RequestRefused,
-    VerifyBackup,
     error_reply,
 )
 from swarmlet.features.volumes.searches import DataSearch
-from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
+from swarmlet.features.volumes.trial_tasks import assignment_like, with_task
+from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model import capabilities
 from swarmlet.model.objects import Service
@@ -55,11 +55,9 @@ from swarmlet.model.volumes.requests import (
     FencedRequest,
     FetchVolumes,
     ListVolumes,
-    TryVolumes,
     VolumeReply,
 )
 from swarmlet.obs.metrics import Metric, MetricSample
-from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.pacing import run_step
@@ -380,10 +378,7 @@ class VolumeController(LeaderTask):
                 request = await self._with_image(view, group, op, planned)
             if isinstance(request, FetchVolumes):
                 return await self._fetch(view, group, op, request)
-            message: FencedRequest | VerifyBackup = request
-            if isinstance(request, TryVolumes):
-                message = _verify_request(view, group, op, request)
-            reply = await self._client.call(node_id, message, addrs)
+            reply = await self._client.call(node_id, with_task(view, group, op, request), addrs)
         return reply
 
     async def _fetch(
@@ -392,7 +387,10 @@ class VolumeController(LeaderTask):
         pull = partial(self._pull_image, view, op.target)
         request = await database_calls.with_opener(view, group, request, pull)
         service = node_requests.replaying_service(view, group, op)
-        call = partial(self._client.call, op.target)
+
+        async def call(fetch: FetchVolumes) -> VolumeReply:
+            return await self._client.call(op.target, with_task(view, group, op, fetch))
+
         try:
             return await database_calls.fetch(request, service, pull, call)
         except FailedPrecondition as exc:
@@ -404,7 +402,7 @@ class VolumeController(LeaderTask):
 
     async def _pull_image(self, view: StoreView, node_id: str, service: Service) -> DatabaseAccess:
         # The image of a refused update cannot read the log of the server that goes on running.
-        task = _assignment_like(view, fallback.last_started(view, service), 1, node_id)
+        task = assignment_like(view, fallback.last_started(view, service), 1, node_id)
         reply = await self._client.call(node_id, PrefetchImages((task,), names_image=True))
         return DatabaseAccess(image=reply.image, runtime=task.spec.container.runtime)
 
@@ -505,28 +503,6 @@ def _prefetch_request(view: StoreView, group: VolumeGroup, *, in_use: bool) -> P
     by_version = {(task.service_id, task.spec_version): task for task in tasks}
     assignments = tuple(build_assignment(view, task) for task in by_version.values())
     return PrefetchImages(assignments, must_start=in_use)
-
-
-def _verify_request(
-    view: StoreView, group: VolumeGroup, op: VolumeOperation, trial: TryVolumes
-) -> VerifyBackup:
-    """Build a VerifyBackup request with the service's task and secrets. Raises NotFound."""
-    service = view.service(op.backup.service_id) if op.backup else None
-    if service is None:
-        raise NotFound("its service was removed")
-    tasks = [task for task in tasks_of(view, *group.names) if task.service_id == service.id]
-    slot = dict(group.owners).get(service.id) or next((task.number for task in tasks), 1)
-    task = _assignment_like(view, service, slot, op.target)
-    return VerifyBackup(trial, task, all_payloads(view, task.spec))
-
-
-def _assignment_like(view: StoreView, service: Service, slot: int, node_id: str) -> Assignment:
-    """An assignment with a service's spec, for a container that is none of its tasks."""
-    task = service_assignment(view, service, slot, node_id)
-    # The image store serves a cached image only for an existing task.
-    tasks = view.tasks_of_service(service.id)
-    same_image = (t.id for t in tasks if t.spec.container.image == task.spec.container.image)
-    return replace(task, task_id=next(same_image, ""))
 
 
 # --- metrics --------------------------------------------------------------------------------------

@@ -9,6 +9,8 @@ from swarmlet.model.volumes.checks import Damage
 from swarmlet.model.volumes.databases import DatabaseOrder, DatabaseReport
 from swarmlet.model.volumes.requests import (
     FencedRequest,
+    FetchVolumes,
+    TryCopy,
     TryVolumes,
     VolumeName,
     VolumeReply,
@@ -32,6 +34,16 @@ class VerifyBackup(msgspec.Struct, frozen=True, tag=True):
     """Restore a backup into temporary volumes, and test it by starting the task's container."""
 
     trial: TryVolumes
+    task: Assignment
+    payloads: Payloads
+
+
+class TryDatabase(msgspec.Struct, frozen=True, tag=True):
+    """Do a trial replay, and start the task's container on its result. Since 0.7."""
+
+    trial: TryCopy | FetchVolumes
+    #: See :attr:`.DatabaseAccess.path`.
+    path: str
     task: Assignment
     payloads: Payloads
 
@@ -92,7 +104,7 @@ class RepositoryDamaged(FailedPrecondition):
         self.damage = damage
 
 
-ManagerRequest = VolumeRequest | PrefetchImages | VerifyBackup
+ManagerRequest = VolumeRequest | PrefetchImages | VerifyBackup | TryDatabase
 
 #: A manager's request to a node. Errors are part of the reply, where 0.2.0 expects them. Its
 #: names become paths, and its cleanup can take minutes, so it never runs in the caller's task.

@@ -31,9 +31,8 @@ class DatabaseAccess(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     reference: str = ""
     #: For a failover: refuse it unless the replay reaches the end of the received log.
     must_be_complete: bool = False
-    #: See :class:`ServerSetup`. Only a trial replay is given the ``pending_settings``.
+    #: See :class:`ServerSetup`.
     extension_settings: dict[str, str] = {}
-    pending_settings: tuple[str, ...] = ()
 
 
 class LogReceiver(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,8 +105,6 @@ class ServerSetup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     started_at: int = 0
     #: Its settings that load extensions, whose records the log may have.
     extension_settings: dict[str, str] = {}
-    #: The names of the settings whose new values no server has started with.
-    pending_settings: tuple[str, ...] = ()
 
 
 class DatabaseReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -135,11 +135,6 @@ class Examination(msgspec.Struct, frozen=True, kw_only=True):
             name: in_effect[name] for name in postgres_settings.FOR_READING if name in in_effect
         }
 
-    @property
-    def pending_settings(self) -> tuple[str, ...]:
-        """The names of the settings whose new values take effect only with the next start."""
-        return tuple(sorted(name for name, s in self.settings.items() if s.awaits_restart))
-
     # --- what rules out the protection ----------------------------------------------------------
 
     @property

@@ -209,6 +209,8 @@ class TrialReplay(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     #: The last pass and the passes in a row; 0 after a failure.
     passed_at: Instant = Instant(0)
     passes: int = 0
+    #: Why the last pass has shown only the replay, and not that the service starts.
+    unstarted: str = ""
     #: The trials in a row that have failed, or could not be run.
     retries: int = 0
     #: Why the replay fails, and the index of the log at which that trial began.

@@ -217,7 +217,6 @@ VolumeRequest = (
     | BackUpVolumes
     | CheckRepository
     | FetchVolumes
-    | TryCopy
 )
 
 

@@ -1,4 +1,4 @@
-"""Finds records in PostgreSQL's write-ahead log: the last one, and the commits around a time.
+"""Finds records in PostgreSQL's write-ahead log: the last one, commits and new tablespaces.
 
 A replay is judged by these positions, so they come from the files and not from the replay.
 The layout is that of ``xlogrecord.h``, which is the same from PostgreSQL 9.5 to 18.
@@ -30,10 +30,14 @@ _COMMITS: Final = frozenset({0x00, 0x30, 0x40})
 _TIME: Final = struct.Struct("=q")
 _YEAR_2000: Final = 946_684_800 * SECOND
 
-#: Tagged fields come before that data. By tag: the size of a field. The length is the last one.
+#: Tagged fields come before a record's data. By tag: their size. The length is the last one.
 _FIELD_SIZES: Final = {252: 4, 253: 2, 254: 4, 255: 1}
 _LENGTH_TAGS: Final = frozenset({254, 255})
 _COMMIT_HEAD: Final = _HEADER.size + sum(1 + size for size in _FIELD_SIZES.values()) + _TIME.size
+
+#: The kind and the flags of the record of CREATE TABLESPACE. Its data is an ID and a path.
+_NEW_TABLESPACE: Final = (5, 0x00)
+_TABLESPACE_ID_SIZE: Final = 4
 
 #: A record can span two segments, so two are kept in memory.
 _KEPT_SEGMENTS: Final = 2
@@ -131,19 +135,35 @@ class RecordReader:
                 return start
         return min(self._starts, default=0)
 
+    def tablespace_locations(self) -> set[str]:
+        """The folder of each CREATE TABLESPACE in the log. This reads all of it."""
+        locations = set()
+        for start in self._starts:
+            for position in self._positions_in(start):
+                *_, flags, kind, _ = _HEADER.unpack(self._bytes_of(position, _HEADER.size))
+                if (kind, flags & _ACTION) == _NEW_TABLESPACE and self._is_whole(position):
+                    record = self._bytes_of(position)
+                    path = record[_start_of_data(record) + _TABLESPACE_ID_SIZE :].rstrip(b"\0")
+                    locations.add(path.decode(errors="surrogateescape"))
+        return locations
+
     def _records_from(self, first: int) -> Iterator[_Record]:
         for start in self._starts:
             if start >= first:
                 yield from self._records_of(start)
 
     def _records_of(self, segment: int) -> Iterator[_Record]:
-        """The records that begin in a segment."""
+        for position in self._positions_in(segment):
+            yield _parse(position, self._bytes_of(position, _COMMIT_HEAD))
+
+    def _positions_in(self, segment: int) -> Iterator[int]:
+        """The positions of the records that begin in a segment."""
         for page in range(segment, segment + self._newest.size, self._newest.page_size):
             starts = self._records_in(page)
             for position in starts:
                 # A crash may have cut off the last one of a page. The log then goes on without it.
                 if position != starts[-1] or self._is_continued(position):
-                    yield _parse(position, self._bytes_of(position, _COMMIT_HEAD))
+                    yield position
 
     def _pages_backwards(self) -> Iterator[int]:
         for start in reversed(self._starts):
@@ -234,14 +254,19 @@ def _parse(position: int, head: bytes) -> _Record:
     _, previous, flags, kind, _ = _HEADER.unpack_from(head)
     if kind != _TRANSACTION or flags & _ACTION not in _COMMITS:
         return _Record(position, previous, None)
-    offset = _HEADER.size
     try:
-        while head[offset] not in _LENGTH_TAGS:
-            offset += 1 + _FIELD_SIZES[head[offset]]
-        (microseconds,) = _TIME.unpack_from(head, offset + 1 + _FIELD_SIZES[head[offset]])
+        (microseconds,) = _TIME.unpack_from(head, _start_of_data(head))
     except (LookupError, struct.error):
         raise _damaged(position) from None
     return _Record(position, previous, Instant(_YEAR_2000 + microseconds * 1000))
+
+
+def _start_of_data(record: bytes) -> int:
+    """Where the data of a record begins that names no block. Raises LookupError."""
+    offset = _HEADER.size
+    while record[offset] not in _LENGTH_TAGS:
+        offset += 1 + _FIELD_SIZES[record[offset]]
+    return offset + 1 + _FIELD_SIZES[record[offset]]
 
 
 def _crc_of_byte(value: int) -> int:

@@ -240,6 +240,18 @@ def test_commits_stop_waiting_for_a_copy_once_the_label_or_the_service_is_remove
 
 
 @pytest.mark.release
+def test_a_setting_with_which_only_the_running_server_works_fails_the_trial(db):
+    db.create("--volume-copies=2")
+    db.wait_says("has passed")
+    assert "did not show" not in db.why()
+    db.sql("alter system set ssl = on", "select pg_reload_conf()")
+    db.wait_says('could not load server certificate file "server.crt"')
+    db.sql("alter system reset ssl", "select pg_reload_conf()")
+    db.wait_says("has passed")
+    assert "swarmlet-verify" not in db.cluster.engine(db.other_host, "volume", "ls").stdout
+
+
+@pytest.mark.release
 def test_mistakes_in_the_settings_are_named_and_all_heals_once_they_are_mended(db):
     def status():
         return db.cluster.swarmlet("m1", "status", check=False).stdout
@@ -325,6 +337,21 @@ def test_a_database_is_restored_to_any_second_even_one_before_an_earlier_restore
     assert ids(db) == "1 2"
     early = ("volume", "restore", "--yes", "--at=1h", "app_data")
     assert "the saved log does not reach" in db.cluster.swarmlet("m1", *early, check=False).stderr
+
+
+@pytest.mark.release
+def test_a_database_keeps_its_last_log_until_that_is_saved(db):
+    with_backups(db)
+    db.wait_says("a trial replay onto a backup has passed")
+    for number in (1, 2, 3):
+        db.sql(f"insert into t values ({number})", "select pg_switch_wal()")
+    label = "--label-rm=swarmlet.volumes.database"
+    db.cli("service", "update", "-d", "--no-resolve-image", label, "app_db")
+    is_released = "select current_setting('wal_keep_size') = '0'"
+    # As at a stop, each checkpoint deletes the log that the server is not told to keep.
+    eventually(lambda: db.sql("checkpoint", is_released) == "t", "release", within=database.WITHIN)
+    db.cli("volume", "restore", "--as=last_log", f"--node={db.host}", "app_data")
+    assert db.ask_plain_container(db.host, "last_log", "select count(*) from t") == "3"
 
 
 def test_the_last_commits_of_a_removed_service_are_saved_before_its_volume_is_removed(db):

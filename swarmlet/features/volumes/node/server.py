@@ -32,16 +32,19 @@ from swarmlet.features.volumes.messages import (
     ManagerRequest,
     PrefetchImages,
     TransferStep,
+    TryDatabase,
     VerifyBackup,
     error_reply,
 )
 from swarmlet.features.volumes.node.backups import VolumeBackups
 from swarmlet.features.volumes.node.capture import VolumeCapture
 from swarmlet.features.volumes.node.downloads import send_files, send_together, send_volume
+from swarmlet.features.volumes.node.isolation import IsolatedContainers
 from swarmlet.features.volumes.node.postgres.backup_mode import BackupModes
 from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
 from swarmlet.features.volumes.node.postgres.receiver import LogReceivers
+from swarmlet.features.volumes.node.postgres.trial_start import TrialStarts
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restores import VolumeRestores
 from swarmlet.features.volumes.node.storage import VolumeStorage
@@ -85,12 +88,14 @@ class VolumeServer(NodePart):
         self._sender = VolumeSender(self._storage, quiescer, modes, context.nodes)
         self._backups = VolumeBackups(engine, self._storage, agent.pauser, quiescer)
         self._capture = VolumeCapture(self._storage, agent.pauser, quiescer, modes)
-        verifier = VerificationRunner(engine, agent.puller, agent.payloads)
+        containers = IsolatedContainers(engine, agent.puller, agent.payloads)
+        verifier = VerificationRunner(engine, containers)
         self._programs = ProgramRunner(engine)
         self._restores = VolumeRestores(self._storage, self._programs, verifier.run)
         self._guards = DatabaseGuards(context, self._storage)
         self._logs = LogReceivers(self._storage, self._programs)
-        self._trials = TrialReplays(self._storage, self._logs, self._restores)
+        starts = TrialStarts(engine, self._storage, containers)
+        self._trials = TrialReplays(self._storage, self._logs, self._restores, starts)
         self._locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._running: dict[trio.CancelScope, Sequence[str]] = {}
         self._transfers = trio.CapacityLimiter(PARALLEL)
@@ -224,7 +229,7 @@ class VolumeServer(NodePart):
             return await self._restores.list_backups(request)
         if isinstance(request, PrefetchImages):
             return await self._prefetch(request)
-        fenced = request.trial if isinstance(request, VerifyBackup) else request
+        fenced = request.trial if isinstance(request, VerifyBackup | TryDatabase) else request
         async with self._fenced(_fences(fenced), fenced.attempt):
             reply = await self._handle_fenced(request)
         return reply
@@ -246,12 +251,14 @@ class VolumeServer(NodePart):
         image = await self._agent.puller.engine_name(task)
         await start_checks.require_architecture(self._engine, image, task)
 
-    async def _handle_fenced(self, request: rpc.FencedRequest | VerifyBackup) -> VolumeReply:
+    async def _handle_fenced(
+        self, request: rpc.FencedRequest | VerifyBackup | TryDatabase
+    ) -> VolumeReply:
         match request:
             case VerifyBackup():
                 return await self._restores.verify(request)
-            case rpc.TryCopy():
-                return await self._trials.try_copy(request)
+            case TryDatabase():
+                return await self._trials.run(request)
             case rpc.FetchVolumes():
                 return await self._fetch(request)
             case rpc.CheckRepository():
@@ -269,8 +276,6 @@ class VolumeServer(NodePart):
                 return await self._install_or_remove(request)
 
     async def _fetch(self, request: rpc.FetchVolumes) -> VolumeReply:
-        if request.is_trial:
-            return await self._trials.try_backup(request)
         slots = self._restore_slots if request.installs else self._verification_slots
         # A copy of a local volume needs no restic, and must not wait for a silent repository.
         async with slots if request.backup.repository else nullcontext():

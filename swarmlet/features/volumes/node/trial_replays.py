@@ -8,10 +8,11 @@ from typing import Final
 
 import trio
 
-from swarmlet.features.volumes.messages import RequestRefused
+from swarmlet.features.volumes.messages import RequestRefused, TryDatabase
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.clones import has_reflinks
 from swarmlet.features.volumes.node.postgres.receiver import LogReceivers
+from swarmlet.features.volumes.node.postgres.trial_start import TrialStarts
 from swarmlet.features.volumes.node.restores import VolumeRestores
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.quantities import format_bytes
@@ -25,26 +26,38 @@ class TrialReplays:
     """Methods raise RequestRefused if nothing was learnt; else SwarmletError or OSError."""
 
     def __init__(
-        self, storage: VolumeStorage, receivers: LogReceivers, restores: VolumeRestores
+        self,
+        storage: VolumeStorage,
+        receivers: LogReceivers,
+        restores: VolumeRestores,
+        starts: TrialStarts,
     ) -> None:
         self._storage = storage
         self._receivers = receivers
         self._restores = restores
+        self._starts = starts
         #: One at a time: nobody waits for them, and each needs memory and room for a database.
         self._lock = trio.Lock()
 
-    async def try_copy(self, request: TryCopy) -> VolumeReply:
-        data = await self._storage.data(request.names[0], request.snapshot)
-        async with self._work_folder(data, is_cloned=True) as work:
-            await self._receivers.replay_duplicate(request, work)
-        return VolumeReply()
+    async def run(self, request: TryDatabase) -> VolumeReply:
+        """The reply has a message if the log replays, but the service's start was not shown."""
+        trial = request.trial
+        volume = trial.names[0]
+        if isinstance(trial, TryCopy):
+            data = await self._storage.data(volume, trial.snapshot)
+        else:
+            data = await self._storage.folder(volume)
+        async with self._work_folder(data, is_cloned=isinstance(trial, TryCopy)) as work:
+            top = await self._replay(trial, work)
+            return VolumeReply(message=await self._starts.run(request, top))
 
-    async def try_backup(self, request: FetchVolumes) -> VolumeReply:
-        data = await self._storage.folder(request.names[0])
-        async with self._work_folder(data, is_cloned=False) as work:
-            if not await self._restores.replay_into(request, work):
-                raise RequestRefused("no log is saved after the latest backup")
-        return VolumeReply()
+    async def _replay(self, trial: TryCopy | FetchVolumes, work: Path) -> Path:
+        """Returns the folder below ``work`` that has the volume's replayed files."""
+        if isinstance(trial, TryCopy):
+            return await self._receivers.replay_duplicate(trial, work)
+        if not await self._restores.replay_into(trial, work):
+            raise RequestRefused("no log is saved after the latest backup")
+        return work / trial.names[0] / "_data"
 
     @asynccontextmanager
     async def _work_folder(self, data: Path, *, is_cloned: bool) -> AsyncGenerator[Path]:

@@ -6,22 +6,16 @@ from functools import partial
 from typing import Final
 
 import trio
-from msgspec.structs import replace
 
-from swarmlet.agent.tasks.executor import TemplateContextProvider
-from swarmlet.agent.tasks.mounts import TaskMounts
-from swarmlet.agent.tasks.puller import ImagePuller
-from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.engine.client import Engine, run_attached
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import RequestRefused, VerifyBackup
+from swarmlet.features.volumes.node.isolation import IsolatedContainers
 from swarmlet.features.volumes.node.shells import Shell, choose_shell
-from swarmlet.model.secret_files import files_of, mount_at
-from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
 from swarmlet.model.volumes.labels import VERIFY_COMMAND
-from swarmlet.model.volumes.requests import COMMAND_TIMEOUT, VERIFY_LABEL
+from swarmlet.model.volumes.requests import COMMAND_TIMEOUT
 from swarmlet.runtime.clock import SECOND
 
 #: In seconds: the shortest start timeout, and the retry delay.
@@ -32,64 +26,22 @@ _RETRY: Final = 1.0
 _LAST_BYTES: Final = slice(-500, None)
 
 
-def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
-    """A container spec that mounts ``volumes`` instead of its own, and can change nothing else.
-
-    It keeps its runtime, but loses its devices and privileges. Other volumes are empty, and only
-    read-only bind mounts are kept.
-    """
-    mounts: list[Mount] = []
-    filled = [mount_at(spec, file.path) for file in files_of(spec) if file.is_archive]
-    for mount in spec.mounts:
-        if mount in filled and mount.source not in volumes:
-            continue  # its archive is mounted in its place
-        if mount.type == "volume":
-            source = volumes.get(mount.source, "")
-            own = mount.volume_options or VolumeOptions()
-            options = VolumeOptions(no_copy=own.no_copy, subpath=own.subpath) if source else None
-            read_only = mount.read_only and bool(source)
-            mounts.append(
-                replace(mount, source=source, volume_options=options, read_only=read_only)
-            )
-        elif mount.type == "tmpfs" or (mount.read_only and not mount.source.endswith(".sock")):
-            mounts.append(mount)
-    return replace(spec, mounts=tuple(mounts), labels=spec.runtime_labels)
-
-
 class VerificationRunner:
     """Verifies a restored backup by running the service on it, in an isolated container."""
 
-    def __init__(self, engine: Engine, puller: ImagePuller, files: PayloadStore) -> None:
+    def __init__(self, engine: Engine, containers: IsolatedContainers) -> None:
         self._engine = engine
-        self._puller = puller
-        self._files = files
-        self._templates = TemplateContextProvider(engine)
+        self._containers = containers
 
     async def run(self, request: VerifyBackup, volumes: Mapping[str, str]) -> str:
         """Start the container, and describe the checks that it passed. Raises SwarmletError.
 
         The container is removed later, together with the ``volumes``.
         """
-        await self._puller.fetch(request.task)
         name = f"swarmlet-verify-{request.trial.attempt}"
-        task = await self._templates.expand(replace(request.task, task_id=name))
-        files = self._files.with_payloads(request.payloads)
-        try:
-            prepared = await files.prepare(task, self._templates.for_task)
-            container = isolated(task.spec.container, volumes)
-            spec = replace(task.spec, container_spec=container, log_driver=None)
-            task = replace(task, spec=spec)
-            image = await self._puller.engine_name(task)
-            mounts = TaskMounts(self._engine, files.mount_folders)
-            created, mounted = await mounts.before_create(task, prepared, image)
-            body = convert.create_body(created, files=mounted)
-            body |= {"Image": image, "Labels": {VERIFY_LABEL: name}}
-            body["HostConfig"]["NetworkMode"] = "none"
-            container_id = await self._engine.create(name, body)
-            await mounts.before_start(task, prepared, container_id)
+        task = await self._containers.prepare(name, request.task)
+        async with self._containers.created(task, request.payloads, volumes) as container_id:
             await self._engine.start(container_id)
-        finally:
-            files.release(name)  # a container that runs keeps its files
         return await self._check(container_id, request.trial.command)
 
     async def _check(self, container_id: str, command: str) -> str:

@@ -19,6 +19,7 @@ from swarmlet.features.volumes.node.postgres import receiver
 from swarmlet.features.volumes.node.postgres.folder import opened
 from swarmlet.features.volumes.node.postgres.programs import Program, ProgramEnd, ProgramRunner
 from swarmlet.features.volumes.node.postgres.server import DatabaseContainer, PostgresServer
+from swarmlet.features.volumes.node.postgres.trial_start import TrialStarts
 from swarmlet.rpc import bulk
 
 from tests.sim.cluster import volumes
@@ -231,6 +232,11 @@ async def _replay(program: Program) -> None:
     await _step(0.1)
 
 
+async def _start_on_replay(*_) -> str:
+    await _step(here().world.rng.uniform(0.2, 1.0))
+    return ""
+
+
 # rsync for a whole folder.
 
 
@@ -288,6 +294,7 @@ def replacements() -> list[tuple[object, str, object]]:
         (PostgresServer, "_run", _run_script),
         (PostgresServer, "connect", _connect),
         (ProgramRunner, "started", lambda *arguments: _started(listeners, *arguments)),
+        (TrialStarts, "run", _start_on_replay),
         (receiver, "_listen", partial(_listen, listeners)),
         (receiver, "os", SimpleNamespace(**vars(os) | {"dup": lambda own: own})),
         (receiver, "socket", SimpleNamespace(**vars(socket) | {"socket": lambda fileno: fileno})),

@@ -104,12 +104,26 @@ def test_a_restart_is_followed_by_a_new_snapshot():
 
 def test_a_server_that_starts_with_other_settings_than_the_backup_has_gets_a_new_one():
     world = started(**BACKUPS)
-    examine(world, "second", pending_settings=("max_prepared_transactions",))
-    assert world.trials[-1].database.pending_settings == ("max_prepared_transactions",)
+    examine(world, "second")
     assert len(world.backups) == 1
     for started_at in (5, 6):
         examine(world, "third", started_at=started_at)
         assert len(world.backups) == 2
+
+
+def test_settings_that_change_after_a_backup_has_failed_its_trial_get_into_a_new_one():
+    world = started(FAILED, **BACKUPS)
+    wait(world, HOUR)
+    before = len(world.backups)
+    world.trial_reply = rpc.VolumeReply()
+    examine(world, "mended")
+    assert (len(world.backups), problems(world)) == (before + 1, "")
+
+
+def test_a_pass_says_so_if_it_could_not_start_the_service():
+    world = started(rpc.VolumeReply(message="it needs /certs"))
+    assert "but did not show that the service starts: it needs /certs" in said(world)
+    assert problems(world) == ""
 
 
 def test_a_backup_is_tried_again_when_the_protection_begins_again():

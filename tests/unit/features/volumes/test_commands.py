@@ -91,7 +91,7 @@ class Node:
         )
 
     async def verify(self, command):
-        runner = verification.VerificationRunner(self.engine, None, None)
+        runner = verification.VerificationRunner(self.engine, None)
         with mock.patch.object(verification.convert, "parse_container") as parse:
             parse.return_value.check = None
             return await runner._check("c", command)

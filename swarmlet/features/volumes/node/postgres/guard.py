@@ -149,7 +149,6 @@ class DatabaseGuard:
                 digest=examination.setup(self._server.container.image_id),
                 started_at=self._server.file.started_at,
                 extension_settings=examination.extension_settings,
-                pending_settings=examination.pending_settings,
             )
         return DatabaseReport(
             finding=self._finding,

@@ -27,7 +27,6 @@ from swarmlet.features.volumes.node.postgres.server import (
 )
 from swarmlet.features.volumes.node.postgres.shipper import LogShipper
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volumes import postgres_settings
 from swarmlet.model.volumes.databases import (
     DatabaseFinding,
     DatabaseOrder,
@@ -35,6 +34,7 @@ from swarmlet.model.volumes.databases import (
     volume_of,
 )
 from swarmlet.model.volumes.postgres_examination import UnfitPeriod
+from swarmlet.model.volumes.postgres_settings import has_kept_log, with_settings
 from swarmlet.runtime import durable, log
 from swarmlet.runtime.wakeup import Wakeup
 
@@ -98,6 +98,10 @@ class _Guarded:
             self._shipper_scope.cancel()
         async with self._guarding:
             pass
+
+    @property
+    def is_saving_rest(self) -> bool:
+        return self._saves_rest and not self.has_ended.is_set()
 
     async def _save_rest(self) -> None:
         with trio.move_on_after(_REST_TIME), suppress(SwarmletError, OSError):
@@ -209,6 +213,11 @@ class DatabaseGuards:
         if not order.path:
             container = await find_container(self._engine, order.service_id, order.names)
             return DatabaseReport(finding=container and container.finding(order.mounts))
+        if order.is_over and (leaving := self._leaving.get(volume_of(order.path))):
+            with trio.move_on_after(
+                ANSWER_WITHIN
+            ):  # else its server would reload at each repetition
+                await leaving.has_ended.wait()
         try:
             with trio.CancelScope(shield=True):  # the leader hangs up when it has a newer order
                 guarded = await self._follow(order)
@@ -240,6 +249,8 @@ class DatabaseGuards:
                 await self._raise_fence(volume, order.attempt)
             if order.is_over:
                 await self._release(order)
+                if self._is_saving_rest(volume):  # the leader's next order takes the last line out
+                    raise FailedPrecondition("the database's last commits are still being saved")
                 return None
             if guarded is None:
                 guarded = self._start(order)
@@ -287,6 +298,8 @@ class DatabaseGuards:
         # Without the lock: the commits of other databases may be waiting for an order.
         for guarded in leaving:
             await guarded.has_ended.wait()
+            async with self._lock:
+                await self._leave_folder(guarded)
 
     async def dismiss(self, names: Collection[str], attempt: int) -> None:
         """Remove swarmlet's settings from the stopped databases in these volumes.
@@ -297,6 +310,7 @@ class DatabaseGuards:
             await self._load()
             for leaving in filter(None, map(self._leaving.get, names)):
                 await leaving.stop()  # it would save the log of other data as its own
+                await self._leave_folder(leaving)
             for volume in sorted(self._guarded.keys() & set(names)):
                 await self._raise_fence(volume, attempt + 1)
                 # Else the settings would have to stay, and nothing would take them out later.
@@ -317,21 +331,33 @@ class DatabaseGuards:
     async def _dismiss(self, volume: str, *, saves_rest: bool = False) -> None:
         guarded = self._leaving[volume] = self._guarded.pop(volume)
         await guarded.stop(saves_rest=saves_rest)
+        await self._leave_folder(guarded)
+        await self._save_or_warn()
+
+    def _is_saving_rest(self, volume: str) -> bool:
+        leaving = self._leaving.get(volume)
+        return leaving is not None and leaving.is_saving_rest
+
+    async def _leave_folder(self, guarded: _Guarded) -> None:
+        order = guarded.guard.order
+        if volume_of(order.path) in self._guarded:
+            return  # the settings are a later order's, and its copies count on them
         try:
-            await self._take_settings_out(guarded.guard.order, await guarded.guard.folder())
+            await self._take_settings_out(order, await guarded.guard.folder())
         except (SwarmletError, OSError) as exc:  # it must not keep the data from being set aside
             if not isinstance(exc, NotFound):
-                log.warning("database-settings-left", volume=volume, reason=str(exc))
-        await self._save_or_warn()
+                log.warning("database-settings-left", volume=volume_of(order.path), reason=str(exc))
 
     async def _take_settings_out(self, order: DatabaseOrder, folder: DataFolder) -> None:
         text = await trio.to_thread.run_sync(folder.read_settings)
-        ordinary = postgres_settings.ordinary(text)
-        if ordinary == text:
+        # Else a server that stops would delete the log that has yet to be saved.
+        keeps_log = self._is_saving_rest(volume_of(order.path)) and has_kept_log(text)
+        wanted = with_settings(text, (), keeps_log=keeps_log)
+        if wanted == text:
             return
         if not await may_write(self._engine, self._storage, order.service_id, folder):
             raise FailedPrecondition("a container uses the volume, but runs no database there")
-        await files.in_own_thread(partial(folder.change_settings, text, ordinary))
+        await files.in_own_thread(partial(folder.change_settings, text, wanted))
 
     async def _release(self, order: DatabaseOrder) -> None:
         """Remove swarmlet's settings from a database that may go on running."""

@@ -281,8 +281,11 @@ class LogReceivers:
             return VolumeReply(warnings=(f"the copy lacks commits: {shortfall}",))
         return VolumeReply(replayed_to=await last_write(log))
 
-    async def replay_duplicate(self, request: TryCopy, work: Path) -> None:
-        """Do a failover's replay on duplicates in ``work``, while the copy goes on receiving."""
+    async def replay_duplicate(self, request: TryCopy, work: Path) -> Path:
+        """Do a failover's replay on duplicates in ``work``, while the copy goes on receiving.
+
+        Returns the folder with the result.
+        """
         volume = request.names[0]
         snapshot = await self._snapshot(volume, request.snapshot, _SOURCE_FILE)
         if snapshot is None:
@@ -301,6 +304,7 @@ class LogReceivers:
         await self._replay_onto(
             duplicate, work / "log", request.database or DatabaseAccess(), container
         )
+        return duplicate.folder.top
 
     async def after_install(self, names: Collection[str], number: int) -> None:
         """Remove the logs of volumes whose snapshots have become the data."""

@@ -9,13 +9,15 @@ import posixpath
 import re
 import shutil
 import stat
-from collections.abc import Collection
+from collections.abc import Collection, Generator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.postgres import tablespaces
 from swarmlet.features.volumes.node.postgres.folder import LOG, DataFolder, Directory, opened
 from swarmlet.features.volumes.node.postgres.programs import Program, ProgramEnd, ProgramRunner
 from swarmlet.model.volumes import postgres_settings, wal
@@ -47,12 +49,9 @@ _SETTINGS: Final = {
     "recovery_target_timeline": "latest",
 }
 
-#: It starts and stops on the replayed data. The user's settings follow these, and so replace them.
-_START_SCRIPT: Final = 'exec postgres --single "$@" postgres </dev/null'
-_START_SETTINGS: Final = "lc_messages = C\nmax_prepared_transactions = 1000\n"
-
 #: The settings that load or configure extensions, whose own names have a dot.
 _READING_NAMES: Final = (*postgres_settings.FOR_READING, r"\w+\.[\w.]+")
+_READING_LINE: Final = re.compile(rf"(?im)^[ \t]*(?:{'|'.join(_READING_NAMES)})[ \t=].*$")
 _SETTINGS_FILES: Final = ("postgresql.conf", postgres_settings.FILE)
 _SETTINGS_PATH: Final = "/swarmlet/settings"
 
@@ -101,77 +100,76 @@ class Replay:
         await self._recover({})
         reached = await files.in_own_thread(partial(self._end_of, end.timeline))
         if reached >= end.position:
-            await self._try_pending_settings()
             return ""
         return (
             f"the database's log has a gap or is damaged: the replay has ended at "
             f"{wal.format_position(reached)}, before {wal.format_position(end.position)}"
         )
 
-    def _stop_for(self, moment: Instant) -> int:
+    @contextmanager
+    def _whole_log(self) -> Generator[RecordReader]:
+        """Yield a reader of the data folder's own log, continued by the one to replay."""
         with opened(self._work / "log") as log, self._folder.opened(LOG) as own:
-            # The files are consistent only with the log that was saved together with them.
-            earliest = RecordReader(own.written_segments(), own.read).end().position
             saved = log.written_segments()
-            reader = RecordReader(
+            yield RecordReader(
                 own.written_segments() | saved,
                 lambda name: log.read(name) if name in saved else own.read(name),
             )
+
+    def _stop_for(self, moment: Instant) -> int:
+        with self._folder.opened(LOG) as own:
+            # The files are consistent only with the log that was saved together with them.
+            earliest = RecordReader(own.written_segments(), own.read).end().position
+        with self._whole_log() as reader:
             return reader.stop_for(moment, earliest)
 
     async def _recover(self, target: dict[str, str]) -> None:
-        """Run PostgreSQL, with the database's extensions only if it fails without them.
+        """Run PostgreSQL; with the database's extensions and tablespaces only if it fails without.
 
         Few extensions have records of their own, and many do not load outside of their service.
+        Finding the tablespaces takes longer than the replay.
         """
-        run = partial(self._run, _SCRIPT, _SETTINGS | target)
-        ended = await run("")
+        run = partial(self._run, _SETTINGS | target)
+        ended = await run("", ())
+        locations = await files.in_own_thread(self._tablespace_locations) if ended.status else ()
+        if locations:
+            ended = await run("", locations)
         if ended.status and (reading := await files.in_own_thread(self._reading_settings)):
-            ended = await run(reading)
+            ended = await run(reading, locations)
         if ended.status:
             raise FailedPrecondition(f"the database's log cannot be replayed: {ended.complaint}")
+        await files.in_own_thread(partial(tablespaces.settle, self._folder))
+
+    def _tablespace_locations(self) -> Collection[str]:
+        with self._whole_log() as reader:
+            return reader.tablespace_locations()
 
     def _reading_settings(self) -> str:
         """The user's settings that load extensions, as the text of a settings file."""
-        text = self._lines_of(_READING_NAMES)
+        with self._folder.opened() as folder:
+            texts = [folder.read_text(name) for name in _SETTINGS_FILES if _is_file(folder, name)]
+        text = "".join(f"{line}\n" for each in texts for line in _READING_LINE.findall(each))
         # Last, so that they count: the files are older, and lack the command's and mounted ones.
         for name, value in self._database.extension_settings.items():
             quoted = value.replace("\\", "\\\\").replace("'", "''")
             text += f"{name} = '{quoted}'\n"
         return text
 
-    async def _try_pending_settings(self) -> None:
-        """Start PostgreSQL with the settings that would first take effect after a failover."""
-        names = self._database.pending_settings
-        text = await files.in_own_thread(partial(self._lines_of, tuple(map(re.escape, names))))
-        if not text:
-            return
-        ended = await self._run(_START_SCRIPT, {}, _START_SETTINGS + text)
-        if ended.status:
-            raise FailedPrecondition(
-                f"PostgreSQL does not start with the new {' and '.join(names)}: {ended.complaint}"
-            )
-
-    def _lines_of(self, patterns: Collection[str]) -> str:
-        """The lines of the folder's own files for the settings whose names match a pattern."""
-        if not patterns:
-            return ""
-        with self._folder.opened() as folder:
-            texts = [folder.read_text(name) for name in _SETTINGS_FILES if _is_file(folder, name)]
-        wanted = re.compile(rf"(?im)^[ \t]*(?:{'|'.join(patterns)})[ \t=].*$")
-        return "".join(f"{line}\n" for text in texts for line in wanted.findall(text))
-
-    async def _run(self, script: str, options: dict[str, str], settings_text: str) -> ProgramEnd:
+    async def _run(
+        self, options: dict[str, str], settings_text: str, locations: Collection[str]
+    ) -> ProgramEnd:
+        # Anew for each run: the one before may have put a link in the place of a folder.
+        folders = await files.in_own_thread(partial(tablespaces.provide, self._folder, locations))
         data = posixpath.join("/swarmlet/data", self._folder.inner)
         readable = {"/swarmlet/log": self._work / "log", "/etc/passwd": self._work / "passwd"}
         readable |= await files.in_own_thread(partial(self._settings_mounts, data, settings_text))
         settings = options | {"config_file": _SETTINGS_PATH}
         program = Program(
             name=self._name,
-            script=script,
+            script=_SCRIPT,
             arguments=[f"--{key}={value}" for key, value in settings.items()],
             variables={"PGDATA": data, "LC_ALL": "C", "TZ": "UTC"},
-            writable={"/swarmlet/data": self._folder.top},
+            writable=folders | {"/swarmlet/data": self._folder.top},
             readable=readable,
             owner=await files.in_own_thread(self._folder.owner),
         )

@@ -1,0 +1,90 @@
+"""Creates a service's container on substitute volumes, where it can reach nothing real."""
+
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import asynccontextmanager
+
+from msgspec.structs import replace
+
+from swarmlet.agent.tasks.executor import TemplateContextProvider
+from swarmlet.agent.tasks.mounts import TaskMounts
+from swarmlet.agent.tasks.puller import ImagePuller
+from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core import convert
+from swarmlet.model.secret_files import files_of, mount_at
+from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
+from swarmlet.model.volumes.requests import VERIFY_LABEL
+from swarmlet.rpc.core.messages import Assignment, Payloads
+
+
+def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
+    """A container spec that mounts ``volumes`` instead of its own, and can change nothing else.
+
+    It keeps its runtime, but loses its devices and privileges. Other volumes are empty, and only
+    read-only bind mounts are kept.
+    """
+    mounts: list[Mount] = []
+    filled = [mount_at(spec, file.path) for file in files_of(spec) if file.is_archive]
+    for mount in spec.mounts:
+        if mount in filled and mount.source not in volumes:
+            continue  # its archive is mounted in its place
+        if mount.type == "volume":
+            source = volumes.get(mount.source, "")
+            own = mount.volume_options or VolumeOptions()
+            options = VolumeOptions(no_copy=own.no_copy, subpath=own.subpath) if source else None
+            read_only = mount.read_only and bool(source)
+            mounts.append(
+                replace(mount, source=source, volume_options=options, read_only=read_only)
+            )
+        elif mount.type == "tmpfs" or (mount.read_only and not mount.source.endswith(".sock")):
+            mounts.append(mount)
+    return replace(spec, mounts=tuple(mounts), labels=spec.runtime_labels)
+
+
+def withheld_paths(spec: ContainerSpec, volumes: Mapping[str, str]) -> list[str]:
+    """The paths at which an :func:`isolated` container lacks the files that its task has."""
+    kept = {mount.target for mount in isolated(spec, volumes).mounts if mount.source}
+    kept.update(file.path for file in files_of(spec))
+    return [mount.target for mount in spec.mounts if mount.source and mount.target not in kept]
+
+
+class IsolatedContainers:
+    """Methods raise SwarmletError."""
+
+    def __init__(self, engine: Engine, puller: ImagePuller, files: PayloadStore) -> None:
+        self._engine = engine
+        self._puller = puller
+        self._files = files
+        self._templates = TemplateContextProvider(engine)
+
+    async def prepare(self, name: str, task: Assignment) -> Assignment:
+        """Pull a task's image, and fill in its templates for the container ``name``."""
+        await self._puller.fetch(task)
+        return await self._templates.expand(replace(task, task_id=name))
+
+    @asynccontextmanager
+    async def created(
+        self, task: Assignment, payloads: Payloads, volumes: Mapping[str, str]
+    ) -> AsyncGenerator[str]:
+        """Yield the ID of a prepared task's container, which must be started within the block.
+
+        It has no network, and is removed together with the ``volumes``.
+        """
+        name = task.task_id
+        files = self._files.with_payloads(payloads)
+        try:
+            prepared = await files.prepare(task, self._templates.for_task)
+            container = isolated(task.spec.container, volumes)
+            spec = replace(task.spec, container_spec=container, log_driver=None)
+            task = replace(task, spec=spec)
+            image = await self._puller.engine_name(task)
+            mounts = TaskMounts(self._engine, files.mount_folders)
+            created, mounted = await mounts.before_create(task, prepared, image)
+            body = convert.create_body(created, files=mounted)
+            body |= {"Image": image, "Labels": {VERIFY_LABEL: name}}
+            body["HostConfig"]["NetworkMode"] = "none"
+            container_id = await self._engine.create(name, body)
+            await mounts.before_start(task, prepared, container_id)
+            yield container_id
+        finally:
+            files.release(name)  # a container that runs keeps its files
