@@ -150,12 +150,15 @@ def resume_points(base: LogBase | None, pieces: Collection[LogPiece]) -> list[st
 
     ``base`` is the latest backup, and ``pieces`` are those of its series.
     """
-    points = []
-    if base:
-        chain = chain_from(base, pieces)
-        points.append(chain[-1].last if chain else base.segment)
-    # Behind a gap, the log goes on for the sake of the backup that is about to be made.
-    return [*points, *(piece.last for piece in without_superseded(pieces)[-1:])]
+    saved = [piece.last for piece in without_superseded(pieces)[-1:]]
+    if base is None:
+        return saved
+    # Behind a gap, the log goes on from ``saved``, for the backup that is about to be made.
+    if chain := chain_from(base, pieces):
+        return [chain[-1].last, *saved]
+    # Else the seconds between the last piece and a quick backup could never be restored.
+    before = [last for last in saved if place_of(last) <= place_of(base.segment)]
+    return [*before, base.segment, *saved]
 
 
 def segments_from(starts: Iterable[str], present: Sequence[str]) -> list[str]:

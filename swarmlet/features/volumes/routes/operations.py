@@ -28,6 +28,7 @@ from swarmlet.control.volumes import (
     operations,
     refresh,
     settings,
+    trial_replays,
     user_requests,
 )
 from swarmlet.control.volumes.node_requests import secret_of
@@ -406,6 +407,8 @@ async def list_backups(call: ApiCall, query: RepositoryQuery) -> VolumeBackupLis
     ]
     spans = [RestorableSpan(rfc3339(span.start), rfc3339(span.end)) for span in reply.spans]
     warnings = list(reply.warnings)
+    if spans and (error := trial_replays.backup_error(call.backend.view(), group)):
+        warnings.append(f"not all of these times can be restored: a trial has failed: {error}")
     if backups:
         warnings += checks.missing_latest(group, backup.repository, name, backups[-1])
     if record and not check.is_lost(record.backup_id):

@@ -80,6 +80,15 @@ def test_saving_the_wal_resumes_at_the_best_segment_that_the_database_still_has(
     assert log_pieces.segments_from(starts, names[8:]) == names[9:]
 
 
+def test_the_first_piece_after_a_backup_has_the_seconds_before_that_backup():
+    starts = log_pieces.resume_points(base(6, 50), [piece(3, 4, 20)])
+    names = list(map(segment_name, range(8)))
+    assert log_pieces.segments_from(starts, names[2:]) == names[4:]
+    assert log_pieces.segments_from(starts, names[5:]) == names[6:]
+    pieces = [piece(3, 4, 20), piece(4, 7, 60)]
+    assert log_pieces.spans([base(3, 10), base(6, 50)], pieces) == [span(10, 60)]
+
+
 def daily_pieces(days):
     return [piece(day, day + 1, day * DAY + 2, backup_id=str(day)) for day in range(1, days + 1)]
 
