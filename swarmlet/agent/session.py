@@ -493,6 +493,7 @@ class AgentSession:
                         cluster_size=answer.cluster_size,
                         port_labels=answer.port_labels,
                         log_labels=answer.log_labels,
+                        ends_tasks=answer.ends_tasks,
                     )
                 )
                 return True

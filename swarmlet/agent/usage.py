@@ -266,6 +266,8 @@ class UsageCollector:
         self.memory_kills: dict[str, Instant] = {}
         #: Gets each step. The feature that records the peaks sets it.
         self.on_step: Callable[[UsageStep], None] = lambda _: None
+        #: Gets each task in which the kernel has killed a process for lack of memory.
+        self.on_memory_kill: Callable[[Assignment], None] = lambda _: None
         #: By service, a task that has ended for lack of memory in this step.
         self._ended_out_of_memory: dict[str, Assignment] = {}
         self._last: CounterSnapshot | None = None
@@ -313,11 +315,14 @@ class UsageCollector:
             if counted.memory_kills > (before.memory_kills if before else 0):
                 # The first count may be as old as the container.
                 self.memory_kills[ident] = self._clock() if before else running[ident][1].started_at
+                if self._clock() - self.memory_kills[ident] < MAX_AGE * SECOND:
+                    self.on_memory_kill(running[ident][0])
         self._record_snapshot(snapshot, running)
 
     def note_out_of_memory(self, task: Assignment) -> None:
         """Record that a task ran out of memory, since its cgroup is gone before a sample."""
         self._ended_out_of_memory[task.service_id] = task
+        self.on_memory_kill(task)
 
     async def totals(self) -> dict[str, UsageCounters]:
         """The cumulative counters of the running tasks, by task name without the ID.

@@ -47,6 +47,7 @@ class FilterReason(enum.IntEnum):
     OPTIONAL_READINESS = 14
     HOOKS = 15
     CONFINEMENT = 16
+    SHORTAGE = 21
 
 
 #: The filters that reject a node because of the tasks that run there.
@@ -81,6 +82,7 @@ _WORDS: Final = {
     FilterReason.OPTIONAL_READINESS: "swarmlet is too old for Compose's health checks{on}",
     FilterReason.HOOKS: "swarmlet is too old for post_start and pre_stop{on}",
     FilterReason.CONFINEMENT: "a deployer's tasks need the grant --managers{on}",
+    FilterReason.SHORTAGE: "short of memory, disk space or processes{on}",
 }
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.control.decision import is_far_ahead
+from swarmlet.control.pressure import delay_after_endings
 from swarmlet.model.defaults import (
     GUARD_PERIOD,
     GUARD_STARTS,
@@ -75,7 +76,9 @@ def next_start(
     after_delay = _wait_end(since, policy.delay, now)
     # Without a delay, a task that crashes at once would flood its engine and the cluster's log.
     after_backoff = _backoff_until(history, now)
-    return Instant(max(after_delay, after_backoff, now))
+    # A runaway task would bring its node to the brink again and again.
+    after_rest = _wait_end(last.status.at, delay_after_endings(history, last), now)
+    return Instant(max(after_delay, after_backoff, after_rest, now))
 
 
 def was_rejected(task: Task) -> bool:

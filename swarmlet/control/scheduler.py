@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from swarmlet.control import connectivity, evictions, kept_containers, replacement, swaps
+from swarmlet.control import connectivity, evictions, kept_containers, pressure, replacement, swaps
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import RECHECK, Gate, preemption_note
@@ -214,6 +214,7 @@ class _SchedulingPass:
         self._discounted: list[tuple[NodeInfo, Task]] = []
         self._assigned = assigned_status(now)
         self._placed: set[str] = set()
+        self._served: set[str] = set()  # the services of those tasks
         self._held_without_room: set[str] = set()
         self._evicted: set[str] = set()
         self._preemptor: Preemptor | None = None  # of the present group
@@ -278,6 +279,9 @@ class _SchedulingPass:
                 wait = handover.reason_to_wait(self._view, task, sleeps=may_sleep)
             data_node = data_node or sleepers.data_node(self._view, task)
             data_node = data_node or self._held_slots.get((task.service_id, task.slot), "")
+            ended = pressure.ended_predecessor(self._view, task)
+            if ended and not wait:
+                wait = pressure.reason_to_wait(self._view, ended)
             if task.nominated_node:
                 is_allowed = not wait and (task.node_id or data_node) in {"", task.nominated_node}
                 with replacement.room_of_predecessor(self._view, self._nodes.loads, task):
@@ -290,10 +294,17 @@ class _SchedulingPass:
             elif preferred := self._node_with_data(task, needs):
                 with replacement.room_of_predecessor(self._view, self._nodes.loads, task):
                     self._schedule_preassigned(task, needs, preferred)
+            elif ended and self._can_take(ended.node_id, needs):
+                # On each node that it tried, it would bring other tasks into danger.
+                self._schedule_preassigned(task, needs, ended.node_id)
             elif not (stays and self._stays_on_node(task, needs)):
                 unpinned.append(task)
         if unpinned:
             self._schedule_unpinned(unpinned, group, needs)
+
+    def _can_take(self, node_id: str, needs: TaskRequirements) -> bool:
+        load = self._nodes.loads.get(node_id)
+        return load is not None and needs.failed_filter(load) is None
 
     def _node_with_data(self, task: Task, needs: TaskRequirements) -> str:
         """The best node that has a task's data or container, and can take the task; else "".
@@ -423,18 +434,39 @@ class _SchedulingPass:
             load = None if unplaced else tree.resolve(task)
             if load is not None:
                 self._assign(task, load)
-            elif not self._take_room_of_predecessor(task, needs):
+            elif self._take_room_of_predecessor(task, needs):
+                continue
+            elif FilterReason.SHORTAGE in reasons and (load := self._short_node_for(task, needs)):
+                load.add_task(task)
+                self._assign(task, load)
+            else:
                 unplaced.append(task)
         if unplaced:
             text = explain(reasons, needs.affinities)
             brief = explain_briefly(reasons, needs.affinities)
             first = set(islice((t.id for t in group if t.id not in self._placed), DETAILED_TASKS))
             lacks_room = not ROOM_FILTERS.isdisjoint(reasons)
-            given_room = self._preempt(unplaced, needs, self._nodes.loads.values())
+            loads = self._nodes.loads.values()
+            with_room = (load for load in loads if not pressure.short_of(load.node))
+            given_room = self._preempt(unplaced, needs, with_room)
             spared = self._spared_service
             for task in unplaced[given_room:]:
                 err = text if task.id in first else brief
                 self._refuse(task, err, TaskCause.NO_NODE, lacks_room=lacks_room, spared=spared)
+
+    def _short_node_for(self, task: Task, needs: TaskRequirements) -> NodeInfo | None:
+        """A node that takes a task although it is short, since no other node does.
+
+        Its slot's own node gets no more load by it, and else no update could mend a leak there.
+        Any node is better than a service without a replica.
+        """
+        before = pressure.last_placed(self._view, task)
+        if before and self._can_take(before.node_id, needs):
+            return self._nodes.loads[before.node_id]
+        if task.service_id in self._served or pressure.has_other_replica(self._view, task):
+            return None
+        fitting = (load for load in self._nodes.loads.values() if needs.failed_filter(load) is None)
+        return min(fitting, key=lambda load: (load.tasks, load.node.id), default=None)
 
     def _take_room_of_predecessor(self, task: Task, needs: TaskRequirements) -> bool:
         """Place a waiting replacement on its predecessor's node; return whether it got room."""
@@ -548,6 +580,7 @@ class _SchedulingPass:
     def _assign(self, task: Task, load: NodeInfo) -> None:
         self._reservations.append((load, task))
         self._placed.add(task.id)
+        self._served.add(task.service_id)
         for attachment in task.attachments:
             self._free_addresses[attachment.network_id] -= not attachment.address
         if task.usage is not None:
@@ -651,6 +684,8 @@ class _LeafFactory:
         fitting = []
         for load in loads:
             reason = self.needs.failed_filter(load)
+            if reason is None and pressure.short_of(load.node):
+                reason = FilterReason.SHORTAGE
             if reason is None:
                 fitting.append(load)
             else:

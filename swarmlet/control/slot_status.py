@@ -26,6 +26,7 @@ from swarmlet.control.budgets import BROKEN_AFTER
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
+from swarmlet.control.pressure import LONGEST_REST
 from swarmlet.control.sidecars.status import awaits_update, suits_group
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
@@ -448,6 +449,8 @@ class SlotEvaluator:
             if any(other.node_id == candidate.node_id for other in lost):
                 continue  # both would run when their node is back, and may share a volume
             longest_delay = max(self._restart_policy.delay, GUARD_PERIOD)
+            if any(other.status.ended_for for other in self._view.tasks_in_slot(slot.key)):
+                longest_delay = max(longest_delay, LONGEST_REST)
             if not self._is_over(slot, candidate.not_before, longest_delay):
                 continue
             # A predecessor that is still stopping may hold the slot's ports and write its data.

@@ -218,6 +218,7 @@ class DispatcherSession:
                 position=self._sent_position,
                 port_labels=settings.port_labels,
                 log_labels=settings.log_labels,
+                ends_tasks=settings.ends_tasks,
             )
         )
         self.welcomed = True

@@ -26,6 +26,7 @@ class Fault(enum.StrEnum):
     OLD_NETWORKS = "old-networks"
     TRAFFIC_COUNTS = "traffic-counts"
     USAGE_COUNTS = "usage-counts"
+    PRESSURE = "pressure"
     STATE_FILES = "state-files"
     AUDIT_LOG = "audit-log"
     IMAGE_STORE = "image-store"
@@ -73,6 +74,10 @@ _OF_DAEMON: Final = {
     Fault.USAGE_COUNTS: (
         "node {} cannot measure the usage of its tasks",
         "on {}: journalctl -u swarmletd has the details, at usage-not-counted",
+    ),
+    Fault.PRESSURE: (
+        "node {} cannot watch for a task that uses up its memory, disk or processes",
+        "on {}: journalctl -u swarmletd has the details, at pressure-not-measured",
     ),
     Fault.STATE_FILES: (
         "node {} cannot save its state",

@@ -11,6 +11,7 @@ import msgspec
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE, NetworkSpec
+from swarmlet.model.pressure import Supply
 from swarmlet.model.since import Introduced, knows
 from swarmlet.model.specs import (
     Availability,
@@ -166,6 +167,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     was_resumed: bool = False
     #: For a stopped task: its program was killed, since it had not ended after so many seconds.
     killed_after: int | None = None
+    #: For a failed task: its node has ended it, because it was using up this supply.
+    ended_for: Supply | None = None
 
     @property
     def other_writer(self) -> str:
@@ -698,6 +701,8 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     runs_hooks: bool = False
     #: The newest log format that the node reads, which tells its release; 0 before 0.7.
     newest_format: int = 0
+    #: The supplies that the node is nearly out of.
+    short_of: tuple[Supply, ...] = ()
 
     @property
     def runtimes(self) -> list[str]:

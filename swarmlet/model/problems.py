@@ -4,9 +4,11 @@ import enum
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmlet.model.disks import DiskSpace
 from swarmlet.model.node_faults import NodeFault
+from swarmlet.model.pressure import Shortage, Supply
 from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.model.since import SwarmletRelease
 from swarmlet.runtime.clock import SECOND, Instant
@@ -36,6 +38,7 @@ class ProblemKind(enum.StrEnum):
     SERVICE_UNREACHABLE = "service-unreachable"
     PORT_TAKEN = "port-taken"
     OUT_OF_MEMORY = "out-of-memory"
+    OUT_OF_PROCESSES = "out-of-processes"
     LOG_UNLIMITED = "log-unlimited"
     UPDATE_PAUSED = "update-paused"
     WORK_UNFINISHED = "work-unfinished"
@@ -68,6 +71,15 @@ class ProblemKind(enum.StrEnum):
     def id_for(self, key: str) -> str:
         """The ID of the problem of this kind for an object's name, or for a node's ID."""
         return f"{self}/{key}"
+
+
+#: The kind of a node's problem when it runs short of something.
+SHORTAGE_KINDS: Final = {
+    Supply.MEMORY: ProblemKind.OUT_OF_MEMORY,
+    Supply.DISK: ProblemKind.DISK_FULL,
+    Supply.INODES: ProblemKind.DISK_FULL,
+    Supply.PROCESSES: ProblemKind.OUT_OF_PROCESSES,
+}
 
 
 class Severity(enum.IntEnum):
@@ -169,6 +181,9 @@ _KINDS: Final = {
         _DEGRADED,
         "processes of {} are killed for lack of memory",
         "swarmlet service update --limit-memory SIZE {}",
+    ),
+    ProblemKind.OUT_OF_PROCESSES: _Declared(
+        "0.7", _DEGRADED, "node {} is short of processes", "swarmlet stats"
     ),
     ProblemKind.LOG_UNLIMITED: _Declared(
         "0.4",
@@ -284,6 +299,19 @@ class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
         """The problem without its reason, such as ``node w1 is down``."""
         return self.headline or _KINDS[self.kind].title.format(self.object)
 
+    def without_task_names(self) -> "ClusterProblem":
+        """The problem for a client of some stacks. A node's shortage names tasks of any stack."""
+        supply = next((s for s, kind in SHORTAGE_KINDS.items() if kind is self.kind), None)
+        is_only_low = self.kind is ProblemKind.DISK_FULL and self.severity is Severity.WARNING
+        if supply is None or self.service or is_only_low:
+            return self
+        return replace(
+            self,
+            headline=f"node {self.object} is or was short of {supply}",
+            reason="only a client that sees all stacks is told which tasks held how much",
+            advice="ask an admin to run swarmlet status",
+        )
+
 
 def kind_of(fault: NodeFault) -> ProblemKind:
     return ProblemKind.NETWORK_BROKEN if fault.is_of_network else ProblemKind.DAEMON_FAULT
@@ -318,3 +346,4 @@ class NodeFindings(msgspec.Struct, frozen=True, kw_only=True):
     cannot_start: bool | None = None
     #: The space on its disks; None before 0.6, and if the node cannot tell where its data is.
     disks: tuple[DiskSpace, ...] | None = None
+    shortages: tuple[Shortage, ...] = ()

@@ -19,6 +19,7 @@ from swarmlet.model import (
     hooks,
     host_access,
     placement,
+    pressure,
     prometheus,
     publish_addresses,
     releases,
@@ -72,6 +73,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     images.GROUP,
     log_settings.GROUP,
     risks.GROUP,
+    pressure.GROUP,
 )
 
 #: The labels that have an effect at each place, by name.

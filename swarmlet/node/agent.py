@@ -39,6 +39,7 @@ from swarmlet.model import paths
 from swarmlet.model.address_conflicts import worst_conflict
 from swarmlet.model.logs.settings import read_log_settings
 from swarmlet.model.objects import HostShutdown, NodeDescription, TaskStatus
+from swarmlet.model.pressure import Supply
 from swarmlet.model.specs import Role
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.net.forwarder import Forwarder
@@ -64,6 +65,7 @@ from swarmlet.rpc.core.messages import (
 )
 from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng, WallClock
+from swarmlet.runtime.wakeup import Wakeup
 
 #: Seconds that an engine may be down, for a restart or an upgrade, before its node counts as lost.
 ENGINE_GRACE: Final = 15.0
@@ -157,10 +159,12 @@ class Agent:
             open_files=DefaultOpenFiles(engine),
         )
         self._started = trio.Event()
+        self.task_news = Wakeup()
+        self._short_of: tuple[Supply, ...] = ()
         self._worker = Worker(
             engine,
             TaskStorage(state.tasks),
-            self.session.report,
+            self._report,
             self.networking,
             payloads,
             clock=now,
@@ -179,6 +183,23 @@ class Agent:
             node_file.node_id, self._worker.running, engine, clock=now
         )
         transport.obstacle = self._obstacle
+
+    @property
+    def worker(self) -> Worker:
+        return self._worker
+
+    @property
+    def may_end_tasks(self) -> bool:
+        return self._node_file.file.ends_tasks
+
+    def set_short_of(self, supplies: tuple[Supply, ...]) -> None:
+        if supplies != self._short_of:
+            self._short_of = supplies
+            self.session.refresh_description()
+
+    def _report(self, task_id: str, status: TaskStatus) -> None:
+        self.session.report(task_id, status)
+        self.task_news.notify()
 
     def _note_out_of_memory(self, task: Assignment) -> None:
         self.usage_collector.note_out_of_memory(task)
@@ -350,6 +371,7 @@ class Agent:
             tunnel=self._keys.public,
             network_version=paths.NETWORK_VERSION,
             checks_readiness=True,
+            short_of=self._short_of,
             unreached=self.networking.unreached()[:MAX_UNREACHED],
             unreached_tunnels=self.networking.unreached_tunnels()[:MAX_UNREACHED],
             credentials=self._renewer.credentials(),

@@ -377,6 +377,7 @@ class Membership:
         self._save_managers(settings.managers)
         self._save_port_labels(settings.port_labels)
         self._save_log_labels(settings.log_labels)
+        self._save_ends_tasks(ends_tasks=settings.ends_tasks)
         self._renewer.set_desired(settings.role, settings.credentials, settings.cluster_size)
         self.role_manager.wake()
 
@@ -397,6 +398,12 @@ class Membership:
                 self._node_file.update(log_labels=labels)
             except DiskFailed as exc:
                 log.warning("log-settings-not-saved", reason=exc.message)
+
+    def _save_ends_tasks(self, *, ends_tasks: bool) -> None:
+        """Store the setting, so that a node which boots without a leader obeys it."""
+        if ends_tasks != self.file.ends_tasks:
+            with suppress(DiskFailed):  # it holds until the daemon ends, and is listed as a fault
+                self._node_file.update(ends_tasks=ends_tasks)
 
     def _configure_ports(self) -> None:
         host, _ = addresses.split_host_port(self.file.advertise_addr)

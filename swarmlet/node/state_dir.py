@@ -76,6 +76,8 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     port_labels: dict[str, str] = {}
     #: The cluster's last known settings for logs.
     log_labels: dict[str, str] = {}
+    #: The cluster's last known setting whether a node ends a runaway task.
+    ends_tasks: bool = True
 
 
 class StateDir:

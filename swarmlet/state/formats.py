@@ -161,6 +161,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "checks_readiness": V0_4,
         "runs_hooks": V0_6,
         "newest_format": V0_7,
+        "short_of": V0_7,
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
     Plan: {"request_digest": V0_7},
@@ -190,6 +191,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "no_anonymous_volumes": V0_6,
         "was_resumed": V0_6,
         "killed_after": V0_7,
+        "ended_for": V0_7,
     },
     VolumeGap: {"offered_node": V0_6},
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5}

@@ -43,6 +43,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.origins import Origin
 from swarmlet.model.outcomes import OutcomeState, VersionOutcome
+from swarmlet.model.pressure import Supply
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
@@ -177,6 +178,7 @@ statuses = st.builds(
     no_anonymous_volumes=st.booleans(),
     was_resumed=st.booleans(),
     killed_after=st.none() | st.integers(0, 60),
+    ended_for=st.none() | st.sampled_from(Supply),
 )
 labels = st.dictionaries(st.sampled_from(["zone", "disk"]), st.sampled_from(["a", "b"]))
 

@@ -163,7 +163,7 @@ HOST_CONFIG = dict.fromkeys(
     (
         *("RestartPolicy", "NanoCpus", "Memory", "MemorySwap", "MemorySwappiness", "PidsLimit"),
         *("GroupAdd", "ReadonlyRootfs", "Init", "CapDrop", "ExtraHosts", "ShmSize", "DnsSearch"),
-        "DnsOptions",
+        *("DnsOptions", "MemoryReservation"),
     ),
     lambda _: True,
 ) | {

@@ -14,7 +14,15 @@ ROOT: Final = Path(__file__).parents[2]
 LISTED: Final = Path(__file__).with_name("feature_imports.txt")
 
 #: These decide whether and where a task runs or stops, so they count as core.
-ORCHESTRATION: Final = {"access", "budgets", "encryption", "placement", "sidecars", "volumes"}
+ORCHESTRATION: Final = {
+    "access",
+    "budgets",
+    "encryption",
+    "placement",
+    "pressure",
+    "sidecars",
+    "volumes",
+}
 
 #: Modules whose job is to name all features, packages that show all of them, the import of a
 #: Compose project, which deploys a stack with its images, and the setup that restores them all.

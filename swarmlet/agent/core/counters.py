@@ -95,7 +95,7 @@ def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
     Child groups that the container created are included. Returns None if the cgroup path does not
     contain the container's ID.
     """
-    paths = _cgroup_paths(text, container_id)
+    paths = cgroup_paths(text, container_id)
     if {"cpuacct", "memory", "blkio"} <= paths.keys():
         memory = f"memory{paths['memory']}/memory"
         return CgroupFiles(
@@ -123,13 +123,13 @@ def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
 
 def parse_freezer(text: str, container_id: str) -> str | None:
     """Like :func:`parse_cgroup`, for the file that freezes the container."""
-    paths = _cgroup_paths(text, container_id)
+    paths = cgroup_paths(text, container_id)
     if "freezer" in paths:
         return f"freezer{paths['freezer']}/freezer.state"
     return f"{paths[''].lstrip('/')}/cgroup.freeze" if "" in paths else None
 
 
-def _cgroup_paths(text: str, container_id: str) -> dict[str, str]:
+def cgroup_paths(text: str, container_id: str) -> dict[str, str]:
     """A container's cgroup paths by controller; the key for cgroup version 2 is ""."""
     paths: dict[str, str] = {}
     for line in text.splitlines():

@@ -19,6 +19,7 @@ from swarmlet.engine.core.convert import Container
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.hooks import POST_START, hooks_of
 from swarmlet.model.objects import StartFindings, TaskCause, TaskState, TaskStatus
+from swarmlet.model.pressure import Supply
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.serving import is_optional
 from swarmlet.rpc.core.messages import Assignment
@@ -93,6 +94,18 @@ class ContainerTakeover(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
+class ForcedEnd(msgspec.Struct, frozen=True):
+    """The node has killed a task, because the task held this amount of a supply that ran out."""
+
+    supply: Supply
+    amount: int
+
+    @property
+    def message(self) -> str:
+        held = self.supply.format_amount(self.amount)
+        return f"ended by its node, which was running out of {self.supply}: it had grown to {held}"
+
+
 class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The state of one task as this node has observed it.
 
@@ -133,6 +146,9 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     #: It is prepared, but the container that it will take over still belongs to its predecessor.
     awaits_container: bool = False
     takeover: ContainerTakeover | None = None
+    forced_end: ForcedEnd | None = None
+    #: Its container is removed as soon as the task has ended, since the disk is full.
+    is_discarded: bool = False
 
     def state(self, task: Assignment) -> TaskState:
         """The task's state on this node or in the manager's assignment, whichever is further."""
@@ -188,6 +204,8 @@ def _step_ended(task: Assignment, observed: ObservedTask) -> LifecycleStep:
         return LifecycleStep(TaskAction.WAIT)
     if container.running:
         return LifecycleStep(TaskAction.STOP)
+    if observed.is_discarded:
+        return LifecycleStep(TaskAction.REMOVE)
     # Ended containers stay while their task is kept: its logs can still be read.
     return LifecycleStep(TaskAction.REMOVE if task.desired >= TaskState.REMOVE else TaskAction.WAIT)
 
@@ -315,6 +333,8 @@ def _with_serving(step: LifecycleStep, observed: ObservedTask, serving: Serving)
 def _step_exited(
     task: Assignment, observed: ObservedTask, container: Container, now: Instant
 ) -> LifecycleStep:
+    if observed.forced_end is not None:
+        return _fail(observed, now, observed.forced_end.message)
     if hook := _failed_hook(observed):
         return _fail(observed, now, hook)  # also if it has obeyed the stop signal with exit code 0
     succeeded = container.exit_code == 0 and not container.error and not container.oom_killed
@@ -365,9 +385,12 @@ def _exit_message(container: Container) -> str:
     message = f"task: non-zero exit ({container.exit_code})"
     if container.error:
         message += f": {container.error}"
-    if container.oom_killed:
-        limit = f" of {format_bytes(container.memory_limit)}" if container.memory_limit else ""
-        message += f": out of memory, its limit{limit} was reached"
+    if container.oom_killed and container.memory_limit:
+        message += (
+            f": out of memory, its limit of {format_bytes(container.memory_limit)} was reached"
+        )
+    elif container.oom_killed:
+        message += ": its node ran out of memory"
     return message
 
 
@@ -402,6 +425,7 @@ def _report(  # noqa: PLR0913 - the fields of a status
         and not last_status.halted
     ):
         return _report_check(observed, action)
+    forced_end = observed.forced_end
     status = TaskStatus(
         state=state,
         at=now,
@@ -414,6 +438,7 @@ def _report(  # noqa: PLR0913 - the fields of a status
         no_anonymous_volumes=container is not None and container.no_anonymous_volumes,
         was_resumed=state.ended and observed.was_resumed,
         killed_after=observed.killed_after if state is TaskState.SHUTDOWN else None,
+        ended_for=forced_end.supply if forced_end and state is TaskState.FAILED else None,
     )
     return LifecycleStep(action, status)
 

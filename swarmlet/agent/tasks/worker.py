@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from swarmlet.agent.core import lifecycle, sidecars
-from swarmlet.agent.core.lifecycle import LifecycleStep, ObservedTask, TaskAction
+from swarmlet.agent.core.lifecycle import ForcedEnd, LifecycleStep, ObservedTask, TaskAction
 from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.tasks.executor import TaskExecutor
@@ -235,6 +235,31 @@ class Worker:
             for task, container in pairs
             if container is not None and container.running
         ]
+
+    def ended(self) -> list[tuple[Assignment, Container]]:
+        """The tasks that have ended for good and still have a container, with that."""
+        return [
+            (handle.task, container)
+            for handle in self._handles
+            if (container := handle.observed.container) and not container.running
+            if handle.observed.state(handle.task).ended
+        ]
+
+    # --- shortages ------------------------------------------------------------------------------
+
+    def note_forced_end(self, task_id: str, end: ForcedEnd | None) -> bool:
+        """Record why a task is about to be killed, or take that back. False if it is no news."""
+        handle = self._handles.get(task_id)
+        if handle is None or (end and handle.observed.forced_end):
+            return False
+        handle.observe(forced_end=end)
+        return True
+
+    def discard_container(self, task_id: str) -> None:
+        """Remove a task's container once the task has ended, although the task is still kept."""
+        if handle := self._handles.get(task_id):
+            handle.observe(is_discarded=True)
+            handle.wake()
 
     # --- assignments ----------------------------------------------------------------------------
 

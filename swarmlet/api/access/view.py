@@ -226,7 +226,9 @@ class ScopedView(StoreView):
             problem.node_ids[0]
         )
         is_seen = is_of_node or self._caller.sees_stack(problem.stack)
-        return replace(record, effects=()) if is_seen else None
+        if not self.has_all_stacks:
+            problem = problem.without_task_names()
+        return replace(record, problem=problem, effects=()) if is_seen else None
 
     def _shown(self, key: tuple[str, str], stored: _T, hide: Callable[[_T], _T]) -> _T:
         """A stored value; for a viewer without values, cached until the stored one changes."""

@@ -13,6 +13,7 @@ from swarmlet.control.health import Steps
 from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.control.problems.clients import client_problems
 from swarmlet.control.problems.left_data import left_data_problem
+from swarmlet.control.problems.pressure import with_shortage_as_cause
 from swarmlet.control.problems.services import absent_nodes, service_problems, stack_rollbacks
 from swarmlet.control.problems.subjects import node_problem, open_problem, service_problem
 from swarmlet.control.problems.work import work_problems
@@ -83,7 +84,9 @@ def find_problems(
     work = yield from find_work(view, now)
     found += work_problems(view, work, {problem.id for problem in found}, now)
 
-    by_id = {problem.id: problem for problem in found}
+    if not view.has_all_stacks:
+        found = [problem.without_task_names() for problem in found]
+    by_id = {problem.id: with_shortage_as_cause(view, problem) for problem in found}
     problems = []
     for problem in by_id.values():
         # Each check names all that could cause its problem. Only those that exist are causes.

@@ -137,9 +137,14 @@ def memory_problems(
         if service and is_up and abs(now - at) < CRASH_GAP:
             limits = task.spec.resources.limits if task.spec.resources else None
             limit = limits.memory_bytes if limits else 0
-            cause = f"its limit of {format_bytes(limit)}" if limit else "all that its node has"
-            reason = f"{slot_name(task)} has used {cause}; its main process still runs"
-            yield service_problem(ProblemKind.OUT_OF_MEMORY, service, reason, at)
+            if limit:
+                cause = f"has used its limit of {format_bytes(limit)}"
+            else:
+                cause = "has lost a process when its node ran out of memory"
+            reason = f"{slot_name(task)} {cause}; its main process still runs"
+            problem = service_problem(ProblemKind.OUT_OF_MEMORY, service, reason, at)
+            # Another task may have taken the memory, and a limit would only harm this one more.
+            yield problem if limit else replace(problem, advice="swarmlet stats --since 1h")
 
 
 def image_problems(view: StoreView, node: Node, lost: frozenset[str]) -> Iterator[ClusterProblem]:

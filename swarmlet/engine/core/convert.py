@@ -18,6 +18,7 @@ from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import ContainerStatus
+from swarmlet.model.pressure import mounts_data
 from swarmlet.model.specs import (
     ContainerSpec,
     Mount,
@@ -62,6 +63,13 @@ _SHELL: Final = ("/bin/sh", "-c")
 #: The API versions from which an engine mounts a subpath, and creates a bind mount's source.
 HAS_SUBPATH: Final = (1, 45)
 CREATES_BIND_SOURCE: Final = (1, 42)
+
+#: The OOM score of a task without data. The kernel kills the largest process, which would be a
+#: database's even if a neighbour had taken all memory with many small ones.
+_KILLED_BEFORE_DATA: Final = 500
+
+#: Docker refuses a smaller reservation of memory.
+_LEAST_RESERVATION: Final = 6 << 20
 
 
 def stop_seconds(spec: TaskSpec) -> Seconds:
@@ -176,6 +184,7 @@ def _host_config(
         "RestartPolicy": {"Name": "no"},  # a task that ended stays ended: managers decide
         "NanoCpus": limits.nano_cpus,
         "Memory": limits.memory_bytes,
+        "MemoryReservation": _memory_reservation(task.spec),
         "PidsLimit": limits.pids,
         "GroupAdd": list(spec.groups),
         "Mounts": [
@@ -192,7 +201,7 @@ def _host_config(
         "CapAdd": list(spec.capability_add),
         "CapDrop": list(spec.capability_drop),
         "Ulimits": [{"Name": u.name, "Soft": u.soft, "Hard": u.hard} for u in spec.ulimits],
-        "OomScoreAdj": spec.oom_score_adj,
+        "OomScoreAdj": spec.oom_score_adj or (0 if mounts_data(task.spec) else _KILLED_BEFORE_DATA),
         "ExtraHosts": _extra_hosts(spec.hosts),
         "SecurityOpt": [*_security(spec.privileges), *access.security],
         "Privileged": access.privileged,
@@ -230,6 +239,14 @@ def _host_config(
         if value not in (0, "", None, [], {}) or (value is False and key == "Init")
     }
     return present | _swap(task.spec.resources)
+
+
+def _memory_reservation(spec: TaskSpec) -> int:
+    """The memory that the kernel takes from a task last. Engines refuse more than its limit."""
+    reserved = spec.reservations.memory_bytes
+    if spec.limits.memory_bytes:
+        reserved = min(reserved, spec.limits.memory_bytes)
+    return reserved if reserved >= _LEAST_RESERVATION else 0
 
 
 def _swap(resources: ResourceRequirements | None) -> JsonObject:

@@ -21,14 +21,15 @@ from swarmlet.engine.folders import data_folders
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.dashboard.core import disk_places
-from swarmlet.features.dashboard.core.disk_places import DiskPlace, MountPoint, mount_of
-from swarmlet.features.dashboard.folder_sizes import FolderCounter, FolderSize
+from swarmlet.features.dashboard.core.disk_places import DiskPlace
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.host import probe
 from swarmlet.model.disks import DiskOwner, NodeDisk, NodeDisks, OwnerKind
 from swarmlet.model.json_types import Json
 from swarmlet.rpc.nodes import NodeMethod
 from swarmlet.runtime import checkpoints
+from swarmlet.runtime.folder_sizes import FolderCounter, FolderSize
+from swarmlet.runtime.mount_table import MountPoint, mount_of, parse_mounts
 from swarmlet.runtime.pacing import run_paced
 
 #: Seconds for the engine's lists, for its sizes of containers, and for reading folders.
@@ -117,7 +118,7 @@ class _DiskSurvey:
     """Measures files and folders, and groups their sizes by file system."""
 
     def __init__(self) -> None:
-        self.mounts = disk_places.parse_mounts(os.fsdecode(MOUNTINFO.read_bytes()))
+        self.mounts = parse_mounts(os.fsdecode(MOUNTINFO.read_bytes()))
         #: The topmost mount that is in use, by device.
         self.disks: dict[str, MountPoint] = {}
         self._sizes = defaultdict[str, list[tuple[DiskOwner, FolderSize]]](list)

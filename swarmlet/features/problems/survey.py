@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import object_exists
+from swarmlet.control.problems.pressure import shortage_problems
 from swarmlet.control.problems.subjects import node_problem
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
@@ -23,6 +24,7 @@ from swarmlet.model.https.reports import ProxyState
 from swarmlet.model.https.requests import RouteLoads
 from swarmlet.model.listeners import HostListeners
 from swarmlet.model.objects import Node, Service
+from swarmlet.model.pressure import Shortage
 from swarmlet.model.problems import ClusterProblem, NodeFindings, ProblemKind
 from swarmlet.rpc.legacy import LISTENERS
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
@@ -56,6 +58,8 @@ _OF_FINDINGS: Final = (
     ProblemKind.POLICY_UNENFORCED,
     ProblemKind.LOG_UNLIMITED,
     ProblemKind.IMAGE_LOST,
+    ProblemKind.OUT_OF_MEMORY,
+    ProblemKind.OUT_OF_PROCESSES,
 )
 _OF_ROUTES: Final = (
     ProblemKind.PROXY_FAILED,
@@ -64,6 +68,11 @@ _OF_ROUTES: Final = (
 )
 _SURVEYED: Final = (ProblemKind.DISK_FULL, ProblemKind.PORT_TAKEN, *_OF_FINDINGS, *_OF_ROUTES)
 _NO_VERDICT: Final = frozenset({ProxyState.UNKNOWN, ProxyState.DOWN, ProxyState.STARTING})
+
+
+def _is_surveyed(problem: ClusterProblem) -> bool:
+    is_of_own_limit = problem.kind is ProblemKind.OUT_OF_MEMORY and bool(problem.service)
+    return problem.kind in _SURVEYED and not is_of_own_limit
 
 
 class NodeSurvey:
@@ -75,6 +84,8 @@ class NodeSurvey:
         self._found: dict[str, ClusterProblem] = {}
         self._unserved_at: dict[str, float] = {}
         self._memory_kills: dict[str, int] = {}
+        #: The last shortages that each node has reported.
+        self._shortages: dict[str, tuple[Shortage, ...]] = {}
         self._hosts: dict[str, HostListeners] = {}
         self._misdirected = Misdirected()
         self._down = frozenset[str]()
@@ -89,9 +100,7 @@ class NodeSurvey:
                 records = (
                     r for r in view.reported_problems.values() if not (r.ended_at or r.gone_at)
                 )
-                self._found = {
-                    r.problem.id: r.problem for r in records if r.problem.kind in _SURVEYED
-                }
+                self._found = {r.problem.id: r.problem for r in records if _is_surveyed(r.problem)}
             # A site's outage is listed and reported together with its node's, not a survey later.
             has_lost_node = bool(view.routes) and not self._down.issuperset(view.down_nodes())
             if has_lost_node or trio.current_time() >= self._due_at:
@@ -117,14 +126,24 @@ class NodeSurvey:
         if problem is not None:
             self._found[ident] = replace(problem, since=old.since if old else self._context.now())
 
-    def _store_disks(self, node: Node, disks: Sequence[DiskSpace]) -> None:
+    def _store_disks(self, view: StoreView, node: Node, disks: Sequence[DiskSpace]) -> None:
         ident = ProblemKind.DISK_FULL.id_for(node.id)
-        self._set_problem(ident, measured.disk_problem(node, disks, was_full=ident in self._found))
+        problem = measured.disk_problem(node, disks, was_full=ident in self._found)
+        if not any(disk.read_only for disk in disks):
+            shortages = shortage_problems(view, node, self._shortages.get(node.id, ()))
+            problem = shortages.get(ProblemKind.DISK_FULL, problem)
+        self._set_problem(ident, problem)
 
     def _store_findings(self, view: StoreView, node: Node, findings: NodeFindings) -> None:
         kills = {i: self._context.now() - age for i, age in findings.memory_kills.items()}
         self._memory_kills = {i: at for i, at in self._memory_kills.items() if view.task(i)} | kills
+        self._shortages[node.id] = findings.shortages
+        for shortage in findings.shortages:
+            for task in shortage.killed:  # it is the node's problem, and none of that task
+                self._memory_kills.pop(task.task_id, None)
         found = list(measured.log_problems(view, node, findings.logs, self._found))
+        shortages = shortage_problems(view, node, findings.shortages).values()
+        found += (problem for problem in shortages if problem.kind in _OF_FINDINGS)
         found += measured.image_problems(view, node, findings.lost_blobs)
         found += (measured.fault_problem(node, fault) for fault in findings.faults)
         if reason := findings.restart_reason:
@@ -153,7 +172,7 @@ class NodeSurvey:
                 findings = await call(node.id, NODE_FINDINGS, None)
                 self._store_findings(view, node, findings)
                 if findings.disks is not None:
-                    self._store_disks(node, findings.disks)
+                    self._store_disks(view, node, findings.disks)
                     with_disks.add(node.id)
             ended.set()
 
@@ -167,7 +186,7 @@ class NodeSurvey:
                 with suppress(SwarmletError):
                     if node.id not in with_disks:
                         disks = await call(node.id, DISK_SPACE, None)
-                        self._store_disks(node, disks)
+                        self._store_disks(view, node, disks)
                     if has_ports:
                         ports = await call(node.id, LISTENERS, None)
                         name = node.display_name

@@ -19,6 +19,7 @@ from swarmlet.model import capabilities, daemon_ports, defaults
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.logs.settings import select_log_labels
 from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
+from swarmlet.model.pressure import END_TASKS
 from swarmlet.model.secret_files import payloads_of
 from swarmlet.model.serving import ServingRule, moved_targets, rule_of
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, Role, TaskSpec, stack_of
@@ -54,6 +55,7 @@ def session_settings(view: StoreView) -> dict[Role, SessionSettings]:
             cluster_size=size,
             port_labels=daemon_ports.select_labels(spec.labels),
             log_labels=select_log_labels(spec.labels),
+            ends_tasks=END_TASKS.get(spec.labels, default=True),
         )
         for role in Role
     }

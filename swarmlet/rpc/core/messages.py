@@ -172,6 +172,7 @@ class Welcome(SessionMessage, frozen=True, kw_only=True, tag="Welcome"):
     position: LeaderPosition | None = None
     port_labels: dict[str, str] | None = None
     log_labels: dict[str, str] | None = None
+    ends_tasks: bool = True
 
 
 class PositionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Position"):
@@ -187,7 +188,7 @@ class SessionSettings(SessionMessage, frozen=True, kw_only=True, tag="Settings")
     ``role`` and ``credentials`` are the desired ones. ``cluster_size`` is the number of nodes,
     rounded down: agents of a large cluster spread their reconnects and batch their reports.
     ``port_labels`` are the cluster's settings for remote access and metrics, ``log_labels`` those
-    for logs; None from an older leader.
+    for logs; None from an older leader. ``ends_tasks``: the node may end a runaway task.
     """
 
     heartbeat: Nanos
@@ -197,6 +198,7 @@ class SessionSettings(SessionMessage, frozen=True, kw_only=True, tag="Settings")
     cluster_size: int = 0
     port_labels: dict[str, str] | None = None
     log_labels: dict[str, str] | None = None
+    ends_tasks: bool = True
 
 
 class StartOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

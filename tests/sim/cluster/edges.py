@@ -21,7 +21,7 @@ from swarmlet.agent.core.counters import UsageCounters
 from swarmlet.agent.networks import controller, peer_health
 from swarmlet.agent.tasks import monitor, secrets, serving, worker
 from swarmlet.consensus import disk, driver, transport
-from swarmlet.features.dashboard import disk_meter, folder_sizes
+from swarmlet.features.dashboard import disk_meter
 from swarmlet.features.diagnostics import node as network_probe
 from swarmlet.features.https.proxy.node import ProxyNode
 from swarmlet.features.https.status import node as route_checks
@@ -45,11 +45,20 @@ from swarmlet.rpc import listener
 from swarmlet.rpc.calls import JoinRaftRequest
 from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.messages import Hello
-from swarmlet.runtime import clock, disk_reserve, durable, fallback, log, pacing, polling
+from swarmlet.runtime import (
+    clock,
+    disk_reserve,
+    durable,
+    fallback,
+    folder_sizes,
+    log,
+    pacing,
+    polling,
+)
 from swarmlet.security import tls
 
 from tests.logs import entry_of
-from tests.sim.cluster import image_store
+from tests.sim.cluster import image_store, supplies
 from tests.sim.cluster.engine import Kernel
 from tests.sim.cluster.laptop import edges as laptop
 from tests.sim.cluster.load import Load
@@ -241,6 +250,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (listener, "_set_tcp_timeouts", lambda _: None),
         (transport, "select", SimpleNamespace(poll=lambda: Poller(network), POLLIN=1)),
         *image_store.REPLACEMENTS,
+        *supplies.REPLACEMENTS,
         # The host.
         (socket, "gethostname", lambda: here().hostname if is_daemon() else "laptop"),
         (addresses, "has_address", lambda host: host == here().address),

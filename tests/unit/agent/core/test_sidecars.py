@@ -139,4 +139,8 @@ def test_create_body_of_a_sidecar_has_nothing_that_engines_refuse():
     task = assignment("app", hostname="h", hosts=("10.0.0.1 a",), dns_config=dns)
     body = convert.in_namespace_of(convert.create_body(task), "m")
     assert "Hostname" not in body
-    assert body["HostConfig"] == {"RestartPolicy": {"Name": "no"}, "NetworkMode": "container:m"}
+    assert body["HostConfig"] == {
+        "RestartPolicy": {"Name": "no"},
+        "OomScoreAdj": 500,
+        "NetworkMode": "container:m",
+    }

@@ -35,6 +35,8 @@ from swarmlet.runtime.clock import Instant
 
 from tests.fakes.world import named
 
+ALWAYS = {"RestartPolicy": {"Name": "no"}, "OomScoreAdj": 500}
+
 
 def assignment(ports: tuple[PortConfig, ...] = (), slot: int = 1, **spec: Any) -> Assignment:
     return Assignment(
@@ -53,7 +55,7 @@ def assignment(ports: tuple[PortConfig, ...] = (), slot: int = 1, **spec: Any) -
 def test_an_empty_spec_leaves_everything_to_the_image_and_the_engine():
     body = create_body(assignment())
     assert body.keys() == {"Image", "Labels", "StopTimeout", "HostConfig"}
-    assert body["HostConfig"] == {"RestartPolicy": {"Name": "no"}}
+    assert body["HostConfig"] == ALWAYS
     assert body["StopTimeout"] == 10
 
 
@@ -75,12 +77,37 @@ def test_the_swap_limit_is_added_to_the_memory_limit(memory, swap, swappiness, s
     task = msgspec.structs.replace(
         task, spec=msgspec.structs.replace(task.spec, resources=resources)
     )
-    assert create_body(task)["HostConfig"] == {"RestartPolicy": {"Name": "no"}, **sent}
+    assert create_body(task)["HostConfig"] == ALWAYS | sent
 
 
 def test_generic_resources_are_in_the_environment():
     held = msgspec.structs.replace(assignment(env=("A=b",)), generic_resources=named("gpu", "x"))
     assert create_body(held)["Env"] == ["A=b", "DOCKER_RESOURCE_GPU=x"]
+
+
+@pytest.mark.parametrize(
+    ("spec", "score"),
+    [
+        ({"mounts": (Mount(type="volume", source="data", target="/data"),)}, None),
+        ({"mounts": (Mount(type="bind", source="/srv", target="/srv"),)}, None),
+        ({"mounts": (Mount(type="bind", source="/srv", target="/srv", read_only=True),)}, 500),
+        ({"oom_score_adj": -5}, -5),
+    ],
+)
+def test_the_kernel_kills_tasks_without_data_first(spec, score):
+    assert create_body(assignment(**spec))["HostConfig"].get("OomScoreAdj") == score
+
+
+@pytest.mark.parametrize(("reserved", "limit", "sent"), [(64, 0, 64), (64, 32, 32), (1, 0, 0)])
+def test_a_reservation_reaches_the_kernel_as_far_as_the_engine_accepts_it(reserved, limit, sent):
+    resources = ResourceRequirements(
+        limits=Resources(memory_bytes=limit << 20),
+        reservations=Resources(memory_bytes=reserved << 20),
+    )
+    task = assignment()
+    spec = msgspec.structs.replace(task.spec, resources=resources)
+    config = create_body(msgspec.structs.replace(task, spec=spec))["HostConfig"]
+    assert config.get("MemoryReservation", 0) == sent << 20
 
 
 def test_a_mount_of_dockers_socket_gets_the_daemons_socket():
@@ -310,8 +337,7 @@ def test_host_access_labels_set_privileges_devices_and_gpus():
     }
     given = Privileges(seccomp=Seccomp(mode="unconfined"))
     config = create_body(assignment(labels=labels, privileges=given))["HostConfig"]
-    del config["RestartPolicy"]
-    assert config == {
+    assert config == ALWAYS | {
         "Privileged": True,
         "Devices": [
             {
@@ -330,4 +356,4 @@ def test_host_access_labels_set_privileges_devices_and_gpus():
 def test_an_invalid_host_access_label_grants_nothing():
     """A service that an older version accepted may have any value in these labels."""
     labels = {"swarmlet.privileged": "1", "swarmlet.devices": "fuse"}
-    assert create_body(assignment(labels=labels))["HostConfig"].keys() == {"RestartPolicy"}
+    assert create_body(assignment(labels=labels))["HostConfig"] == ALWAYS

@@ -12,12 +12,12 @@ import trio
 from swarmlet.engine.core.convert import SERVICE_NAME_LABEL
 from swarmlet.errors import EngineUnavailable
 from swarmlet.features.dashboard import disk_meter
-from swarmlet.features.dashboard.core.disk_places import parse_mounts
 from swarmlet.features.dashboard.disk_meter import DISK_OWNERS, DiskMeter, OwnersQuery
-from swarmlet.features.dashboard.folder_sizes import FolderCounter
 from swarmlet.features.problems.survey import DISK_SPACE
 from swarmlet.model.disks import DiskOwner, DiskReport, DiskSpace, NodeDisk, NodeDisks, OwnerKind
 from swarmlet.model.volumes.requests import ASIDE_LABEL
+from swarmlet.runtime.folder_sizes import FolderCounter
+from swarmlet.runtime.mount_table import parse_mounts
 
 from tests.fakes.nodes import NodeNetwork, feature_context
 from tests.unit.api.access.stacks import VIEWER, VIEWER_OF_ALL

@@ -5,6 +5,7 @@ from unittest import mock
 import pytest
 from swarmlet.engine.core.convert import parse_container
 from swarmlet.features.images.node import NodeImages
+from swarmlet.features.pressure.node import PressureGuard
 from swarmlet.features.problems import survey
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model.node_faults import Fault
@@ -32,7 +33,7 @@ def finder_of(path, options, now, lost=()):
         engine=mock.Mock(info=mock.AsyncMock(return_value={"DockerRootDir": str(path.parent)})),
         agent=agent,
         now=now,
-        parts=[images],
+        parts=[images, mock.Mock(PressureGuard, shortages=tuple, faults=dict)],
         directory=path.parent,
         audit_log=mock.Mock(failure="", directory="/audit"),
         manager=lambda: None,

@@ -1,5 +1,6 @@
 """Counts the disk space of files and folders until a deadline. All of it blocks."""
 
+import math
 import os
 import stat
 import time
@@ -18,6 +19,9 @@ class FolderSize:
 
     def __init__(self, path: str, status: os.stat_result) -> None:
         self.size = _space_of(status)
+        self.files = 1
+        #: Of the files in a folder, those that were changed lately.
+        self.fresh_size = self.fresh_files = 0
         self.device = status.st_dev
         self.unread = [path] if stat.S_ISDIR(status.st_mode) else []
         self.has_holes = False
@@ -33,7 +37,10 @@ class FolderCounter:
     A folder's size leaves out other mounts, and the paths in it that were added separately.
     """
 
-    def __init__(self, mount_points: Collection[str], deadline: float) -> None:
+    def __init__(
+        self, mount_points: Collection[str], deadline: float, *, fresh_since: float = math.inf
+    ) -> None:
+        self._fresh_since = fresh_since
         self._mount_points = mount_points
         self._deadline = deadline
         self._added: set[tuple[int, int]] = set()
@@ -87,6 +94,10 @@ class FolderCounter:
                         continue
                     size.unread.append(entry.path)
                 size.size += _space_of(status)
+                size.files += 1
+                if status.st_ctime >= self._fresh_since:
+                    size.fresh_size += _space_of(status)
+                    size.fresh_files += 1
 
     def _is_late(self) -> bool:
         checkpoints.checkpoint()

@@ -1,0 +1,1 @@
+"""The decisions about a node that runs short, without I/O."""

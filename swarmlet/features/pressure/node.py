@@ -1,0 +1,337 @@
+"""Watches this node's supplies, and carries out what :mod:`.core.rule` decides.
+
+It needs no manager. Only this node's own tasks are measured, and only they are ever ended.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, NoReturn, TypeVar
+
+import trio
+from msgspec.structs import replace
+
+from swarmlet.agent.core.lifecycle import ForcedEnd
+from swarmlet.agent.usage import RunningTask
+from swarmlet.engine.core.convert import Container
+from swarmlet.errors import NotFound, SwarmletError
+from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.pressure import task_files
+from swarmlet.features.pressure.core.report import Harm, ShortageRecord, describe
+from swarmlet.features.pressure.core.rule import (
+    QUICKEST_LOOK,
+    SLOWEST_LOOK,
+    Holding,
+    SupplyLevel,
+    SupplyWatch,
+)
+from swarmlet.features.pressure.gauges import KernelGauges
+from swarmlet.features.pressure.task_files import TaskOnDisk
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.model.node_faults import Fault, Faults
+from swarmlet.model.objects import slot_number
+from swarmlet.model.pressure import Holder, Shortage, Supply, mounts_data
+from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime import log
+from swarmlet.runtime.clock import SECOND, Seconds
+from swarmlet.runtime.pacing import run_paced
+from swarmlet.runtime.polling import coarse_deadline
+from swarmlet.runtime.setbacks import Setbacks
+
+T = TypeVar("T")
+
+#: A task that is younger than this has gained all that it holds within the last seconds.
+JUST_STARTED: Final = 10 * SECOND
+
+#: Seconds for which the rule waits for the effect of an ending, before it may end another task.
+RELIEF_TIMEOUT: Final = 20.0
+
+#: Timeout in seconds for the engine's part in one look at the disks.
+ENGINE_TIMEOUT: Final = 10.0
+
+#: Seconds by which the news of a kill may follow the shortage that caused it.
+KILL_NOTICED_WITHIN: Final = 20.0
+
+
+class PressureGuard(NodePart):
+    def __init__(self, context: FeatureContext) -> None:
+        self._context = context
+        self._agent = context.agent
+        self._gauges = KernelGauges()
+        self._watches: dict[tuple[Supply, str], SupplyWatch] = {}
+        self._records = defaultdict[Supply, ShortageRecord](ShortageRecord)
+        self._names: dict[Supply, dict[str, Holder]] = {}
+        #: By supply, the ended tasks whose containers were found too small to be worth deleting.
+        self._small_leftovers = defaultdict[Supply, set[str]](set)
+        self._reported_short: tuple[Supply, ...] = ()
+        self._engine_info: Json = None
+        self._disk_thread = trio.CapacityLimiter(1)  # a disk that hangs holds only one thread
+        self._setbacks = (Setbacks(), Setbacks())
+
+    async def run(self) -> None:
+        await self._agent.wait_started()
+        self._agent.usage_collector.on_memory_kill = self._note_kill
+        async with trio.open_nursery() as nursery:  # a slow disk must not delay a look at memory
+            nursery.start_soon(self._repeat, self._look_at_kernel, self._setbacks[0])
+            nursery.start_soon(self._repeat, self._look_at_disks, self._setbacks[1])
+
+    def faults(self) -> Faults:
+        return {Fault.PRESSURE: "; ".join(filter(None, (s.lasting for s in self._setbacks)))}
+
+    def shortages(self) -> tuple[Shortage, ...]:
+        short = self._short_of()
+        now = trio.current_time()
+        reports = (r.report(is_present=s in short, now=now) for s, r in self._records.items())
+        return tuple(filter(None, reports))
+
+    async def _repeat(self, look: Callable[[], Awaitable[None]], setbacks: Setbacks) -> NoReturn:
+        has_warned = False
+        while True:
+            try:
+                await look()
+            except Exception as exc:  # an unexpected kernel file must not stop the daemon
+                if not has_warned:
+                    log.exception("pressure-not-measured")
+                has_warned = True
+                setbacks.failed(repr(exc))
+                await trio.sleep_until(coarse_deadline(ENGINE_TIMEOUT))
+            else:
+                setbacks.succeeded()
+
+    # --- memory and processes -------------------------------------------------------------------
+
+    async def _look_at_kernel(self) -> None:
+        """Look once, and wait until the next look is due."""
+        if not self._gauges.knows_cgroups:
+            for _, container in self._agent.worker.running()[:1]:
+                self._gauges.find_cgroups(container)
+        watches = self._observe(self._gauges.levels(), on_disk=False)
+        for watch in watches:
+            if watch.needs_holdings(trio.current_time()):
+                self._measure_in_kernel(watch)
+            if await self._relieve(watch):
+                return  # the other levels are out of date
+        if self._gauges.knows_cgroups:
+            await trio.sleep_until(_next_look(watches))
+        else:  # the first task may show a limit that is much nearer than the host's
+            await self._agent.task_news.wait_until(_next_look(watches))
+
+    def _measure_in_kernel(self, watch: SupplyWatch) -> None:
+        supply = watch.level.supply
+        running = self._agent.worker.running()
+        holdings = []
+        for task, container in running:
+            amount = self._gauges.held(container, supply)
+            if amount is None:
+                continue
+            is_new = 0 <= self._context.now() - container.started_at < JUST_STARTED
+            holding = Holding(
+                task.task_id,
+                amount,
+                reserved=task.spec.reservations.memory_bytes if supply is Supply.MEMORY else 0,
+                has_data=_has_data(task, container),
+                fresh=amount if is_new else 0,
+            )
+            holdings.append(holding)
+        self._record(watch, holdings, running)
+
+    def _note_kill(self, task: Assignment) -> None:
+        """Record that the kernel has killed a process of a task, unless its own limit did that."""
+        watches = [watch for watch in self._watches.values() if watch.level.supply is Supply.MEMORY]
+        now = trio.current_time()
+        record = self._records[Supply.MEMORY]
+        ran_out = any(now - watch.ran_out_at < KILL_NOTICED_WITHIN for watch in watches)
+        if ran_out and record.last_seen is not None:
+            shortage = record.last_seen
+        elif watches and not task.spec.limits.memory_bytes:  # it went too fast to be seen
+            watch = min(watches, key=lambda watch: watch.level.free)
+            self._measure_in_kernel(watch)
+            shortage = self._describe(watch)
+        else:
+            return
+        record.note_harm(Harm.KILLED, _holder(task), shortage, now)
+
+    # --- disks ----------------------------------------------------------------------------------
+
+    async def _look_at_disks(self) -> None:
+        """Look once, and wait until the next look is due."""
+        watches: list[SupplyWatch] = []
+        with suppress(SwarmletError, trio.TooSlowError):  # an engine that is away is reported
+            if self._engine_info is None:
+                with trio.fail_after(ENGINE_TIMEOUT):
+                    self._engine_info = await self._context.engine.info()
+            levels = await self._in_thread(partial(task_files.disk_levels, self._engine_info))
+            watches = self._observe(levels, on_disk=True)
+            for watch in watches:
+                if watch.needs_holdings(trio.current_time()):
+                    running = self._agent.worker.running()
+                    self._record(watch, await self._measure_files(watch.level, running), running)
+                if await self._relieve(watch):
+                    return
+        await trio.sleep_until(_next_look(watches))
+
+    async def _measure_files(self, level: SupplyLevel, tasks: list[RunningTask]) -> list[Holding]:
+        inspected = []
+        with trio.fail_after(ENGINE_TIMEOUT):
+            for task, container in tasks:
+                with suppress(NotFound):  # it was removed meanwhile
+                    details = await self._context.engine.inspect(container.id)
+                    has_data = _has_data(task, container)
+                    keeps_files = _keeps_files(task, container)
+                    inspected.append(TaskOnDisk(task.task_id, details, has_data, keeps_files))
+        measure = partial(task_files.measure_tasks, level, inspected, self._context.now())
+        return await self._in_thread(partial(run_paced, measure))
+
+    async def _clear_leftovers(self, watch: SupplyWatch) -> bool:
+        """Delete the large containers of ended tasks; return whether there were any."""
+        level = watch.level
+        ended = [pair for pair in self._agent.worker.ended() if not _keeps_files(*pair)]
+        known = self._small_leftovers[level.supply]
+        if not (unknown := [pair for pair in ended if pair[0].task_id not in known]):
+            return False
+        sizes = await self._leftover_sizes(level, unknown)
+        self._small_leftovers[level.supply] = {task.task_id for task, _ in ended}
+        # A small one is worth more for its log, which may say why its task has failed.
+        large = [pair for pair in unknown if sizes[pair[0].task_id] >= level.margin / 2]
+        for task, container in large:
+            holder = replace(_holder(task), amount=sizes[task.task_id])
+            shortage = replace(self._describe(watch), culprit=holder)
+            await self._clear(holder, container, shortage)
+        return bool(large)
+
+    async def _leftover_sizes(self, level: SupplyLevel, ended: list[RunningTask]) -> dict[str, int]:
+        sizes = defaultdict[str, int](int)
+        for holding in await self._measure_files(level, ended):
+            sizes[holding.task_id] = holding.amount - holding.lasting
+        if level.supply is Supply.DISK:  # some engines do not name the folder of such a container
+            with trio.move_on_after(ENGINE_TIMEOUT), suppress(SwarmletError):
+                by_engine = await self._context.engine.container_sizes()
+                for task, container in ended:
+                    sizes[task.task_id] = max(sizes[task.task_id], by_engine.get(container.id, 0))
+        return sizes
+
+    async def _clear(self, task: Holder, container: Container, shortage: Shortage) -> None:
+        log.warning("container-cleared", task=task.task_id, short_of=shortage.supply)
+        self._records[shortage.supply].note_harm(Harm.CLEARED, task, shortage, trio.current_time())
+        worker = self._agent.worker
+        worker.discard_container(task.task_id)
+        await _wait_for(lambda: container.id not in _ids((*worker.running(), *worker.ended())))
+
+    async def _in_thread(self, call: Callable[[], T]) -> T:
+        return await trio.to_thread.run_sync(
+            call, abandon_on_cancel=True, limiter=self._disk_thread
+        )
+
+    # --- all supplies ---------------------------------------------------------------------------
+
+    def _observe(self, levels: Iterable[SupplyLevel], *, on_disk: bool) -> list[SupplyWatch]:
+        """Take in the levels of the disks, or those of the kernel. Returns their watches."""
+        seen = {}
+        for level in levels:
+            key = level.supply, level.place
+            seen[key] = self._watches.get(key) or SupplyWatch(level)
+            seen[key].observe(level, trio.current_time())
+        others = {key: w for key, w in self._watches.items() if key[0].is_on_disk != on_disk}
+        self._watches = others | seen
+        for watch in seen.values():
+            self._note_if_short(watch)
+        self._reported_short = self._short_of()
+        self._agent.set_short_of(self._reported_short)
+        return list(seen.values())
+
+    def _short_of(self) -> tuple[Supply, ...]:
+        return tuple(sorted({key[0] for key, watch in self._watches.items() if watch.is_short}))
+
+    def _record(
+        self, watch: SupplyWatch, holdings: Sequence[Holding], tasks: Iterable[RunningTask]
+    ) -> None:
+        self._names[watch.level.supply] = {task.task_id: _holder(task) for task, _ in tasks}
+        watch.record(holdings, trio.current_time())
+        self._note_if_short(watch)
+
+    def _note_if_short(self, watch: SupplyWatch) -> None:
+        if watch.is_short:
+            supply = watch.level.supply
+            goes_on = supply in self._reported_short
+            self._records[supply].note_short(self._describe(watch), goes_on=goes_on)
+
+    def _describe(self, watch: SupplyWatch) -> Shortage:
+        return describe(watch, self._names.get(watch.level.supply, {}), trio.current_time())
+
+    async def _relieve(self, watch: SupplyWatch) -> bool:
+        """Give up leftovers, or else end a task, if the rule says so; return whether it did."""
+        if not watch.is_short:
+            return False
+        has_acted = watch.level.supply.is_on_disk and await self._clear_leftovers(watch)
+        if not has_acted and self._agent.may_end_tasks:
+            chosen = watch.task_to_end(trio.current_time())
+            for task, container in self._agent.worker.running() if chosen else ():
+                if chosen is not None and task.task_id == chosen.task_id:
+                    has_acted = await self._end(watch, task, container, chosen)
+        if has_acted:
+            watch.note_relief()
+        return has_acted
+
+    async def _end(
+        self, watch: SupplyWatch, task: Assignment, container: Container, held: Holding
+    ) -> bool:
+        """End a task, and wait for the effect. False if it is being ended already."""
+        supply = watch.level.supply
+        amount = held.amount
+        worker = self._agent.worker
+        if not worker.note_forced_end(task.task_id, ForcedEnd(supply, amount)):
+            return False
+        if not self._gauges.kill(container):
+            try:
+                await self._context.engine.stop(container.id, grace=Seconds(0))
+            except SwarmletError:
+                worker.note_forced_end(task.task_id, None)
+                raise
+        log.warning("runaway-task-ended", task=task.task_id, short_of=supply, held=amount)
+        holder = replace(_holder(task), amount=amount)
+        shortage = replace(self._describe(watch), culprit=holder)
+        self._records[supply].note_harm(Harm.ENDED, holder, shortage, trio.current_time())
+        if not supply.is_on_disk:
+            await _wait_for(lambda: (self._gauges.held(container, supply) or 0) < amount / 4)
+        elif amount - held.lasting >= watch.level.margin / 4:
+            await self._clear(holder, container, shortage)
+        else:  # its container has little, or is kept
+            await _wait_for(lambda: container.id not in _ids(worker.running()))
+        return True
+
+
+def _next_look(watches: Iterable[SupplyWatch]) -> float:
+    now = trio.current_time()
+    delay = min((watch.seconds_to_next_look(now) for watch in watches), default=math.inf)
+    return max(coarse_deadline(min(delay, SLOWEST_LOOK)), now + QUICKEST_LOOK)
+
+
+async def _wait_for(condition: Callable[[], bool]) -> None:
+    with trio.move_on_after(RELIEF_TIMEOUT):
+        while not condition():  # noqa: ASYNC110 - the kernel has no event for it
+            await trio.sleep(QUICKEST_LOOK)
+
+
+def _ids(tasks: Iterable[RunningTask]) -> set[str]:
+    return {container.id for _, container in tasks}
+
+
+def _holder(task: Assignment) -> Holder:
+    number = slot_number(task.slot, job=task.job)
+    name = f"{task.service_name}.{number}" if number else task.service_name
+    return Holder(task_id=task.task_id, name=name, service=task.service_name)
+
+
+def _has_data(task: Assignment, container: Container) -> bool:
+    return mounts_data(task.spec) or not container.no_anonymous_volumes
+
+
+def _keeps_files(task: Assignment, container: Container) -> bool:
+    """Whether a task's container may hold data, and so is never deleted to make room.
+
+    Its anonymous volumes would go with it, and Compose's users rely on the files in a container.
+    """
+    return AS_COMPOSE_LABEL in task.service_labels or not container.no_anonymous_volumes

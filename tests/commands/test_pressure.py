@@ -1,0 +1,198 @@
+"""A node ends a runaway task, the cluster does not spread it, and ``status`` names it."""
+
+from itertools import pairwise
+
+import pytest
+from swarmlet.api.access.view import ScopedView
+from swarmlet.control.problems.listing import find_problems
+from swarmlet.control.problems.pressure import shortage_problems
+from swarmlet.features.pressure.core.rule import SLOWEST_LOOK
+from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.model.pressure import Holder, Shortage, Supply
+from swarmlet.runtime.clock import SECOND
+
+from tests.commands.outages import take_down
+from tests.sim.cluster import supplies
+from tests.sim.cluster.users import service_spec
+
+MIB = 1 << 20
+
+
+def limit(cluster, supply, size, **appetites):
+    """Give each machine this much of a supply, and let the services use it."""
+    for machine in cluster.machines.values():
+        own = supplies.of(machine)
+        own.sizes[supply] = size
+        own.appetites |= {(supply, name): use for name, use in appetites.items()}
+    cluster.sleep(SLOWEST_LOOK)
+
+
+def with_volume(name):
+    mount = {"Type": "volume", "Source": name, "Target": "/data"}
+    return service_spec(name, "serves:1", container={"Mounts": [mount]})
+
+
+def tasks(cluster, name):
+    view = cluster.world.view
+    found = view.tasks_of_service(view.service_by_name(name).id)
+    return sorted(found, key=lambda task: task.created_at)
+
+
+def endings(cluster, name):
+    return [task for task in tasks(cluster, name) if task.status.ended_for]
+
+
+def status_with(cluster, text):
+    for _ in range(12):
+        if text in (out := cluster.run("status").out):
+            return out
+        cluster.sleep(5)
+    raise AssertionError(out)
+
+
+def make_short(cluster, name):
+    machine = cluster.machines[name]
+    supplies.of(machine).sizes[Supply.MEMORY] = 1000 * MIB
+    supplies.of(machine).outside[Supply.MEMORY] = 950 * MIB
+    cluster.until(lambda: cluster.world.view.node(machine.node_id).description.short_of, 60)
+
+
+@pytest.fixture
+def leaking(cluster):
+    limit(cluster, Supply.MEMORY, 400 * MIB, db=lambda _: 120 * MIB, app=lambda s: s * 20 * MIB)
+    cluster.create(with_volume("db"))
+    return cluster
+
+
+def test_the_leaking_task_is_ended_and_status_names_it(leaking):
+    leaking.create(service_spec("app", "serves:1"))
+    out = status_with(leaking, "node n1 was short of memory because of app")
+    assert "db.1 held 120MiB; the node has ended app.1" in out
+    assert "swarmlet service update --limit-memory SIZE app" in out
+    assert "running out of memory: it had grown to" in endings(leaking, "app")[0].status.err
+    assert len(tasks(leaking, "db")) == 1
+    leaking.ok("service", "rm", "app")
+    status_with(leaking, "No problems")
+
+
+def test_an_admin_can_turn_the_ending_off_and_is_still_told(leaking):
+    leaking.ok("update", "--no-end-runaway-tasks")
+    leaking.create(service_spec("app", "serves:1"))
+    status_with(leaking, "node n1 is short of memory because of app")
+    assert not endings(leaking, "app")
+
+
+def test_a_kill_by_the_kernel_is_blamed_on_the_task_that_grew(leaking):
+    leaking.ok("update", "--no-end-runaway-tasks")
+    leaking.create(service_spec("app", "serves:1"))
+    leaking.sleep(15)
+    engine = leaking.machines["n1"].engine
+    engine.end(engine.running("db")[0]["Id"], 137, oom=True)
+    out = status_with(leaking, "the kernel has killed a process of db.1")
+    assert "--limit-memory SIZE app" in out
+    assert tasks(leaking, "db")[0].status.err.endswith(": its node ran out of memory")
+
+
+def test_a_node_without_a_manager_ends_the_task(make_cluster):
+    cluster = make_cluster(workers=1)
+    limit(cluster, Supply.PROCESSES, 1500, app=lambda seconds: 1 + seconds * 50)
+    pinned = {"Placement": {"Constraints": ["node.hostname==n2"]}}
+    cluster.create(service_spec("app", "serves:1", template=pinned))
+    cluster.machines["n1"].power_off()
+    cluster.until(lambda: not cluster.machines["n2"].engine.running("app"), 60)
+    cluster.machines["n1"].power_on()
+    cluster.sleep(30)
+    assert endings(cluster, "app")[0].status.ended_for is Supply.PROCESSES
+
+
+def test_an_ended_task_returns_ever_more_slowly_and_to_the_same_node(make_cluster):
+    cluster = make_cluster(workers=1)
+    limit(cluster, Supply.MEMORY, 400 * MIB, app=lambda seconds: seconds * 80 * MIB)
+    cluster.create(service_spec("app", "serves:1"))
+    home = tasks(cluster, "app")[0].node_id
+    here = {"Placement": {"Constraints": [f"node.id=={home}"]}}
+    cluster.create(service_spec("web", "serves:1", replicas=2, template=here))
+    cluster.until(lambda: len(endings(cluster, "app")) == 4, 200)
+    ended = endings(cluster, "app")
+    rests = [(b.running_at - a.status.at) / SECOND for a, b in pairwise(ended)]
+    assert [round(rest, -1) for rest in rests] == [10, 30, 90]
+    assert {task.node_id for task in ended} == {home}
+
+
+@pytest.mark.parametrize("labels", [{}, {AS_COMPOSE_LABEL: "true"}], ids=["swarm", "compose"])
+def test_the_container_that_filled_a_disk_is_deleted_unless_compose_would_keep_it(cluster, labels):
+    limit(cluster, Supply.DISK, 1000 * MIB, db=lambda _: 100 * MIB, app=lambda s: s * 30 * MIB)
+    cluster.create(with_volume("db"))
+    cluster.create(service_spec("app", "serves:1", Labels=labels))
+    engine = cluster.machines["n1"].engine
+    container = engine.running("app")[0]["Id"]
+    status_with(cluster, "short of disk space because of app")
+    cluster.until(lambda: endings(cluster, "app"))
+    cluster.sleep(5)
+    assert (container in engine.containers) == bool(labels)
+
+
+def test_a_task_that_filled_its_volume_waits_until_the_disk_has_room(cluster):
+    limit(cluster, Supply.DISK, 1000 * MIB, db=lambda _: 100 * MIB, up=lambda s: s * 20 * MIB)
+    cluster.create(with_volume("db"))
+    cluster.create(with_volume("up"))
+    cluster.until(lambda: endings(cluster, "up"), 60)
+    cluster.sleep(30)
+    assert "waits for room there" in cluster.run("service", "why", "up").out
+    supplies.of(cluster.machines["n1"]).sizes[Supply.DISK] *= 100
+    cluster.until(lambda: cluster.machines["n1"].engine.running("up"), 60)
+    assert len(tasks(cluster, "db")) == 1
+
+
+def test_a_lone_database_that_fills_its_disk_is_an_outage_and_runs_on(cluster):
+    limit(cluster, Supply.DISK, 1000 * MIB, db=lambda seconds: seconds * 50 * MIB)
+    cluster.create(with_volume("db"))
+    status_with(cluster, "outage: node n1 is short of disk space because of db")
+    assert len(tasks(cluster, "db")) == 1
+
+
+def test_a_short_node_takes_over_only_a_service_that_would_have_no_replica(make_cluster):
+    cluster = make_cluster(workers=1)
+    cluster.create(service_spec("web", "serves:1", replicas=2))
+    make_short(cluster, "n1")
+    cluster.create(service_spec("lone", "serves:1"))
+    engine = cluster.machines["n1"].engine
+    assert not engine.running("lone")
+    take_down(cluster, "n2")
+    cluster.until(lambda: engine.running("lone"))
+    cluster.sleep(10)
+    assert len(engine.running("web")) == 1
+    assert "short of memory" in tasks(cluster, "web")[-1].status.err
+    supplies.of(cluster.machines["n1"]).outside.clear()
+    cluster.until(lambda: len(engine.running("web")) == 2)
+
+
+def test_a_service_on_the_only_node_can_be_updated_while_that_is_short(cluster):
+    cluster.create(service_spec("web", "serves:1", replicas=2))
+    make_short(cluster, "n1")
+    cluster.ok("service", "update", "--limit-memory", "100m", "web")
+
+
+def test_a_client_of_one_stack_learns_no_names_from_a_shortage(cluster):
+    cluster.create(service_spec("secret", "serves:1"))
+    view = cluster.world.view
+    holder = Holder(task_id="t", name="secret.1", service="secret", amount=9)
+    shortages = [
+        Shortage(supply=supply, size=9, free=0, holders=(holder,), culprit=holder)
+        for supply in Supply
+    ]
+    measured = shortage_problems(view, next(iter(view.nodes())), shortages).values()
+
+    def listed(view):
+        steps = find_problems(view, 0, measured)
+        try:
+            while True:
+                next(steps)
+        except StopIteration as end:
+            return end.value
+
+    limited = ScopedView(view, Caller(role=ClientRole.VIEWER, stacks=("shop",)))
+    assert len(listed(limited)) == 3
+    assert "secret" not in repr(listed(limited))
+    assert "secret" in repr(listed(view))

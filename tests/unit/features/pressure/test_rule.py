@@ -1,0 +1,132 @@
+"""The rule ends a runaway task, and leaves honest loads alone."""
+
+import pytest
+from swarmlet.features.pressure.core.rule import SLOWEST_LOOK, Holding, SupplyLevel, SupplyWatch
+from swarmlet.model.pressure import Supply
+
+MIB = 1 << 20
+DAY = 86_400
+
+
+def ramp(start, seconds, to, base=0):
+    """A use in thousandths of the supply that rises evenly, and then stays."""
+    return lambda now: base + (to - base) * min(max((now - start) / seconds, 0), 1)
+
+
+def task(use, **facts):
+    return use, facts
+
+
+def ended(supply=Supply.MEMORY, *, until=120.0, outside=lambda _: 0, look=0.1, **tasks):
+    """Run the tasks on a node, and return the first one that the rule ends."""
+    unit = 1 if supply in {Supply.PROCESSES, Supply.INODES} else MIB
+    watch = SupplyWatch(SupplyLevel(supply, "", 1000 * unit, 1000 * unit))
+    for step in range(int(until / look)):
+        now = step * look
+        holdings = []
+        for name, (use, facts) in tasks.items():
+            amount = int(use(now) * unit)
+            lasting = amount if supply.is_on_disk and facts.get("has_data") else 0
+            holdings.append(Holding(name, amount, lasting=lasting, **facts))
+        used = sum(holding.amount for holding in holdings) + int(outside(now) * unit)
+        watch.observe(watch.level._replace(free=max(0, 1000 * unit - used)), now)
+        if watch.needs_holdings(now):
+            watch.record(holdings, now)
+        if chosen := watch.task_to_end(now):
+            return chosen.task_id
+    return None
+
+
+DATABASE = task(ramp(0, 1, 300), has_data=True, writes_data=True)
+SITE = task(ramp(0, 1, 20))
+
+
+@pytest.mark.parametrize("supply", Supply)
+def test_the_task_that_grows_is_ended_whatever_it_uses_up(supply):
+    assert ended(supply, db=DATABASE, site=SITE, leak=task(ramp(15, 30, 900))) == "leak"
+
+
+def test_a_leak_of_weeks_is_ended_too():
+    leak = task(ramp(0, 30 * DAY, 900))
+    assert ended(until=30 * DAY, look=600, db=DATABASE, leak=leak) == "leak"
+
+
+def test_a_larger_service_that_started_just_before_the_leak_is_spared():
+    assert ended(big=task(ramp(0, 2, 750)), leak=task(ramp(10, 10, 500))) == "leak"
+
+
+def test_a_cache_that_has_stopped_growing_is_spared_for_a_smaller_leak():
+    assert ended(cache=task(ramp(55, 20, 750)), leak=task(ramp(95, 10, 500))) == "leak"
+
+
+def test_a_task_whose_spike_meets_a_slow_leak_is_spared():
+    spike = task(ramp(100, 1, 100, base=20))
+    assert ended(leak=task(ramp(0, 100, 880)), site=spike) == "leak"
+
+
+def test_a_database_that_fills_its_cache_faster_than_a_leak_grows_is_spared():
+    db = task(ramp(0, 60, 900), has_data=True)
+    assert ended(db=db, leak=task(ramp(0, 60, 300))) == "leak"
+
+
+def test_growth_within_a_reservation_does_not_count():
+    reserved = task(ramp(0, 60, 900), reserved=900 * MIB)
+    assert ended(reserved=reserved, leak=task(ramp(0, 60, 300))) == "leak"
+
+
+def test_a_leak_with_data_is_ended_and_not_a_neighbour_that_grows_a_little():
+    leak = task(ramp(60, 30, 1000), has_data=True)
+    assert ended(leak=leak, site=task(ramp(60, 30, 70, base=20))) == "leak"
+
+
+@pytest.mark.parametrize(
+    "load",
+    [
+        pytest.param(task(ramp(0, 30, 900)), id="a large service starts"),
+        pytest.param(task(ramp(0, 60, 950), has_data=True), id="a database fills its cache"),
+        pytest.param(task(lambda now: 940 if 50 < now < 55 else 100), id="a short peak"),
+        pytest.param(task(lambda now: now % 10 * 85), id="a build"),
+    ],
+)
+def test_an_honest_load_is_left_alone(load):
+    assert ended(load=load, site=SITE) is None
+
+
+@pytest.mark.parametrize("supply", Supply)
+def test_a_lone_database_is_never_ended(supply):
+    assert ended(supply, db=task(ramp(0, 60, 1000), has_data=True)) is None
+
+
+def test_a_database_that_fills_its_disk_is_not_ended_for_tasks_that_write_no_data():
+    assert ended(Supply.DISK, db=task(ramp(0, 60, 1000), has_data=True), site=SITE) is None
+
+
+def test_a_task_that_fills_its_volume_is_ended_while_that_saves_a_database():
+    uploads = task(ramp(15, 60, 900), has_data=True)
+    assert ended(Supply.DISK, db=DATABASE, uploads=uploads) == "uploads"
+
+
+def test_data_that_fills_a_disk_in_weeks_ends_no_task():
+    slow = task(ramp(0, 30 * DAY, 700), has_data=True)
+    assert ended(Supply.DISK, until=30 * DAY, look=600, db=DATABASE, slow=slow) is None
+
+
+@pytest.mark.parametrize("supply", Supply)
+def test_no_task_pays_for_what_grows_outside_the_tasks(supply):
+    assert ended(supply, outside=ramp(0, 60, 800), starting=task(ramp(0, 60, 200))) is None
+
+
+def test_ample_room_needs_few_looks_and_no_measurements():
+    for supply in (Supply.MEMORY, Supply.DISK):
+        watch = SupplyWatch(SupplyLevel(supply, "", 16 << 30, 12 << 30))
+        watch.record([], 0)
+        watch.observe(watch.level._replace(free=watch.level.free - MIB), 30)
+        assert watch.seconds_to_next_look(30) == SLOWEST_LOOK
+        assert not watch.needs_holdings(30)
+
+
+def test_the_history_of_a_task_stays_short():
+    watch = SupplyWatch(SupplyLevel(Supply.MEMORY, "", 1000, 500))
+    for now in range(5_000):
+        watch.record([Holding("web", now)], now)
+    assert len(watch._marks["web"]) < 30
