@@ -288,7 +288,7 @@ class PreparationFailed(SwarmletError):
 
 
 class VolumeInUse(SwarmletError):
-    """A task cannot start yet, because a container outside the cluster writes to its volume."""
+    """A task cannot start yet, because another container writes to its volume."""
 
     code = "volume-in-use"
 

@@ -33,7 +33,7 @@ _DIFFERENCES: Final = {
     "`restart`, `start`": "They make a new container, so files outside volumes are lost. `up` "
     "does the same for a service that has ended.",
     "`run`": "It always removes its container, so `--name` has no effect, and it leaves no "
-    "orphan. It runs no hooks. If the service is running and `run` starts the same program, the "
+    "orphan. It runs no hooks. If the service is running and `run` names no program, the "
     "service's data is mounted [read-only](../one-offs.md#volumes).",
     "`run -t`, `exec -t`": "On a pipe they run without a terminal, where Compose's `run` fails.",
     "`run -v`": "A local path is "

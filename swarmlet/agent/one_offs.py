@@ -26,6 +26,7 @@ from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.agent.volumes.one_offs import MountPlan, plan_mounts
+from swarmlet.agent.volumes.postgres_servers import require_only_server_for_one_off
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core import one_offs as bodies
@@ -178,6 +179,7 @@ class _OneOff:
         await self._create_container(
             bodies.one_off_body(body | {"Image": image}, self._start, owns_data=plan.owns_data)
         )
+        await require_only_server_for_one_off(engine, requested.spec.container, self._container)
         # With the service's own user: it must be able to write what a one-off of root has placed.
         for warning in await mounts.before_start(task, files, self._container):
             await control.send(OneOffNote(warning, is_warning=True))

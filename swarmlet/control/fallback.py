@@ -17,7 +17,7 @@ from swarmlet.control.autoscaling.sleepers import may_group_sleep
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, is_same_version
-from swarmlet.control.volumes.takers import first_taker
+from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskCause, TaskState
 from swarmlet.model.serving import is_optional
 from swarmlet.model.sidecars import main_name
@@ -161,8 +161,8 @@ def _obstacle(view: StoreView, service: Service, earlier: ServiceSpec) -> str:
     """Why a service's earlier version cannot start again; "" if it can."""
     if not has_files(view, earlier):
         return "a secret or config of it is gone"
-    taker = first_taker(view, service, earlier)
-    return taker.message if taker else ""
+    holder = rollback_holder(view, service, earlier)
+    return holder.message if holder else ""
 
 
 def has_files(view: StoreView, spec: ServiceSpec) -> bool:

@@ -12,7 +12,6 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import active_policy, is_unschedulable
 from swarmlet.model.budgets import MIN_AVAILABLE
-from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.reboots import turn_of
 from swarmlet.model.specs import stack_of
@@ -170,43 +169,26 @@ def notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
 # --- without a budget ---------------------------------------------------------------------------
 
 
-def _fellow_services(view: StoreView, service: Service | None) -> list[Service]:
-    """The services that seem to form a stateful cluster with this one, if it has no budget.
-
-    Each member has its own volumes. Separate services count only if they share stack and image.
-    """
-    if service is None or not exclusive_sources(service.spec) or budget_of(view, service):
-        return []
-    if service.spec.replicas > 1:
-        return [service]
-    specs = filter(None, (service.spec, service.previous_spec))
-    stack = stack_of(service.spec)
-    images = {spec.template.container.image for spec in specs}
-    fellows = [
-        other
-        for other in (view.services() if stack else (service,))
-        if stack_of(other.spec) == stack
-        and other.spec.template.container.image in images
-        and exclusive_sources(other.spec)
-    ]
-    sources = [source for fellow in fellows for source in set(exclusive_sources(fellow.spec))]
-    if AS_COMPOSE_LABEL in service.spec.labels and len(set(sources)) < len(sources):
-        return []  # an application and its workers, which share their files
-    return fellows if sum(member_count(view, fellow) for fellow in fellows) > 2 else []
+def _needs_budget(view: StoreView, service: Service) -> bool:
+    """Whether a service without a budget has several replicas, each with its own volumes."""
+    has_members = service.spec.replicas > 1 and bool(exclusive_sources(service.spec))
+    return has_members and not budget_of(view, service)
 
 
 def risk_warnings(view: StoreView, tasks: Collection[Task]) -> list[str]:
     """Warnings if stopping these tasks leaves a stateful cluster without a serving majority."""
     warnings = set[str]()
     stopped = {task.id for task in tasks}
-    for service_id in {task.service_id for task in tasks if task.serves}:
-        fellows = _fellow_services(view, view.service(service_id))
-        size = sum(member_count(view, fellow) for fellow in fellows)
-        left = len(serving_slots(view, (fellow.id for fellow in fellows), stopped))
-        if fellows and 2 * left <= size:
-            names = ", ".join(sorted(fellow.spec.name for fellow in fellows))
+    serving = {task.service_id for task in tasks if task.serves}
+    for service in filter(None, map(view.service, serving)):
+        if not _needs_budget(view, service):
+            continue
+        size = member_count(view, service)
+        left = len(serving_slots(view, [service.id], stopped))
+        if 2 * left <= size:
             warnings.add(
-                f"this leaves {left} of {size} members of {names}, which is no majority; "
+                f"this leaves {left} of {size} members of {service.spec.name}, "
+                "which is no majority; "
                 f"with the label {MIN_AVAILABLE.name}=majority, planned work waits"
             )
     return sorted(warnings)
@@ -214,15 +196,13 @@ def risk_warnings(view: StoreView, tasks: Collection[Task]) -> list[str]:
 
 def update_warnings(view: StoreView, service: Service | None) -> list[str]:
     """The :func:`risk_warnings` of an update that has just begun, at its worst moment."""
-    fellows = _fellow_services(view, service) if service and service.is_updating else []
-    tasks: list[Task] = []
-    for fellow in fellows:
-        policy = active_policy(fellow)
-        stopping = (
-            task
-            for task in _outdated_tasks(view, fellow)
-            if task.serves
-            and (not policy.start_first or volumes.must_stop_first(view, fellow, task))
-        )
-        tasks += islice(stopping, policy.parallelism or None)
+    if service is None or not service.is_updating or not _needs_budget(view, service):
+        return []
+    policy = active_policy(service)
+    stopping = (
+        task
+        for task in _outdated_tasks(view, service)
+        if task.serves and (not policy.start_first or volumes.must_stop_first(view, service, task))
+    )
+    tasks = list(islice(stopping, policy.parallelism or None))
     return risk_warnings(view, tasks)

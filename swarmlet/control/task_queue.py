@@ -98,6 +98,7 @@ class TaskQueue:
         self.nodes.update(view, change)
         self._retry |= bool(change.volumes) or version != self.nodes.policies.version
         self._retry |= change.cluster  # its default volume policy may have changed
+        self._retry |= self._may_free_volume(view, change)
         self._changed_nodes |= change.nodes
         for task in change.tasks.values():
             was_scheduled = task.id in self._tasks and not _is_pending(task)
@@ -115,6 +116,13 @@ class TaskQueue:
         for key in dirty.touched_slots(view, change):
             for task in filter(_is_pending, view.tasks_in_slot(key)):
                 self._put(task, scheduler.priority(view, task))
+
+    def _may_free_volume(self, view: StoreView, change: ChangeSet) -> bool:
+        """Whether a service has changed that may now share its volume with a waiting task."""
+        services = filter(None, map(view.service, change.services))
+        if not any(service.spec.task_template.container.mounts for service in services):
+            return False
+        return not all(group.lacks_node for group in self._groups.values())
 
     def _was_nominated(self, task: Task) -> bool:
         return task.id in self._tasks and bool(self._tasks[task.id][0].nominated_node)

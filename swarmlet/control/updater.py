@@ -24,7 +24,7 @@ from swarmlet.control.loosening import neighbours
 from swarmlet.control.nodeset import load_of
 from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, is_same_version
-from swarmlet.control.volumes.takers import first_taker
+from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import capabilities, causes, older_texts, serving
 from swarmlet.model.autoscaling import is_asleep
@@ -447,8 +447,8 @@ class UpdateStep:
         # then, and none could start.
         if self._has_completed and not fallback.has_files(self._view, rollback.service.spec):
             return "a secret or config of the previous version is gone"
-        if taker := first_taker(self._view, self.service, rollback.service.spec):
-            return taker.message
+        if holder := rollback_holder(self._view, self.service, rollback.service.spec):
+            return holder.message
         # If its old port or network is gone, it would be proposed and refused for ever.
         refusal = allocator.allocation_refusal(
             self._view, rollback.service, self.service, self._now

@@ -163,12 +163,6 @@ class Engine:
         """Inspect an image. Raises NotFound."""
         return await self.http.call(EngineRequest("GET", f"/images/{_name(name)}/json"))
 
-    async def declared_volumes(self, container: str) -> list[str]:
-        """The paths that a container's image declares with ``VOLUME``. Raises NotFound."""
-        details = await self.http.call(EngineRequest("GET", f"/containers/{container}/json"))
-        config = (await self.image(details["Image"])).get("Config") or {}
-        return list(config.get("Volumes") or ())
-
     async def pull(
         self,
         name: str,

@@ -27,6 +27,7 @@ from swarmlet.model.network_policies.labels import has_policy
 from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.model.serving import ServingRule, rule_of
 from swarmlet.model.since import knows
+from swarmlet.model.volumes.writers import SHARES
 from swarmlet.rpc.core.messages import SessionMessage
 from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND
@@ -90,7 +91,7 @@ class Fanout:
         self._order_backlog: set[str] = set()
         # The registry logins last sent with each service's tasks.
         self._logins: dict[str, tuple[str, str]] = {}
-        self._serving_rules: dict[str, ServingRule] = {}
+        self._serving_rules: dict[str, tuple[ServingRule, str | None]] = {}
         self._listener_summaries: dict[str, object] = {}
         # Batches of tasks affected by a change, too many to enter the backlog in one step.
         self._dependants: list[list[Task]] = []
@@ -314,13 +315,14 @@ class Fanout:
             self._dependants += task_batches(view.tasks_of_service(ident))
 
     def _renew_serving_rules(self, view: StoreView, ident: str) -> None:
-        """Resend the tasks of a service and its sidecars, if its ports' labels have changed."""
+        """Resend the tasks of a service and its sidecars, if labels for its nodes have changed."""
         service = view.service(ident)
         before = self._serving_rules.pop(ident, None)
         if service is None:
             self._listener_summaries.pop(ident, None)
             return
-        rule = self._serving_rules[ident] = rule_of(service.spec)
+        rule = (rule_of(service.spec), service.spec.labels.get(SHARES.name))
+        self._serving_rules[ident] = rule
         for member in (service, *sidecars_of(view, service)) if rule != (before or rule) else ():
             for task in view.active_tasks(member.id):
                 if session := self._session_of(task.node_id):

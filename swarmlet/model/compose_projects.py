@@ -10,10 +10,13 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.publish_addresses import ANY_IPV4, ANY_IPV6
 from swarmlet.model.specs import Mount, ServiceSpec
 from swarmlet.model.system_paths import is_system_path
-from swarmlet.model.volumes.rivals import is_same_software, writes_at
+from swarmlet.model.volumes.writers import is_declared
 
 #: Label of a project's containers, networks and volumes: its name.
 PROJECT_LABEL: Final = "com.docker.compose.project"
+
+#: Label of a project's container: the name of its service in the file.
+SERVICE_LABEL: Final = "com.docker.compose.service"
 
 #: Only the containers that Compose has created have this label. The one above is also in the
 #: images that it builds, and so in every task that runs such an image.
@@ -67,16 +70,17 @@ def _written_mounts(spec: ServiceSpec) -> Iterator[Mount]:
             yield mount
 
 
-def is_declared(mount: Mount) -> bool:
-    """Whether a mount's volume is declared by its stack, as opposed to an external volume."""
-    return mount.volume_options is not None and STACK_LABEL in mount.volume_options.labels
+def writes_at(engine_mounts: Iterable[Json], path: str) -> bool:
+    """Whether one of a container's mounts, as its engine lists them, is writable at this path."""
+    targets = (mount.get("Destination") or "" for mount in engine_mounts if mount.get("RW"))
+    return posixpath.normpath(path) in map(posixpath.normpath, targets)
 
 
 def takes_data(spec: ServiceSpec, mount: Mount, container: Json) -> bool:
     """Whether this mount of a service would take over the data of a Compose container.
 
-    Two programs may share a folder on purpose. So outside a stack of the project's name, only the
-    same program at the same path counts.
+    Projects may share a host's folder on purpose. So outside a stack of the project's name, a
+    folder counts only for the service of the same name, as in a trial of the same file.
     """
     source = posixpath.normpath(mount.source)
     shared = [m for m in container.get("Mounts") or () if source in {m.get("Name"), m["Source"]}]
@@ -84,8 +88,8 @@ def takes_data(spec: ServiceSpec, mount: Mount, container: Json) -> bool:
         return False
     if spec.labels.get(STACK_LABEL) == project_of(container):
         return True
-    if mount.type == "volume" and not is_declared(mount):
-        return False  # its owner has asked for that volume; the task waits while the other runs
-    if not is_same_software(container["Image"], spec.task_template.container.image):
-        return False
-    return writes_at(shared, mount.target)
+    if mount.type == "volume":
+        # The owner of an external volume has asked for it; the task waits while the other runs.
+        return is_declared(mount) and writes_at(shared, mount.target)
+    name = spec.name.removeprefix(f"{spec.labels.get(STACK_LABEL)}_")
+    return name == container["Labels"].get(SERVICE_LABEL) and writes_at(shared, mount.target)

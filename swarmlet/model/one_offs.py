@@ -1,13 +1,12 @@
 """The requests and messages for one-off containers, as of ``run`` (docs/one-offs.md)."""
 
 import posixpath
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from pathlib import PurePosixPath
 
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.json_types import Json
 from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec
 from swarmlet.model.volumes.labels import holds_local_data
 
@@ -32,7 +31,7 @@ class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", 
     for tools beside a task; ``slot`` and ``write_volumes`` are for a service's one-off.
 
     With a ``task_template``, the one-off has that in place of its service's, which does not change.
-    With ``shares_volumes``, a program other than the service's own writes beside any task.
+    With ``shares_volumes``, a program that the request names writes beside any task.
     """
 
     cmd: tuple[str, ...] = ()
@@ -120,26 +119,13 @@ def written_mounts(spec: ContainerSpec) -> list[Mount]:
     return [mount for mount in named if mount.type == "volume" or holds_local_data(mount)]
 
 
-def runs_own_program(spec: ContainerSpec, request: OneOffRequest, image_cmd: Sequence[str]) -> bool:
-    """Whether a one-off starts what the service's tasks start, perhaps with more options.
+def runs_own_program(request: OneOffRequest) -> bool:
+    """Whether a one-off names no program, and so starts that of the service's tasks.
 
-    ``mysqld --skip-grant-tables`` is a second database too. Options alone go to the entry point.
+    Entry points pass options that come alone on to their program.
     """
-    if request.entrypoint:
-        return False
-    own = spec.args or tuple(image_cmd)
-    rest = request.cmd[len(own) :] if request.cmd[: len(own)] == own else request.cmd
-    return not rest or rest[0].startswith("-")
-
-
-def may_run_own_program(spec: ContainerSpec, request: OneOffRequest, image_config: Json) -> bool:
-    """Whether a one-off starts the program of the service's tasks, perhaps with other arguments."""
     words = request.entrypoint if any(request.entrypoint) else request.cmd
-    if not words or words[0].startswith("-"):  # entry points pass options on to their program
-        return True
-    entrypoint = spec.command or image_config.get("Entrypoint") or ()
-    cmd = spec.args or image_config.get("Cmd") or ()
-    return posixpath.basename(words[0]) in map(posixpath.basename, (*entrypoint[:1], *cmd[:1]))
+    return not words or words[0].startswith("-")
 
 
 def is_image_data(mount: Mount, declared: Collection[str]) -> bool:

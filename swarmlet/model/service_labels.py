@@ -37,7 +37,7 @@ from swarmlet.model.logs import settings as log_settings
 from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.schedules import labels as schedules
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes import default_policy
+from swarmlet.model.volumes import default_policy, writers
 from swarmlet.model.volumes import labels as volume_labels
 
 PREFIX: Final = "swarmlet."
@@ -65,6 +65,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     placement.GROUP,
     sidecars.GROUP,
     dependencies.GROUP,
+    writers.GROUP,
     external_proxies.GROUP,
     publish_addresses.GROUP,
     allowed_clients.GROUP,

@@ -6,11 +6,9 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.objects import Author
 from swarmlet.model.origins import Origin
 from swarmlet.model.specs import ServiceSpec, decode_spec
-from swarmlet.model.volumes import rivals
 from swarmlet.runtime.clock import SECOND, Instant
 
 #: Default timeout of a deployment, in nanoseconds.
@@ -136,13 +134,3 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     def needs_rollback(self) -> bool:
         """Whether the deployment is atomic and has failed."""
         return self.atomic and self.state is DeploymentState.FAILED
-
-
-def write_together(first: ServiceSpec | None, second: ServiceSpec | None) -> bool:
-    """Whether two services exist, run or may wake, and write to one volume at the same path.
-
-    A deployment or a rollback must not bring that about between a database and its old self.
-    """
-    if first is None or second is None or is_switched_off(first) or is_switched_off(second):
-        return False
-    return bool(rivals.volume_of_both(first, second))

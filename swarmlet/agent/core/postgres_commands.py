@@ -16,8 +16,8 @@ _PREFIXES: Final = frozenset(
     | {"env", "setpriv", "nice", "ionice", "nohup", "setsid", "time", "tini", "dumb-init"}
 )
 
-#: With one of these options, ``postgres`` does one thing and ends, as in a job that sets it up.
-_NO_SERVER: Final = frozenset({"--single", "-V", "--version", "-C", "--help", "--describe-config"})
+#: With one of these options, ``postgres`` prints something and ends.
+_ONLY_PRINTS: Final = frozenset({"-V", "--version", "-C", "--help", "--describe-config"})
 
 #: How much is read of a variable, of one command, and in all. Without these limits, a script that
 #: calls itself or doubles a variable would stall the node's daemon.
@@ -55,17 +55,21 @@ _TOKEN: Final = re.compile(
 )
 
 
-def served_folder(argv: Sequence[str], environment: Mapping[str, str]) -> str:
+def served_folder(
+    argv: Sequence[str], environment: Mapping[str, str], *, counts_single: bool = False
+) -> str:
     """The folder with the data or the settings of the server that a command line runs.
 
     It is "" for any other program, and for a folder whose name is only computed in the container.
-    Such a name may differ for each replica.
+    Such a name may differ for each replica. ``postgres --single`` counts only with
+    ``counts_single``: a job that sets a database up has it in its script, and would wait for ever.
     """
+    no_server = _ONLY_PRINTS if counts_single else _ONLY_PRINTS | {"--single"}
     variables = {name: value[:_MAX_VALUE] for name, value in environment.items()}
     for program, *options in _commands_in(argv):
         if assignment := _ASSIGNMENT.fullmatch(program):
             variables[assignment[1]] = _expanded(assignment[2], variables)
-        elif program == "postgres" and _NO_SERVER.isdisjoint(options):
+        elif program == "postgres" and no_server.isdisjoint(options):
             folder = _named_folder([_expanded(option, variables) for option in options])
             folder = folder or variables.get("PGDATA", "")
             is_computed = "$" in folder or "`" in folder

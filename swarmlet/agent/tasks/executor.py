@@ -23,7 +23,11 @@ from swarmlet.agent.tasks.store import TaskHandle, TaskHandles, TaskPersister
 from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.agent.volumes import other_writers
 from swarmlet.agent.volumes.pause import ContainerPauser
-from swarmlet.agent.volumes.postgres_servers import InspectedTask, require_only_server
+from swarmlet.agent.volumes.postgres_servers import (
+    InspectedTask,
+    require_no_plain_server,
+    require_only_server,
+)
 from swarmlet.agent.volumes.stamps import read_stamp, wrong_volume
 from swarmlet.agent.volumes.version_trial import UncreatedTask, VersionTrials
 from swarmlet.engine.client import Engine
@@ -137,7 +141,7 @@ class TaskExecutor:
             task = await self._templates.expand(handle.task)
             handle.observe(other_writer=await other_writers.check_other_writers(self._engine, task))
             running = [other.task for other in self._handles if other.has_process]
-            await other_writers.require_no_twin(self._engine, task, handle.container_ref, running)
+            other_writers.require_only_writer(handle.task, running)
         self._record_incarnation(handle)
         main = self._handles.main_of(handle)
         if main and main.live_container:
@@ -160,6 +164,7 @@ class TaskExecutor:
         others = [other for other in self._handles if other is not handle and other.has_process]
         running = [await self._with_pgdata(other) for other in others]
         await require_only_server(self._engine, starting, filter(None, running))
+        await require_no_plain_server(self._engine, starting)
 
     async def _with_pgdata(self, handle: TaskHandle) -> InspectedTask | None:
         """A task and its container, if that has the variable ``PGDATA``."""

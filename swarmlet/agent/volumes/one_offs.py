@@ -2,10 +2,10 @@
 
 Two databases on the same files destroy them. But a command that collects static files, or imports
 uploads, must write beside the running service. So only a program's own data is read-only: all of
-it for the service's own command, else the paths that the image declares with ``VOLUME``.
+it if the one-off names no program, else the paths that the image declares with ``VOLUME``.
 
 The guides of Compose projects write even that beside a service, as to add a user to its SQLite
-file. For them (``shares_volumes``), tasks count only against a second copy of their own program.
+file. For them (``shares_volumes``), tasks count only against a one-off that names no program.
 """
 
 from collections.abc import Sequence
@@ -41,9 +41,11 @@ async def plan_mounts(
     own_data = _own_data(start, spec, image_config)
     if start.request.write_volumes:
         return MountPlan(spec.mounts, owns_data=bool(own_data), notes=[])
-    in_use = await _mounts_in_use(engine, start, spec, image_config)
+    in_use = await _mounts_in_use(engine, start, spec)
     guarded = [mount for mount in own_data if mount in in_use]
     shared = [mount for mount in in_use if mount not in guarded]
+    if start.request.shares_volumes and start.has_tasks:
+        shared += (mount for mount in own_data if mount not in in_use)
     notes = []
     if guarded:
         notes.append(_guard_warning(start, guarded))
@@ -60,20 +62,19 @@ async def plan_mounts(
 def _own_data(start: StartOneOff, spec: ContainerSpec, image_config: Json) -> Sequence[Mount]:
     """The writable mounts whose files a second writer could destroy."""
     written = one_offs.written_mounts(spec)
-    if one_offs.runs_own_program(spec, start.request, image_config.get("Cmd") or ()):
+    if one_offs.runs_own_program(start.request):
         return written
     declared = image_config.get("Volumes") or ()
     return [mount for mount in written if one_offs.is_image_data(mount, declared)]
 
 
 async def _mounts_in_use(
-    engine: Engine, start: StartOneOff, spec: ContainerSpec, image_config: Json
+    engine: Engine, start: StartOneOff, spec: ContainerSpec
 ) -> Sequence[Mount]:
     """The writable mounts on which a one-off container would conflict with another writer."""
     written = one_offs.written_mounts(spec)
     counts_tasks = not start.request.shares_volumes
-    may_be_second_copy = one_offs.may_run_own_program(spec, start.request, image_config)
-    if start.has_tasks and (counts_tasks or may_be_second_copy):
+    if start.has_tasks and (counts_tasks or one_offs.runs_own_program(start.request)):
         return written  # the engine would not show a task that is between two containers
     return await _written_by_others(engine, written, counts_tasks=counts_tasks)
 

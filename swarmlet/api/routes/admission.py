@@ -14,7 +14,7 @@ from swarmlet.api.access import policy
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, fresh_view
-from swarmlet.api.routes import compose_projects, images, port_conflicts
+from swarmlet.api.routes import compose_projects, docker_deploys, images, port_conflicts
 from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
 from swarmlet.control import admission, allowed_clients, older_managers, planned_work, serving
 from swarmlet.control.autoscaling import edits as scaling_edits
@@ -27,6 +27,7 @@ from swarmlet.control.running_jobs import way_out
 from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.sidecars import admission as sidecars
 from swarmlet.control.sidecars.admission import Planned
+from swarmlet.control.volumes import other_writers
 from swarmlet.control.volumes.notes import volume_warnings
 from swarmlet.control.volumes.settings import require_backup_place
 from swarmlet.errors import FailedPrecondition, InvalidInput
@@ -106,6 +107,9 @@ async def admit(
         spec, notices = await images.resolve_image(call, spec, old)
         warnings += notices
         await compose_projects.check_service(call, spec, old)
+        other_writers.require_one_owner(call.unfiltered.view(), spec, old.spec if old else None)
+        spec = docker_deploys.with_record(call, spec, old)
+        spec = other_writers.as_storable(call.backend.view(), spec)
     moved, conflicts = await port_conflicts.resolve_port_conflicts(call.unfiltered, spec, old)
     requested = moved if is_new else spec
     if is_new:
@@ -171,6 +175,7 @@ def state_warnings(
         *map(SpecNotice, route_notes.write_warnings(view, spec)),
         *map(SpecNotice, route_notes.unreached_proxies(view, spec, before)),
         *volume_warnings(view, spec),
+        *map(SpecNotice, other_writers.warnings(view, spec, before)),
         *map(SpecNotice, serving.warnings(view, spec, before)),
         *map(SpecNotice, planned_work.update_warnings(view, updated)),
     ]

@@ -27,6 +27,7 @@ from swarmlet.model.naming import AS_COMPOSE_LABEL, STACK_LABEL
 from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.model.specs import Mount, ServiceSpec
+from swarmlet.model.volumes.writers import is_declared
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.runtime.clock import Seconds
 from swarmlet.state.store import PortKey, StoreView
@@ -146,7 +147,7 @@ def _is_taken_unasked(view: StoreView, spec: ServiceSpec, mount: Mount, volume: 
     A Compose file would find its volumes, but not its folders such as ./data. An ordinary stack
     has always taken such volumes, and still does.
     """
-    if AS_COMPOSE_LABEL not in spec.labels or not compose_projects.is_declared(mount):
+    if AS_COMPOSE_LABEL not in spec.labels or not is_declared(mount):
         return False
     if volume["Name"] != mount.source or parse_volume(volume).storage:
         return False

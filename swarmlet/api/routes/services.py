@@ -12,7 +12,7 @@ from swarmlet.api import streaming
 from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, service_status, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, warning_headers
-from swarmlet.api.routes import admission, failovers, service_history
+from swarmlet.api.routes import admission, docker_deploys, failovers, service_history
 from swarmlet.control import fallback, service_notes
 from swarmlet.control.images import logins
 from swarmlet.control.running_jobs import runs_already
@@ -23,6 +23,7 @@ from swarmlet.control.updater import (
     with_new_spec,
     with_previous_spec,
 )
+from swarmlet.control.volumes.other_writers import require_free_for_rollback
 from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
 from swarmlet.model import capabilities
 from swarmlet.model.api.services import NoRefusal, StartQuery
@@ -59,6 +60,7 @@ async def list_services(call: ApiCall) -> ApiResponse:
     """
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
+    docker_deploys.note_listing(call, criteria)
     entries = list_entries(
         view,
         _narrowed(view, filters.filter_services(view, criteria), call.query.get("only", "")),
@@ -215,6 +217,7 @@ async def _write(
     if rollback:
         reason, changed = _rolled_back(call, service, rollback)
         _require_networks(call.unfiltered.view(), changed.spec)
+        require_free_for_rollback(call.backend.view(), service, changed.spec)
         admitted = await admission.admit(call, changed.spec, service, is_restored=True)
         changed = replace(changed, spec=admitted.spec)
         changed = fallback.with_fallback(call.backend.view(), service, changed, call.backend.now())

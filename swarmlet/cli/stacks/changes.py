@@ -29,6 +29,7 @@ from swarmlet.model.sidecars import change_warning, main_name_in
 from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
+from swarmlet.model.volumes.writers import SHARES, Writer, written_mounts
 
 
 class DesiredService(NamedTuple):
@@ -303,6 +304,9 @@ def preserve_unmanaged_fields(
     stays_autoscaled = bool(scaled_to and replica_range(new.labels))
     if stays_autoscaled:
         desired["Labels"] = new.labels | {CURRENT_LABEL: scaled_to}
+    # An unchanged service keeps the record of its sharers; a deployment renews it with any change.
+    if SHARES.name in old.labels and written_mounts(Writer.of(new)):
+        desired["Labels"] = {SHARES.name: old.labels[SHARES.name]} | desired["Labels"]
     # A sidecar has the number of replicas of its main service, whatever the file says.
     stays_replicated = old.mode.replicated is not None and new.mode.replicated is not None
     if stays_autoscaled or (main_name_in(new.labels) and stays_replicated):

@@ -17,7 +17,6 @@ from swarmlet.cli.stacks import (
     config,
     returns,
     secrets,
-    volume_transfers,
 )
 from swarmlet.cli.stacks import networks as stack_networks
 from swarmlet.cli.stacks.build import build_images
@@ -38,12 +37,14 @@ from swarmlet.cli.stacks.privileges import drop_forbidden_privileges
 from swarmlet.cli.stacks.reruns import with_reruns
 from swarmlet.cli.stacks.steps import StackChange
 from swarmlet.cli.stacks.treatments import (
+    Treatment,
     has_files_of_rollback,
     treated_services,
     unsent_route_secrets,
     with_new_files,
 )
 from swarmlet.cli.stacks.turn import read_turns
+from swarmlet.cli.stacks.volume_transfers import StackWriters
 from swarmlet.client.api import quote_segment
 from swarmlet.client.objects import find_object
 from swarmlet.client.typed import decode
@@ -130,7 +131,8 @@ class Planner:
         loaded = self._with_image_volumes()
         stack = loaded.stack
         # Before the upload, so that a refused deployment leaves no networks or files behind.
-        transfers = self._plan_transfers(loaded, current)
+        writers = self._writers(loaded)
+        transfers = self._plan_transfers(loaded, current, writers)
         files = config.desired_files(stack.files, loaded.data)
         files, old_secrets = returns.check_secrets(
             loaded, files, self._existing, options.treatments, self._history
@@ -139,7 +141,7 @@ class Planner:
         # ``asked`` is what the files say. ``desired`` is what this command makes of it: a restart,
         # for example, keeps the present settings.
         asked = self._desired(self._upload(loaded, files, stores_needs=stores_needs))
-        treated = treated_services(asked, options.treatments)
+        treated = writers.with_records(self._app, treated_services(asked, options.treatments))
         desired = with_reruns(self._app, treated, stack.after, jobs_run)
         desired = self._with_wording(desired, loaded, old_secrets)
         replaced = {
@@ -191,7 +193,7 @@ class Planner:
         return with_image_volumes(self._app, self._loaded, self._name, services, self._options)
 
     def _plan_transfers(
-        self, loaded: LoadedStack, current: Mapping[str, ServiceSpec]
+        self, loaded: LoadedStack, current: Mapping[str, ServiceSpec], writers: StackWriters
     ) -> _Transfers:
         """Find the routes, ports and volumes that move between the stack's services.
 
@@ -208,33 +210,25 @@ class Planner:
                 afterwards[name] = current[name]
         routes = plan_routes(app, self._name, afterwards, current, prune=prune)
         ports = routes.with_holders(port_holders(app, afterwards, current, prune=prune))
-        writers = volume_transfers.former_writers(afterwards, current, prune=prune)
-        after = self._ordered_for_volumes(loaded, in_file, ports)
-        return _Transfers(routes, ports, writers.union(*ports.values()), after)
+        former = writers.former_writers(pruned=current.keys() - in_file.keys() if prune else ())
+        after = writers.order(_among(loaded.stack.after, in_file), ports)
+        return _Transfers(routes, ports, former.union(*ports.values()), after)
 
-    def _ordered_for_volumes(
-        self,
-        loaded: LoadedStack,
-        in_file: Mapping[str, ServiceSpec],
-        ports: Mapping[str, list[str]],
-    ) -> Mapping[str, Sequence[Dependency]]:
-        """The file's dependencies, and those for volumes that pass on. Raises InvalidSpec."""
+    def _writers(self, loaded: LoadedStack) -> StackWriters:
         treatments = self._options.treatments
+        existing = self._existing
+        in_hand = {spec.name: spec for spec in loaded.specs()}
         kept = {name for name, each in treatments.items() if each.keeps_settings}
-        updated = {name for name in in_file if name not in kept or name not in self._existing}
-        running = {
-            name: service.details.spec
-            for name, service in self._existing.items()
-            # One that is not updated could start again with its volume, even by this command.
-            if not (service.details.stopped and name in updated)
-        }
-        whole_file = {spec.name: spec for spec in loaded.left_out} | dict(in_file)
-        passed = list(volume_transfers.transfers(whole_file, running))
-        after = _among(loaded.stack.after, in_file)
-        order = volume_transfers.volume_order(passed, after, ports, updated)
-        for text in order.warnings:
-            self._app.warn(text)
-        return order.after
+        updated = {name for name in in_hand if name not in kept or name not in existing}
+        not_started = {name for name, each in treatments.items() if each is Treatment.IDLE}
+        started_as_is = in_hand.keys() - updated - not_started
+        stopped = {name for name, service in existing.items() if service.details.stopped}
+        return StackWriters(
+            {spec.name: spec for spec in loaded.left_out} | in_hand,
+            {name: service.details.spec for name, service in existing.items()},
+            updated=updated,
+            idle=stopped - started_as_is,
+        )
 
     def _origin_check(self) -> OriginCheck | None:
         # The files of an import are on another machine.

@@ -1,148 +1,143 @@
-"""Finds the volumes that a deployment passes from one service to another, as in a rename.
+"""Applies the rule of :mod:`swarmlet.model.volumes.writers` to a deployment.
 
-The second service must not start before the first has stopped writing.
+It records who shares a volume, refuses a second writer, and lets a volume's old writer go first.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
 
+from swarmlet.cli.app import App
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.errors import InvalidSpec
-from swarmlet.model.autoscaling import is_switched_off
+from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.model.dependencies import Dependency, reachable
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import write_together
-from swarmlet.model.volumes import rivals
-from swarmlet.model.volumes.default_policy import written_sources
+from swarmlet.model.volumes import writers
+from swarmlet.model.volumes.writers import SHARES, Writer
 
 _Needs = Mapping[str, Sequence[Dependency]]
 
 
-class VolumeOrder(NamedTuple):
-    #: By service: its other dependencies, and the services that give a volume up to it.
-    after: _Needs
-    #: About the volumes for which no order is safe.
-    warnings: list[str]
+class StackWriters:
+    """The services of a stack's file beside those that the stack has now, by their names.
 
-
-class Transfer(NamedTuple):
-    giver: str
-    taker: str
-    volume: str
-    #: Both run the same command, so they are not an application and its worker.
-    is_same_program: bool
-
-
-def former_writers(
-    desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec], *, prune: bool
-) -> set[str]:
-    """The services that must be removed before another begins to write to their volume.
-
-    The specs are those of the file and of the stack's services, by name. Raises InvalidSpec if the
-    same program would stay on the volume: two databases on the same files destroy them.
+    ``updated`` get their spec from the file. ``idle`` are stopped, and get no task with their
+    present spec.
     """
-    old_specs = [spec for name, spec in current.items() if name not in desired]
-    former = set()
-    for old in old_specs:
-        for name, new in desired.items():
-            if name in current and not _joins(old, current[name], new):
-                continue
-            volume = rivals.volume_of_both(old, new)
-            if volume and prune:
-                former.add(old.name)
-            elif volume and _is_rival(old, new, is_created=name not in current):
-                raise InvalidSpec(
-                    f"{new.name} would write to volume {volume} beside {old.name}, "
-                    "which is not in the file, but still exists",
-                    why="nothing was deployed",
-                    advice=f"if you have renamed it, deploy with --prune; "
-                    f"if both shall run, put {old.name} back into the file",
-                )
-    return former
 
+    def __init__(
+        self,
+        whole_file: Mapping[str, ServiceSpec],
+        present: Mapping[str, ServiceSpec],
+        *,
+        updated: Collection[str],
+        idle: Collection[str],
+    ) -> None:
+        self._file = whole_file
+        self._present = present
+        self._updated = {name: spec for name, spec in whole_file.items() if name in updated}
+        self._running = {name: spec for name, spec in present.items() if name not in idle}
 
-def _is_rival(old: ServiceSpec, new: ServiceSpec, *, is_created: bool) -> bool:
-    """Whether a service that has left the file may run the same program as one in the file."""
-    one, other = old.task_template.container, new.task_template.container
-    if is_switched_off(old):
+    def _recorded(self, name: str) -> Writer:
+        return writers.recorded(self._file[name], self._file.values(), self._present)
+
+    def with_records(
+        self, app: App, desired: Mapping[str, DesiredService]
+    ) -> dict[str, DesiredService]:
+        """The services of the deployment, each with the record of who shares its volumes."""
+        names = [name for name in self._updated if self._needs_record(desired[name])]
+        if not names or manager_lacks(app, SHARES):
+            return dict(desired)
+        result = dict(desired)
+        for name in names:
+            spec = desired[name].spec_json
+            labels = spec["Labels"] | {SHARES.name: self._recorded(name).labels[SHARES.name]}
+            result[name] = desired[name]._replace(spec_json=spec | {"Labels": labels})
+        return result
+
+    def _needs_record(self, service: DesiredService) -> bool:
+        """Whether a service gets a new record. An unchanged one is not written just for that."""
+        spec = service.spec
+        if not writers.written_mounts(Writer.of(spec)):
+            return False
+        if service.existing is None or service.changed is not None:
+            return True
+        # Unless the records keep it from a sharer that the file gives it, and will go on doing so.
+        own = Writer.of(self._present[spec.name])
+        for name, other in self._file.items():
+            known = self._present.get(name)
+            theirs = Writer.of(known) if known else self._recorded(name)
+            is_sharer = bool(writers.common_volumes(own, writers.active(other)))
+            if is_sharer and writers.forbidden_volume(own, theirs):
+                return True
         return False
-    if is_created:  # a rename, which may change the command too
-        return rivals.is_same_software(one.image, other.image)
-    # An application may share a volume with its former worker, which has the same image.
-    return rivals.is_same_program(one, other)
 
+    def former_writers(self, *, pruned: Collection[str]) -> set[str]:
+        """The ``pruned`` services that must be removed before another gets their volume.
 
-def _joins(writer: ServiceSpec, before: ServiceSpec | None, after: ServiceSpec) -> bool:
-    """Whether a service's creation or update makes it write to the volume of ``writer``."""
-    return write_together(writer, after) and not write_together(writer, before)
-
-
-def transfers(
-    desired: Mapping[str, ServiceSpec], running: Mapping[str, ServiceSpec]
-) -> Iterator[Transfer]:
-    """The volumes that pass from one service of the file to another with the same image.
-
-    ``running`` has the present specs of the services that run, or could start with them.
-    """
-    for giver, old in running.items():
-        new = desired.get(giver)
-        if new is None or is_sidecar(old) or not _gives_up_volume(old, new):
-            continue
-        for taker, spec in desired.items():
-            if taker == giver or is_sidecar(spec) or write_together(new, spec):
+        Raises InvalidSpec if a service would get the volume of one that stays as it is.
+        """
+        staying = {name: spec for name, spec in self._running.items() if name not in self._updated}
+        former = set()
+        for name, spec in self._updated.items():
+            if not writers.written_mounts(writers.active(spec)):
                 continue
-            one, other = old.task_template.container, spec.task_template.container
-            is_alike = rivals.is_same_software(one.image, other.image)
-            if is_alike and _joins(old, running.get(taker), spec):
-                volume = rivals.volume_of_both(old, spec)
-                yield Transfer(giver, taker, volume, rivals.is_same_program(one, other))
+            own = self._recorded(name)
+            for other in map(writers.active, staying.values()):
+                volume = writers.forbidden_volume(own, other)
+                if volume and other.name not in pruned:
+                    raise self._second_writer(name, other.name, volume)
+                if volume:
+                    former.add(other.name)
+        return former
 
-
-def volume_order(
-    passed: Sequence[Transfer],
-    after: _Needs,
-    port_holders: Mapping[str, Sequence[str]],
-    updated: Collection[str],
-) -> VolumeOrder:
-    """Let each service be written after those that give a volume up to it.
-
-    Its task then waits for their tasks to stop. ``updated`` are the services that get their spec
-    from the file. Raises InvalidSpec if one program would run twice on a volume.
-    """
-    needs = {name: list(own) for name, own in after.items()}
-    warnings = []
-
-    def givers(name: str) -> Iterator[str]:
-        return (each.giver for each in passed if each.taker == name)
-
-    def needed(name: str) -> Iterator[str]:
-        yield from (need.service for need in needs.get(name, ()))
-        yield from port_holders.get(name, ())
-
-    for giver, taker, volume, is_same_program in passed:
-        if taker not in updated:
-            continue
-        is_swap = giver in updated and taker in reachable([giver], givers)
-        remedy = f"first run swarmlet service stop {giver}"
-        if giver not in updated:
-            reason = f"this command does not update {giver}"
-            remedy = f"let it update {giver} too, without --no-recreate"
-        elif is_swap:
-            reason = "they swap volumes"
-        elif taker in reachable([giver], needed):
-            reason = f"{giver} waits for {taker}, because of depends_on or a port"
+    def _second_writer(self, name: str, other: str, volume: str) -> InvalidSpec:
+        if other in self._file:
+            reason = f"since this command does not update {other}"
+            advice = f"let it update {other} too, without --no-recreate"
         else:
-            # A database whose update fails can then go back to the volume. An application is not
-            # awaited, since it may get healthy only when the other service runs.
-            needs.setdefault(taker, []).append(Dependency(giver, awaited=is_same_program))
-            continue
-        clash = f"{taker} would write to volume {volume} beside {giver}, since {reason}"
-        if is_same_program and not is_swap:
-            raise InvalidSpec(clash, why="nothing was deployed", advice=remedy)
-        warnings.append(f"{clash}; if they are databases, {remedy}")
-    return VolumeOrder(needs, warnings)
+            reason = "which is not in the file, but still exists"
+            advice = (
+                "if you have renamed it, deploy with --prune (compose: --remove-orphans); "
+                f"if both shall run, put {other} back into the file"
+            )
+        return _refusal(name, other, volume, reason, advice)
+
+    def order(self, after: _Needs, port_holders: Mapping[str, Sequence[str]]) -> _Needs:
+        """The dependencies ``after``, and for each service those that give a volume up to it.
+
+        Raises InvalidSpec if the two would wait for each other for ever.
+        """
+        # A sidecar is written with its main service, and its node lets it wait for the volume.
+        changed = {name: spec for name, spec in self._updated.items() if not is_sidecar(spec)}
+        running = {name: spec for name, spec in self._running.items() if name in changed}
+        passed = list(writers.transfers(running, changed))
+        needs = {name: list(own) for name, own in after.items()}
+
+        def givers(name: str) -> Iterator[str]:
+            return (each.giver for each in passed if each.taker == name)
+
+        def needed(name: str) -> Iterator[str]:
+            yield from (need.service for need in needs.get(name, ()))
+            yield from port_holders.get(name, ())
+
+        for giver, taker, volume in passed:
+            if taker in reachable([giver], needed):
+                if not writers.forbidden_volume(self._recorded(taker), Writer.of(running[giver])):
+                    continue
+                reason = f"since {giver} waits for {taker}, because of depends_on or a port"
+                advice = f"first run swarmlet service stop {giver}"
+                raise _refusal(taker, giver, volume, reason, advice)
+            # In a swap neither can go first. Both stop, and then their node starts them.
+            if taker not in reachable([giver], givers):
+                # The giver is not awaited, since it may get healthy only when the taker runs.
+                needs.setdefault(taker, []).append(Dependency(giver, awaited=False))
+        return needs
 
 
-def _gives_up_volume(old: ServiceSpec, new: ServiceSpec) -> bool:
-    kept = () if is_switched_off(new) else written_sources(new)
-    return any(name not in kept for name in written_sources(old))
+def _refusal(name: str, other: str, volume: str, reason: str, advice: str) -> InvalidSpec:
+    return InvalidSpec(
+        f"{name} would write to volume {volume} beside {other}, {reason}",
+        why="nothing was deployed",
+        advice=advice,
+    )

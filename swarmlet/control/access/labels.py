@@ -165,7 +165,7 @@ RULES: Final[Mapping[str, LabelRule]] = {
     **_free_labels("swarmlet.lb.", "sticky weight drain shutdown-delay"),
     **_free_labels("swarmlet.ready.", "command http interval timeout listen expose optional"),
     **_free_labels("swarmlet.hooks.", "post-start pre-stop"),
-    **_free_labels("swarmlet.", "restart.after-first-run dns.links depends-on"),
+    **_free_labels("swarmlet.", "restart.after-first-run dns.links depends-on shares"),
     **_free_labels("swarmlet.schedule.", "zone missed overlap suspend timeout"),
     **_free_labels("swarm.cronjob.", "enable schedule replicas skip-running"),
     **_free_labels("swarmlet.scale.", "min max current cpu memory connections rate tolerance"),

@@ -25,8 +25,8 @@ from swarmlet.control.images.store import live_holders
 from swarmlet.control.problems.subjects import fault_id, open_problem, service_problem
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.control.volumes.protection import takeover_note
-from swarmlet.control.volumes.takers import first_taker
 from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.defaults import LONG_RUN, progress_timeout, restart_policy
 from swarmlet.model.node_faults import DELAY_TASKS
@@ -727,13 +727,13 @@ def _way_out_of_pause(view: StoreView, service: Service) -> str:
         return f"swarmlet stack rollback --to {writers[-1].returns_to} {stack}"
     rollback = f"swarmlet service rollback {name}"
     earlier = fallback.with_working_predecessor(service).previous_spec
-    taker = first_taker(view, service, earlier) if earlier else None
-    if taker is None:
+    holder = rollback_holder(view, service, earlier) if earlier else None
+    if holder is None:
         return rollback
     # A rollback of this service alone would put two databases on the same files.
-    if writers and stack_of(taker.service.spec) == stack:
+    if writers and stack_of(holder.service.spec) == stack:
         return f"swarmlet stack rollback {stack}"
-    return f"swarmlet service stop {taker.service.spec.name} && {rollback}"
+    return f"swarmlet service stop {holder.service.spec.name} && {rollback}"
 
 
 def _with_failure(reason: str, health: ServiceHealth) -> str:

@@ -14,7 +14,7 @@ from swarmlet.control.access.denials import Denial
 from swarmlet.control.autoscaling.edits import initial_spec, keep_replicas
 from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.images.logins import login_for
-from swarmlet.control.volumes.takers import takers
+from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.budgets import budget_labels
@@ -31,9 +31,9 @@ from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
-from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange, write_together
+from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
 from swarmlet.model.validate.specs import service_change_problems
-from swarmlet.model.volumes import rivals
+from swarmlet.model.volumes import writers
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
 from swarmlet.state.access import grants_of
@@ -41,7 +41,7 @@ from swarmlet.state.commands import AnyCommand, DeleteService, PutService
 from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.https.routes import is_leftover
 from swarmlet.state.stacks.deployments import changed_since
-from swarmlet.state.stopping import held_for_job, is_stopped
+from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
 from swarmlet.state.task_claims import has_completed
@@ -351,7 +351,8 @@ def obstacles(
         if step.restored is None:
             continue
         reasons = list(_spec_obstacles(view, stack, step.restored, step.service))
-        reasons += _volume_obstacles(view, step.service, step.restored, steps)
+        if holder := rollback_holder(view, step.service, step.restored, planned):
+            reasons.append(f"{holder.message}; {holder.advice}")
         try:
             admission.check(view, step.restored, step.service, planned)
         except SwarmletError as exc:
@@ -391,25 +392,6 @@ def _spec_obstacles(
             yield f"the config {config.config_name} was removed; create it again under this name"
 
 
-def _volume_obstacles(
-    view: StoreView, service: Service | None, restored: ServiceSpec, steps: Sequence[Step]
-) -> Iterator[str]:
-    """Name each service that the rollback would leave on a volume, as one made by hand."""
-    for taker in takers(view, service, restored):
-        present = taker.service.spec
-        other = planned_specs(steps).get(present.name, present)
-        if other is None or not write_together(restored, other) or is_stopped(view, taker.service):
-            continue
-        # The earlier version may have an application and its worker on the volume.
-        is_of_version = any(step.name == present.name for step in steps)
-        containers = (spec.task_template.container for spec in (restored, other))
-        if not is_of_version or rivals.is_same_program(*containers):
-            yield (
-                f"{taker.message}; first run swarmlet service stop {present.name}, "
-                "and do not start or deploy it with this volume again"
-            )
-
-
 def port_holders(view: StoreView, step: Step) -> set[str]:
     """The names of the other services that hold ports which this step's service needs."""
     ports = step.spec.ports if step.spec else ()
@@ -427,16 +409,11 @@ def volume_holders(step: Step, steps: Sequence[Step]) -> list[Step]:
     They take a service off a volume to which the step's service would begin to write. Two databases
     on the same files destroy them.
     """
-    present = step.service.spec if step.service else None
-    return [
-        other
-        for other in steps
-        if other.service and other.name != step.name
-        if other.action in {Action.REMOVE, Action.UPDATE}
-        if write_together(step.restored, other.service.spec)
-        if not write_together(present, other.service.spec)
-        if not write_together(step.restored, other.restored)
-    ]
+    changing = [s for s in (step, *steps) if s.restored or s.action is Action.REMOVE]
+    before = {each.name: each.service.spec for each in changing if each.service}
+    after = {each.name: each.restored for each in changing if each.restored}
+    givers = {each.giver for each in writers.transfers(before, after) if each.taker == step.name}
+    return [other for other in steps if other.name in givers]
 
 
 def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: Instant) -> str:

@@ -12,14 +12,15 @@ from swarmlet.model.releases import PROMOTE
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Goal, Plan, PlanKind, PlanState, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.volumes.writers import SHARES
 from swarmlet.state.plans import find_plan
 from swarmlet.state.stacks.deployments import last_announced
 from swarmlet.state.store import StoreView
 
 _WORKED: Final = frozenset({DeploymentState.SUCCEEDED, DeploymentState.UNRECORDED})
 
-#: A restart writes the first, and the first deployment after an upgrade the second.
-_INCIDENTAL_LABELS: Final = frozenset({PROMOTE.name, DEPENDS_ON.name})
+#: A restart writes the first, and the first deployment after an upgrade the others.
+_INCIDENTAL_LABELS: Final = frozenset({PROMOTE.name, DEPENDS_ON.name, SHARES.name})
 
 
 def default_target(view: StoreView, stack: str) -> int:

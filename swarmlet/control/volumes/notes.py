@@ -11,6 +11,7 @@ from swarmlet.control.volumes import (
     default_policy,
     failover,
     left_data,
+    other_writers,
     own_places,
     protection,
     saved_log,
@@ -19,15 +20,13 @@ from swarmlet.control.volumes import (
 from swarmlet.control.volumes.settings import has_other_data, is_lost, nearest_miss
 from swarmlet.model import capabilities
 from swarmlet.model.cron import NEVER
-from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes import labels, rivals
+from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.default_policy import (
     is_single,
-    most_replicas,
     start_first_warnings,
     written_sources,
 )
@@ -94,7 +93,6 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
     if spec.task_template.container.mounts:
         yield from map(SpecNotice, _writer_warnings(view, spec))
         yield from map(SpecNotice, _architecture_warnings(view, spec))
-    yield from map(SpecNotice, second_user_warnings(view, spec))
     yield from map(SpecNotice, left_data.warnings(view, spec))
     if not volumes.is_default_on(view) and not _is_managed_by_other(view, spec):
         yield from map(SpecNotice, start_first_warnings(spec))
@@ -143,34 +141,6 @@ def _is_managed_by_other(view: StoreView, spec: ServiceSpec) -> bool:
     return any(group and not group.by_default for group in groups)
 
 
-def second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    """Warn if another service has a managed volume open that one task of this service writes."""
-    is_scaled_to_0 = is_single(spec) and not most_replicas(spec)
-    if is_scaled_to_0 or labels.is_opted_out(spec.labels):
-        return
-    for source in labels.exclusive_sources(spec):
-        group = view.volumes.get(source)
-        if group is None:
-            continue
-        # A service and its sidecars share their volumes on purpose.
-        main = main_name(spec) or spec.name
-        members = {spec.name, main, *(s.spec.name for s in view.sidecars_naming(main))}
-        users = {task.service_name for task in volumes.tasks_of(view, source) if task.is_active}
-        if group.by_default or AS_COMPOSE_LABEL in spec.labels:
-            # Different programs share a volume as they do under Compose.
-            users = {name for name in users if _is_rival(view, spec, name)}
-        if others := users - members:
-            yield f"service {min(others)} also uses volume {source}; a database allows only one"
-
-
-def _is_rival(view: StoreView, spec: ServiceSpec, name: str) -> bool:
-    """Whether the service of this name is another instance of a program on the same files."""
-    other = view.service_by_name(name)
-    if other is None or not rivals.volume_of_both(spec, other.spec):
-        return False
-    return rivals.is_same_program(spec.task_template.container, other.spec.task_template.container)
-
-
 def _writer_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warn if a service that does not follow a managed volume can write to it."""
     others = (service.spec for service in view.services() if service.spec.name != spec.name)
@@ -197,6 +167,7 @@ def service_lines(view: StoreView, service: Service) -> Iterator[str]:
         return
     warnings = texts_of(volume_warnings(view, service.spec))
     yield from warnings
+    yield from other_writers.warnings(view, service.spec, None)
     groups = _groups_of(view, service)
     for group in groups[:MAX_GROUPS]:
         # A missing secret or a foreign writer is also a problem of each group, in the same words.

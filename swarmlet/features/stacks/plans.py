@@ -18,7 +18,7 @@ from swarmlet.control.stacks.cleanup import stopping_tasks
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.pulls import pulls_of
 from swarmlet.control.stacks.verdict import Readiness
-from swarmlet.control.volumes.notes import second_user_warnings
+from swarmlet.control.volumes import other_writers
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, NotSupported, OutOfSequence
 from swarmlet.features.stacks.handover import admit_plan
 from swarmlet.features.stacks.removals import admit_cleanup, require_replaceable
@@ -297,7 +297,7 @@ def _step_report(view: StoreView, plan: Plan, taken: TakenStep) -> StepReport:
         report = replace(report, warnings=tuple(warnings))
     elif service is not None and was_started:
         # Another service may have taken its volume while it was stopped.
-        texts = second_user_warnings(view, service.spec)
+        texts = other_writers.warnings(view, service.spec, None)
         report = replace(report, warnings=tuple(map(SpecNotice, texts)))
     return replace(report, was_started=was_started)
 

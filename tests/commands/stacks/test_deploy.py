@@ -232,21 +232,6 @@ def test_with_older_managers_pruning_a_service_that_was_just_removed_is_no_error
     assert (shop.services(), len(shop.cluster.sent(route))) == (["db", "web"], 1)
 
 
-@pytest.mark.parametrize(("image", "is_refused"), [("app:2", True), ("serves:2", False)])
-def test_a_renamed_service_starts_on_its_volume_only_after_the_old_one_is_removed(
-    shop, image, is_refused
-):
-    text = "{services: {%s: {image: '%s', volumes: ['data:%s']}}, volumes: {data: }}"
-    shop.deploy(text % ("db", "app:1", "/d"))
-    renamed = text % ("pg", image, "/d/")
-    result = shop.deploy(renamed, "--dry-run", status=8 if is_refused else 0)
-    assert ("shop_pg would write to volume shop_data beside shop_db" in result.err) is is_refused
-    shop.engine.shutdown_seconds = (3, 3)
-    said = shop.deploy(renamed, "--prune").err
-    assert said.index("shop_db  removed") < said.index("shop_pg  created")
-    assert shop.take_events() == ["start db", "stop db", "start pg"]
-
-
 def publishing(**ports):
     services = {name: {"image": "app:1", "ports": [f"{port}:80"]} for name, port in ports.items()}
     return {"services": services}

@@ -17,6 +17,11 @@ def file(**services):
     return {"services": services, "volumes": {"data": {}, "other": {}, "third": {}}}
 
 
+def mounted(shop):
+    """The volumes that each running service can write."""
+    return {name: volumes_of(shop.containers(name)[0]) for name in shop.running()}
+
+
 @pytest.fixture(autouse=True)
 def one_writer(shop, monkeypatch):
     """Let databases stop slowly, and fail the test if one starts on a volume that is in use."""
@@ -41,27 +46,12 @@ def test_a_database_waits_until_the_one_that_was_scaled_to_0_has_stopped(shop):
     assert shop.running() == ["pg"]
 
 
-def test_services_that_swap_their_volumes_do_not_wait_for_each_other_for_ever(shop, one_writer):
-    shop.deploy(file(a=database(), b=database("other")))
-    assert "they swap volumes" in shop.deploy(file(a=database("other"), b=database())).err
+def test_services_swap_their_volumes_without_an_overlap(shop):
+    shop.deploy(file(a=database(), b=database("other", image="serves:1", stop_grace_period="3s")))
+    shop.deploy(file(a=database("other"), b=database(image="serves:1")))
+    assert mounted(shop) == {"a": ["shop_other"], "b": ["shop_data"]}
     shop.run("stack rollback shop")
-    assert shop.running() == ["a", "b"]
-    one_writer.clear()
-
-
-def test_a_swap_is_warned_of_also_if_the_commands_differ(shop, one_writer):
-    shop.deploy(file(a=database(), b=database("other", command="-v")))
-    swapped = file(a=database("other"), b=database(command="-v"))
-    assert "swarmlet service stop shop_a" in shop.deploy(swapped).err
-    one_writer.clear()
-
-
-@pytest.mark.parametrize("end", ["scale --detach shop_a=0 shop_b=0", "stop --detach shop_a shop_b"])
-def test_databases_swap_their_volumes_safely_after_they_were_told_to_end(shop, end):
-    shop.deploy(file(a=database(), b=database("other", stop_grace_period="3s")))
-    shop.run(f"service {end}")
-    assert "would write" not in shop.deploy(file(a=database("other"), b=database())).err
-    assert shop.running() == ["a", "b"]
+    assert mounted(shop) == {"a": ["shop_data"], "b": ["shop_other"]}
 
 
 @pytest.mark.parametrize("away", [{"volume": "other"}, {"replicas": 0}], ids=["moved", "scaled"])
@@ -105,22 +95,9 @@ def test_an_application_restarts_while_its_worker_is_slow_to_leave_their_volume(
     one_writer.clear()
 
 
-def test_an_application_may_join_the_volume_of_a_worker_that_has_left_the_file(shop, one_writer):
-    shop.deploy(file(web=database("other"), worker=database(command="work")))
-    shop.deploy(file(web=database()))
-    assert shop.running() == ["web", "worker"]
-    one_writer.clear()
-
-
-def test_the_rename_of_a_sleeping_database_needs_prune_also_if_its_command_changes(shop):
-    shop.deploy(file(db=database(deploy=SLEEPS)))
-    shop.run("service scale shop_db=0")
-    assert "deploy with --prune" in shop.deploy(file(pg=database(command="-v")), status=8).err
-
-
 def test_a_new_database_waits_for_one_that_comes_later_in_the_file(shop):
     shop.deploy(file(z=database()))
-    shop.deploy(file(b=database(command="-v"), z=database("other")))
+    shop.deploy(file(b=database(image="serves:1"), z=database("other")))
     assert shop.running() == ["b", "z"]
 
 
@@ -163,19 +140,9 @@ def test_up_does_not_start_a_database_beside_one_that_it_leaves_unchanged(shop, 
     shop.run("compose -p shop up -d")
     shop.write(file(db=database("other"), old=database()))
     assert "does not update shop_db" in shop.run(f"compose -p shop up -d {words}", status=8).err
-    shop.run("service stop shop_db")  # it could start again, and with --no-recreate it would
-    shop.run(f"compose -p shop up -d {words}", status=8)
     shop.run("compose -p shop up -d db")
     shop.run(f"compose -p shop up -d {words}")
     assert shop.running() == ["db", "old"]
-
-
-def test_a_port_passes_one_way_and_a_volume_the_other(shop, one_writer):
-    port = {"ports": ["8080:80"]}
-    shop.deploy(file(web=database("third", **port), worker=database(command="work")))
-    shop.deploy(file(web=database(), worker=database("other", command="work", **port)))
-    assert shop.running() == ["web", "worker"]
-    one_writer.clear()
 
 
 def test_a_service_does_not_wait_for_the_health_of_another_program_that_left_its_volume(shop):
@@ -186,12 +153,11 @@ def test_a_service_does_not_wait_for_the_health_of_another_program_that_left_its
     assert "shop_files has taken over volume shop_data" in shop.run("service why shop_web").out
 
 
-@pytest.mark.parametrize("command", ["", "-v"], ids=["same", "other"])
-def test_a_failed_update_does_not_restart_the_old_database_on_a_volume_taken_over(shop, command):
+def test_a_failed_update_does_not_restart_the_old_database_on_a_volume_taken_over(shop):
     shop.deploy(file(db=database()))
     broken = database("other", image="unstartable:1")
     for _ in range(3):
-        shop.deploy(file(db=broken, old=database(command=command)), status=9)
+        shop.deploy(file(db=broken, old=database(image="serves:1")), status=9)
         shop.cluster.sleep(60)
     assert shop.running() == ["old"]
     shop.run("stack rollback shop")
@@ -207,14 +173,6 @@ def test_a_worker_that_cannot_start_falls_back_to_the_volume_that_it_shared(shop
     one_writer.clear()
 
 
-def test_an_application_takes_the_volume_of_a_worker_that_depends_on_it(shop, one_writer):
-    worker = {"command": "work", "depends_on": ["web"]}
-    shop.deploy(file(web=database("third"), worker=database(**worker)))
-    shop.deploy(file(web=database(), worker=database("other", **worker)))
-    assert shop.running() == ["web", "worker"]
-    one_writer.clear()
-
-
 def test_a_failed_database_is_not_rolled_back_to_a_volume_that_another_has_taken(shop):
     shop.deploy(file(db=database(deploy=UNDOES)))
     shop.deploy(file(db=database("other", deploy=UNDOES), old=database()))
@@ -224,14 +182,6 @@ def test_a_failed_database_is_not_rolled_back_to_a_volume_that_another_has_taken
     assert "service rollback" not in why
     shop.run("stack rollback shop")
     assert shop.running() == ["db"]
-
-
-def test_a_database_is_not_rolled_back_beside_one_that_it_has_overlapped_with(shop, one_writer):
-    shop.deploy(file(db=database(deploy=UNDOES)))
-    moved = database("other", deploy=UNDOES, depends_on=["old"])
-    assert "would write" in shop.deploy(file(db=moved, old=database(command="-v"))).err
-    one_writer.clear()
-    assert "taken over volume shop_data" in crash_and_inspect_db(shop)
 
 
 def test_a_database_is_not_rolled_back_beside_one_that_started_while_it_was_stopped(shop):
@@ -247,67 +197,18 @@ def test_a_database_is_not_rolled_back_beside_one_that_started_while_it_was_stop
     assert shop.running() == ["db"]
 
 
-def test_a_rollback_is_refused_if_a_database_that_was_scaled_up_by_hand_has_the_volume(shop):
-    shop.deploy(file(db=database(), old=database(replicas=0)))
-    shop.run("service stop shop_db")
-    shop.run("service scale shop_old=1")
-    shop.deploy(file(db=database("other"), old=database()))
-    assert "swarmlet service stop shop_old" in shop.run("stack rollback --to 1 shop", status=1).err
-
-
-@pytest.mark.parametrize(
-    "takeover",
-    ["scale shop_old=1", "create --name pg --mount source=shop_data,target=/data writes:1"],
-    ids=["scaled", "created"],
-)
-def test_a_rollback_does_not_create_a_pruned_database_beside_its_successor(shop, takeover):
-    shop.deploy(file(db=database(), old=database(replicas=0)))
-    shop.deploy(file(old=database(replicas=0)), "--prune")
-    shop.run(f"service {takeover}")
+def test_a_rollback_does_not_create_a_pruned_database_beside_its_successor(shop):
+    shop.deploy(file(db=database(), web=database("third")))
+    shop.deploy(file(web=database("third")), "--prune")
+    shop.run("service create --name pg --mount source=shop_data,target=/db serves:1")
     assert "has taken over volume" in shop.run("stack rollback shop", status=1).err
-
-
-@pytest.mark.parametrize("is_moved_first", [False, True], ids=["pruned", "moved-and-pruned"])
-def test_a_rollback_is_refused_if_a_database_lost_its_volume_between_its_stop_and_its_removal(
-    shop, is_moved_first
-):
-    shop.deploy(file(db=database(), web=database("third")))
-    shop.run("service stop shop_db")
-    shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
-    if is_moved_first:
-        shop.deploy(file(db=database("other"), web=database("third")))
-    shop.deploy(file(web=database("third")), "--prune")
-    assert "swarmlet service stop pg" in shop.run("stack rollback --to 1 shop", status=1).err
-    shop.cluster.sleep(60)
-    assert shop.running() == ["pg", "web"]
-
-
-@pytest.mark.parametrize("left", [{}, {"db": database("other")}], ids=["pruned", "moved"])
-def test_a_rollback_is_refused_if_another_database_took_the_volume_at_a_second_attempt(shop, left):
-    shop.deploy(file(db=database(), web=database("third")))
-    shop.run("service stop shop_db")
-    shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
-    for command in ("stop pg", "start shop_db", "stop shop_db", "start pg"):
-        shop.run(f"service {command}")
-    shop.deploy(file(web=database("third"), **left), "--prune")
-    assert "swarmlet service stop pg" in shop.run("stack rollback shop", status=1).err
-
-
-def test_a_rollback_restores_a_service_that_shared_a_volume_outside_its_stack(shop, one_writer):
-    shop.deploy(file(db=database(), web=database("third")))
-    shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
-    shop.run("service stop shop_db")
-    shop.deploy(file(web=database("third")), "--prune")
-    shop.run("stack rollback shop")
-    assert shop.running() == ["db", "pg", "web"]
-    one_writer.clear()
 
 
 def test_a_deployment_warns_if_it_starts_a_stopped_database_beside_another(shop, one_writer):
     shop.deploy(file(db=database()))
     shop.run("service stop shop_db")
     shop.run("service create --name pg --mount source=shop_data,target=/data writes:1")
-    assert "service pg also uses volume shop_data" in shop.deploy(file(db=database())).err
+    assert "service pg also writes to volume shop_data" in shop.deploy(file(db=database())).err
     one_writer.clear()
 
 
@@ -333,22 +234,6 @@ def crash_and_inspect_db(shop):
     shop.engine.end(shop.containers("db")[0]["Id"], 1)
     shop.cluster.sleep(60)
     return shop.run("service inspect shop_db").out
-
-
-def test_a_database_is_not_rolled_back_beside_a_standby_that_has_started_again(shop):
-    shop.write(file(old=database(), db=database(deploy=UNDOES)))
-    for words in ("up -d old", "stop old", "up -d db"):
-        shop.run(f"compose -p shop {words}")
-    shop.write(file(old=database(), db=database("other", deploy=UNDOES)))
-    shop.run("compose -p shop up -d")
-    assert "shop_old has taken over" in crash_and_inspect_db(shop)
-
-
-def test_a_database_is_not_rolled_back_beside_one_that_had_its_volume_elsewhere(shop, one_writer):
-    shop.deploy(file(db=database(deploy=UNDOES), old=database(volumes=["data:/seed"])))
-    shop.deploy(file(db=database("other", deploy=UNDOES), old=database()))
-    one_writer.clear()
-    assert "shop_old has taken over" in crash_and_inspect_db(shop)
 
 
 @pytest.mark.parametrize("deploy", [{}, SLEEPS], ids=["plain", "sleeps"])
@@ -397,13 +282,6 @@ def test_a_failed_update_does_not_restart_the_old_database_on_the_volume_of_a_sl
     assert not shop.running()
 
 
-def test_a_database_that_is_scaled_to_0_causes_no_warning_of_a_shared_volume(shop):
-    shop.deploy(file(db=database()))
-    shop.deploy(file(db=database(replicas=0), old=database()))
-    changed = database(replicas=0, environment={"V": "2"})
-    assert "also uses volume" not in shop.deploy(file(db=changed, old=database())).err
-
-
 def test_an_application_wakes_while_its_worker_is_slow_to_leave_their_volume(shop, one_writer):
     worker = {"command": "work", "stop_grace_period": "10m"}
     shop.deploy(file(web=database(deploy=SLEEPS), worker=database(**worker)))
@@ -419,23 +297,6 @@ def test_an_application_wakes_while_its_worker_is_slow_to_leave_their_volume(sho
 
 def postgres(volume="data", command="postgres", **keys):
     return database(volume, command=command, environment={"PGDATA": "/data"}, **keys)
-
-
-def test_postgres_servers_swap_their_volumes_without_an_overlap(shop):
-    shop.deploy(file(a=postgres(), b=postgres("other")))
-    shop.deploy(file(a=postgres("other"), b=postgres()))
-    shop.run("stack rollback shop")
-    assert shop.running() == ["a", "b"]
-
-
-def test_postgres_that_is_rolled_back_by_hand_starts_only_when_its_successor_has_stopped(shop):
-    shop.deploy(file(db=postgres()))
-    shop.deploy(file(db=postgres("other"), pg=postgres(command="postgres -c jit=off")))
-    shop.run("service rollback --detach shop_db")
-    shop.cluster.sleep(60)
-    assert "waiting for a task of shop_pg" in shop.run("service ps --no-trunc shop_db").out
-    shop.run("service stop shop_pg")
-    shop.cluster.until(lambda: shop.running() == ["db"], within=60)
 
 
 def test_only_one_of_two_postgres_servers_that_are_deployed_together_starts(shop):
@@ -466,13 +327,3 @@ def test_a_stop_and_a_start_end_a_start_first_update_of_postgres_without_a_polic
     shop.run("service stop shop_db")
     shop.run("service start shop_db")
     assert [each["Config"]["Cmd"] for each in shop.containers("db")] == [["postgres", "-i"]]
-
-
-def test_a_rollback_is_refused_if_a_database_that_waited_for_the_volume_has_started(shop):
-    shop.deploy(file(db=postgres()))
-    options = "--no-resolve-image -e PGDATA=/data --mount src=shop_data,dst=/data"
-    shop.run(f"service create --detach --name next {options} writes:1 postgres")
-    shop.cluster.sleep(30)
-    shop.deploy(file(db=postgres("other")))
-    shop.cluster.sleep(60)
-    assert "next has taken over volume shop_data" in shop.run("stack rollback shop", status=1).err

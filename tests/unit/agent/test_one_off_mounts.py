@@ -43,8 +43,8 @@ def read_only(planned):
     return [mount.source for mount in planned.mounts if mount.read_only]
 
 
-@pytest.mark.parametrize("cmd", [(), ("db",), ("db", "--repair"), ("--repair",)])
-async def test_a_one_off_with_the_services_own_command_gets_read_only_mounts_while_a_task_runs(cmd):
+@pytest.mark.parametrize("cmd", [(), ("--repair",)])
+async def test_a_one_off_that_names_no_program_gets_read_only_mounts_while_a_task_runs(cmd):
     planned = await plan(cmd=cmd)
     assert (read_only(planned), planned.owns_data) == (["data", "/srv/files"], False)
     [warning] = planned.notes
@@ -78,14 +78,17 @@ async def test_a_one_off_gets_the_data_read_only_if_another_service_writes_to_it
         ({"entrypoint": ("sh",), "cmd": ("-c", "true")}, []),
         ({}, ["data", "/srv/files"]),
         ({"cmd": ("--single",)}, ["data", "/srv/files"]),
-        ({"cmd": ("/usr/bin/db", "--single")}, ["data"]),
-        ({"entrypoint": ("",), "cmd": ("db", "--single")}, ["data"]),
     ],
 )
-async def test_a_one_off_that_shares_volumes_is_restricted_only_if_it_runs_its_services_program(
+async def test_a_one_off_that_shares_volumes_is_restricted_only_if_it_names_no_program(
     asked, guarded
 ):
     assert read_only(await plan(TASK, shares_volumes=True, **asked)) == guarded
+
+
+async def test_a_one_off_that_shares_volumes_is_warned_if_it_can_write_to_the_images_data():
+    [warning] = (await plan(TASK, shares_volumes=True, cmd=("db",))).notes
+    assert warning.text == "this one-off can write to data beside the service"
 
 
 @pytest.mark.parametrize(("writer", "guarded"), [(TASK, []), (WRITER, ["data"])])

@@ -5,11 +5,13 @@ from unittest import mock
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.agent.volumes.other_writers import check_other_writers, require_no_twin
+from swarmlet.agent.volumes.other_writers import check_other_writers, require_only_writer
 from swarmlet.engine.core.convert import ATTACHED_LABEL, ONE_OFF_LABEL, OWNS_DATA, TASK_LABEL
 from swarmlet.errors import VolumeInUse
+from swarmlet.model.compose_projects import CREATED_LABEL, PROJECT_LABEL
+from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec, VolumeOptions
-from swarmlet.model.volumes.labels import POLICY
+from swarmlet.model.volumes.writers import SHARES
 
 from tests.rig import task
 
@@ -46,7 +48,7 @@ EARLIER_TASK = container(state="exited", task_id="t")
     [
         pytest.param([container()], WAITS, id="same-database"),
         pytest.param([container(state="paused")], WAITS, id="paused"),
-        pytest.param([container(), EARLIER_TASK], WAITS, id="started-again-later"),
+        pytest.param([container(), EARLIER_TASK], "old-db-1", id="came-later"),
         pytest.param([container("pgvector/pgvector")], WAITS, id="there-first"),
         pytest.param(
             [container("pgvector/pgvector"), container(state="created", task_id="t")],
@@ -60,10 +62,14 @@ EARLIER_TASK = container(state="exited", task_id="t")
         pytest.param([container(task_id="t")], "", id="task"),
     ],
 )
-async def test_a_task_waits_only_for_a_container_that_seems_to_run_the_same_program(
-    containers, expected
-):
+async def test_a_task_waits_only_for_a_container_whose_place_it_takes(containers, expected):
     assert await outcome(*containers) == expected
+
+
+@pytest.mark.parametrize(("project", "expected"), [("shop", WAITS), ("backups", "old-db-1")])
+async def test_a_task_waits_for_the_compose_project_that_its_stack_has_replaced(project, expected):
+    old = container() | {"Labels": {CREATED_LABEL: "", PROJECT_LABEL: project}}
+    assert await outcome(old, EARLIER_TASK, service_labels={STACK_LABEL: "shop"}) == expected
 
 
 @pytest.mark.parametrize(("kind", "expected"), [(OWNS_DATA, WAITS), ("true", "")])
@@ -90,37 +96,43 @@ async def test_with_policy_none_a_task_reports_another_writer_but_does_not_wait_
     assert await outcome(container(), service_labels=labels) == "old-db-1"
 
 
-def database(service_id, *, labels=None, subpath="", **container):
+def database(name, shares=None, *, subpath="", stack="shop", job=False, **mount):
     options = VolumeOptions(subpath=subpath)
-    mounts = (Mount(type="volume", source="data", target="/db", volume_options=options),)
-    spec = ContainerSpec(**{"image": "postgres:17", "mounts": mounts} | container)
-    return replace(
-        task(),
-        service_id=service_id,
-        service_labels=labels or {},
-        spec=TaskSpec(container_spec=spec),
-        volumes={"data": 0},
-    )
+    fields = {"type": "volume", "source": "data", "target": f"/{name}"} | mount
+    spec = ContainerSpec(mounts=(Mount(**fields, volume_options=options),))
+    labels = {STACK_LABEL: stack} | ({SHARES.name: shares} if shares else {})
+    own = TaskSpec(container_spec=spec)
+    return replace(task(), service_name=name, service_labels=labels, spec=own, job=job)
 
 
 @pytest.mark.parametrize(
-    ("new", "declared", "waits"),
+    ("new", "running", "waits"),
     [
-        pytest.param(database("pg"), "/db/", True, id="renamed"),
-        pytest.param(database("pg", image="postgres:17.2"), "/db", True, id="renamed-and-patched"),
-        pytest.param(database("pg"), "/elsewhere", False, id="equal-workers"),
-        pytest.param(database("pg", args=("backup",)), "/db", False, id="other-command"),
-        pytest.param(database("pg", env=("ROLE=cron",)), "/db", False, id="other-variables"),
-        pytest.param(database("pg", subpath="pg"), "/db", False, id="other-subpath"),
-        pytest.param(database("db"), "/db", False, id="replica"),
-        pytest.param(replace(database("pg"), volumes={}), "/db", False, id="no-policy"),
-        pytest.param(database("pg", labels={POLICY.name: "stay"}), "/db", False, id="own-policy"),
+        pytest.param(database("pg", "none"), database("db", "none"), True, id="renamed"),
+        pytest.param(database("pg", "none"), database("db"), True, id="renamed-after-upgrade"),
+        pytest.param(database("pg"), database("db", "none"), True, id="older-one-returns"),
+        pytest.param(database("pg", "db:logs"), database("db"), True, id="shares-another-volume"),
+        pytest.param(database("pg", "db:data"), database("db", "none"), False, id="names-it"),
+        pytest.param(database("pg", "none"), database("db", "pg:data"), False, id="is-named"),
+        pytest.param(database("pg"), database("db"), False, id="no-records"),
+        pytest.param(database("pg", "none", stack="b"), database("db"), False, id="other-stack"),
+        pytest.param(database("db", "none"), database("db", "none"), False, id="replica"),
+        pytest.param(database("pg", job=True), database("db", "none"), False, id="job"),
+        pytest.param(database("pg", read_only=True), database("db", "none"), False, id="reader"),
+        pytest.param(database("pg", subpath="a"), database("db", "none"), True, id="part-of-it"),
+        pytest.param(
+            database("pg", subpath="a"), database("db", "none", subpath="b"), False, id="parts"
+        ),
+        pytest.param(
+            database("pg", source="{{.Service.Name}}"),
+            database("db", "none", source="{{.Service.Name}}"),
+            False,
+            id="a-volume-each",
+        ),
     ],
 )
-async def test_a_task_waits_for_a_second_service_that_runs_the_same_database_on_its_volume(
-    new, declared, waits
+def test_a_task_waits_for_another_service_unless_a_file_gave_the_volume_to_both(
+    new, running, waits
 ):
-    engine = mock.AsyncMock()
-    engine.declared_volumes.return_value = [declared]
     with pytest.raises(VolumeInUse) if waits else nullcontext():
-        await require_no_twin(engine, new, "its-container", [database("db"), new])
+        require_only_writer(new, [running, new])

@@ -1,15 +1,22 @@
 """Which tasks count as a second PostgreSQL server on a data folder."""
 
 import shlex
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.core.postgres_commands import served_folder
-from swarmlet.agent.volumes.postgres_servers import InspectedTask, require_only_server
-from swarmlet.engine.core.convert import parse_container
+from swarmlet.agent.volumes.postgres_servers import (
+    InspectedTask,
+    require_no_plain_server,
+    require_only_server,
+    require_only_server_for_one_off,
+)
+from swarmlet.engine.core.convert import TASK_LABEL, parse_container
 from swarmlet.errors import VolumeInUse
+from swarmlet.model.hooks import POST_START
 from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec, VolumeOptions
 
 from tests.rig import task
@@ -224,3 +231,47 @@ def test_a_second_server_waits_if_only_its_container_can_read_its_settings(tmp_p
     else:
         container = replace(container, mount_paths=frozenset({"/settings/postgresql.conf"}))
     assert reason_to_wait(InspectedTask(own, container))
+
+
+def test_a_task_whose_hook_would_start_a_second_server_waits():
+    hook = {POST_START.name: '[{"command": ["sh", "-c", "postgres &"]}]'}
+    assert reason_to_wait(postgres("sleep infinity", labels=hook))
+
+
+def engine_with(**commands):
+    """An engine that runs a container for each command. They all mount the volume."""
+    mounts = [{"Name": "data", "Destination": DATA, "RW": True}]
+    engine = mock.AsyncMock()
+    engine.volume.side_effect = lambda name: {"Mountpoint": f"/volumes/{name}/_data"}
+    engine.inspect.side_effect = lambda name: {
+        "Id": name,
+        "Config": {"Cmd": commands[name].split(), "Env": [f"PGDATA={DATA}"]},
+        "Mounts": mounts,
+    }
+    engine.containers.return_value = [
+        {"Id": name, "Names": [f"/{name}"], "State": "running", "Labels": {}} for name in commands
+    ]
+    return engine
+
+
+@pytest.mark.parametrize(("command", "waits"), [("postgres -i", True), ("pg_dumpall", False)])
+async def test_a_server_waits_for_one_in_a_container_that_is_no_task(command, waits):
+    with pytest.raises(VolumeInUse, match="container plain") if waits else nullcontext():
+        await require_no_plain_server(engine_with(plain=command), postgres())
+
+
+@pytest.mark.parametrize(
+    ("command", "state", "is_refused"),
+    [
+        ("postgres -p 5433", "running", True),
+        ("postgres --single", "running", True),
+        ("postgres --single", "exited", False),
+        ("postgres --version", "running", False),
+        ("psql", "running", False),
+    ],
+)
+async def test_a_one_off_does_not_open_the_files_of_a_running_server(command, state, is_refused):
+    engine = engine_with(db="postgres", once=command)
+    engine.containers.return_value[0] |= {"State": state, "Labels": {TASK_LABEL: "t"}}
+    with pytest.raises(VolumeInUse, match="container db") if is_refused else nullcontext():
+        await require_only_server_for_one_off(engine, postgres().task.spec.container, "once")

@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from swarmlet.model.compose_projects import CREATED_LABEL, PROJECT_LABEL
+from swarmlet.model.compose_projects import CREATED_LABEL, PROJECT_LABEL, SERVICE_LABEL
 from swarmlet.model.naming import AS_COMPOSE_LABEL, STACK_LABEL
 from swarmlet.model.publish_addresses import ADDRESS, OVERRIDE
 
@@ -22,7 +22,7 @@ def container(state="running", name="shop-db-1", **labels):
         "Names": [f"/{name}"],
         "Image": "postgres:16",
         "State": state,
-        "Labels": {PROJECT_LABEL: "shop", CREATED_LABEL: "1"} | labels,
+        "Labels": {PROJECT_LABEL: "shop", CREATED_LABEL: "1", SERVICE_LABEL: "db"} | labels,
         "Mounts": mounts,
         "Ports": [port] if state == "running" else [],
     }
@@ -75,10 +75,10 @@ async def refusal(api, spec, imported=""):
         (service("shop", bind("/srv/files/", "/other"), image="app"), True),
         (service("shop", volume("shop", ReadOnly=True)), False),
         (service("shop", bind(SOCKET, SOCKET)), False),
-        (service("trial", volume("trial")), True),
+        (service("trial", volume("trial"), image="other"), True),
         (service("trial", bind("/srv/files", "/files")), True),
         (service("trial", volume("")), False),
-        (service("trial", bind("/srv/files", "/files"), image="backup"), False),
+        (service("trial", bind("/srv/files", "/files")) | {"Name": "trial_backup"}, False),
         (service("trial", bind("/srv/files", "/other")), False),
     ],
 )

@@ -397,16 +397,6 @@ def test_services_that_share_a_volume_start_and_move_together(how):
     assert len(nodes_of(world, "web")) == how.get("replicas", 1)
 
 
-@pytest.mark.parametrize(("args", "is_warned"), [((), True), (("worker",), False)])
-def test_a_second_instance_of_a_program_on_its_volume_is_warned_of(args, is_warned):
-    world, _ = with_database()
-    second = service("pg")
-    template = second.spec.task_template
-    template = replace(template, container_spec=replace(template.container, args=args))
-    deploy(world, replace(second, spec=replace(second.spec, task_template=template)))
-    assert ("name-db also uses volume data" in warnings(world, "pg")) is is_warned
-
-
 def test_a_volume_moves_to_the_node_that_a_second_service_needs():
     world, home = with_database()
     there = other_than(home)

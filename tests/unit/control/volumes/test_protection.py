@@ -4,13 +4,19 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.decision import shut_down
 from swarmlet.control.problems.listing import find_problems
-from swarmlet.control.volumes import failover, grouping, operations, protection, user_requests
+from swarmlet.control.volumes import (
+    failover,
+    grouping,
+    operations,
+    other_writers,
+    protection,
+    user_requests,
+)
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.control.volumes.node_requests import requests, secret_of
 from swarmlet.control.volumes.settings import backup_spec
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.leader import VOLUME_AT_RISK, volume_metrics
-from swarmlet.model.notices import texts_of
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, Mount, RestartPolicy, UpdateConfig, VolumeOptions
 from swarmlet.model.volumes.records import BackupSpec, StaleData, VolumeGroup, VolumeOperation
@@ -97,17 +103,8 @@ def test_a_start_first_update_becomes_stop_first_for_a_single_writer_volume(
 
 def test_a_second_service_on_the_volume_of_a_database_is_warned():
     world = deployed(volumes_policy="stay")
-    warnings = texts_of(volume_notes.volume_warnings(world.store, with_volumes("new", "data").spec))
-    assert "service name-web also uses volume data" in "".join(warnings)
-
-
-def test_different_programs_of_a_compose_file_share_a_volume_without_a_warning():
-    world = deployed(volumes_policy="move")
-    spec = with_volumes("new", "data").spec
-    container = replace(spec.task_template.container, args=("worker",))
-    template = replace(spec.task_template, container_spec=container)
-    spec = replace(spec, task_template=template, labels={"swarmlet.as-compose": "true"})
-    assert "also has" not in "".join(texts_of(volume_notes.volume_warnings(world.store, spec)))
+    [warning] = other_writers.warnings(world.store, with_volumes("new", "data").spec, None)
+    assert "service name-web also writes to volume data" in warning
 
 
 # --- groups ---------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from swarmlet.model import (
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.labels import Place
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes.writers import SHARES
 
 #: The labels that the project translates, or that only ask for what Compose does anyway.
 _TRANSLATED: Final = {
@@ -31,6 +32,7 @@ _TRANSLATED: Final = {
     publish_addresses.ADDRESS.name,
     runtimes.RUNTIME.name,
     serving.OPTIONAL.name,
+    SHARES.name,
     "swarmlet.ready.expose",
     "swarmlet.volumes.policy",
 }
