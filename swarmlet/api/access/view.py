@@ -311,7 +311,7 @@ class ScopedView(StoreView):
     def _files(self, table: NamedTable[_S], kind: GrantKind) -> NamedTable[_S]:
         def show(_: str, file: _S) -> _S | None:
             if not self._caller.sees(file.spec.labels):
-                if isinstance(file, Config) and self._deploys_with(file):
+                if kind is grant_kinds.CONFIG and self._deploys_with(file):
                     return file
                 return replace(file, data=b"") if self._is_granted(kind, file.spec.name) else None
             return replace(file, data=b"") if self._hides_values else file
@@ -319,7 +319,7 @@ class ScopedView(StoreView):
         objects = _Filtered(vars(table)["_objects"], show)
         return _with(table, _objects=objects, names=_names(table.names, objects))
 
-    def _deploys_with(self, config: Config) -> bool:
+    def _deploys_with(self, config: Secret | Config) -> bool:
         """Whether a config is the stored ``.env`` of a stack that the caller may deploy."""
         stack = stack_of_dotenv(config.spec.name, config.spec.labels)
         return bool(stack) and self._caller.has(Permission.DEPLOY) and self._caller.has_stack(stack)

@@ -128,6 +128,26 @@ def test_fresh_clones_and_git_clean_keep_the_data_and_hear_nothing_about_it(
     assert [lines_about(result, "data") for result in results] == [[], [], []]
 
 
+def test_release_folders_that_link_to_one_data_folder_all_get_its_data(
+    shop, compose, install, monkeypatch
+):
+    install(down=False)
+    put(shop.folder.parent / "shared", {})
+    for release in ("1", "2"):
+        clone(shop, monkeypatch, release)
+        Path("data").symlink_to("../../shared")
+        assert lines_about(compose("up -d --force-recreate"), "data") == []
+        assert seen(shop) == TUESDAY
+
+
+def test_a_project_with_a_name_keeps_its_data_when_its_folder_is_moved(shop, compose, install):
+    install()
+    shop.write(f"name: shop\n{shop.file.read_text()}")
+    shop.folder.rename(shop.folder.with_name("store"))
+    assert "warning" not in compose("up -d").err
+    assert seen(shop) == TUESDAY
+
+
 def test_a_removed_data_folder_keeps_its_data_and_the_plan_says_how_to_start_anew(
     shop, compose, install
 ):

@@ -91,7 +91,7 @@ def test_an_image_that_does_not_exist_yet_is_deployed_with_a_warning_about_its_v
 def test_an_image_that_must_never_be_pulled_is_not_pulled_for_its_volumes(shop, compose, registry):
     registry.throttled = {"daemon"}
     assert "shop_db gets no volume for a VOLUME of db:17" in compose("up -d --pull never", 9).err
-    assert targets(shop) == []
+    assert "db:17" not in shop.engine.images
 
 
 def test_up_refuses_to_mount_a_new_empty_volume_over_the_data_of_a_running_task(shop, compose):

@@ -522,7 +522,8 @@ def test_a_constraint_that_no_node_meets_fails_a_deployment_before_anything_stop
 @pytest.mark.parametrize("name", ["migrate", "web"])
 def test_a_service_serves_until_its_new_image_and_that_of_its_migration_are_pulled(site, name):
     registry = site.cluster.world.registry
-    site.write(with_image(name, registry.push("reg.example/app:3")))
+    text = with_image(name, registry.push("reg.example/app:3"))
+    site.write(text.replace("pull_policy: never", "pull_policy: missing"))
     registry.delays["reg.example"] = 6
     command = site.up(2)
     site.cluster.until(lambda: f"pulling for shop_{name}" in command.err)
