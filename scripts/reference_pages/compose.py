@@ -31,7 +31,7 @@ _DIFFERENCES: Final = {
     "`ps`": "It shows only the file's command, health check and published ports, not the image's. "
     "It lists no one-off and no sleeping service, and heeds `psFormat` only under `as-docker`.",
     "`run`": "It always removes its container, so `--name` has no effect, and it leaves no "
-    "orphan. It runs no hooks. If the service is running and `run` starts the same program, the "
+    "orphan. It runs no hooks. If the service is running and `run` names no program, the "
     "service's data is mounted [read-only](../one-offs.md#volumes).",
     "`run -t`, `exec -t`": "On a pipe they run without a terminal, where Compose's `run` fails.",
     "`run -v`": "A local path is "

@@ -12,7 +12,7 @@ from swarmlet.control.autoscaling.edits import initial_spec, keep_replicas
 from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.images.logins import login_for
 from swarmlet.control.stacks.running import running_stack
-from swarmlet.control.volumes.takers import takers
+from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.model.api.plan_routes import StepRequest
 from swarmlet.model.autoscaling import scaling_policy
@@ -32,9 +32,8 @@ from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, st
 from swarmlet.model.stack_planning.planner import ComputedPlan, compute_plan
 from swarmlet.model.stack_planning.running import ServiceTarget, WantedState
 from swarmlet.model.stack_plans import StepAction
-from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange, write_together
+from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
 from swarmlet.model.validate.specs import service_change_problems
-from swarmlet.model.volumes import rivals
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
 from swarmlet.state.access import grants_of
@@ -42,7 +41,7 @@ from swarmlet.state.commands import DeleteService, PutService, ServiceWrite
 from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.https.routes import is_leftover
 from swarmlet.state.stacks.deployments import changed_since
-from swarmlet.state.stopping import held_for_job, is_stopped
+from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
 from swarmlet.state.task_claims import has_completed
@@ -381,7 +380,8 @@ def obstacles(
         if step.restored is None:
             continue
         reasons = list(_spec_obstacles(view, stack, step.restored, step.service))
-        reasons += _volume_obstacles(view, step.service, step.restored, steps)
+        if holder := rollback_holder(view, step.service, step.restored, planned):
+            reasons.append(f"{holder.message}; {holder.advice}")
         try:
             admission.check(view, step.restored, step.service, planned)
         except SwarmletError as exc:
@@ -419,25 +419,6 @@ def _spec_obstacles(
     for config in container.configs:
         if view.configs.get(config.config_id) is None:
             yield f"the config {config.config_name} was removed; create it again under this name"
-
-
-def _volume_obstacles(
-    view: StoreView, service: Service | None, restored: ServiceSpec, steps: Sequence[Step]
-) -> Iterator[str]:
-    """Name each service that the rollback would leave on a volume, as one made by hand."""
-    for taker in takers(view, service, restored):
-        present = taker.service.spec
-        other = planned_specs(steps).get(present.name, present)
-        if other is None or not write_together(restored, other) or is_stopped(view, taker.service):
-            continue
-        # The earlier version may have an application and its worker on the volume.
-        is_of_version = any(step.name == present.name for step in steps)
-        containers = (spec.task_template.container for spec in (restored, other))
-        if not is_of_version or rivals.is_same_program(*containers):
-            yield (
-                f"{taker.message}; first run swarmlet service stop {present.name}, "
-                "and do not start or deploy it with this volume again"
-            )
 
 
 def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: Instant) -> str:

@@ -4,8 +4,7 @@ from collections.abc import Iterator, Mapping
 
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_planning.running import Claim
-from swarmlet.model.stacks import write_together
-from swarmlet.model.volumes import rivals
+from swarmlet.model.volumes import writers
 
 
 def volume_claims(
@@ -15,13 +14,6 @@ def volume_claims(
 
     Two databases on the same files destroy them.
     """
-    for taker, spec in after.items():
-        if spec == before.get(taker):
-            continue
-        for giver, old in before.items():
-            joins = write_together(spec, old) and not write_together(before.get(taker), old)
-            if giver != taker and joins and not write_together(spec, after.get(giver)):
-                volume = rivals.volume_of_both(spec, old)
-                conflict = f"{taker} would write to volume {volume} beside {giver}"
-                advice = f"first run swarmlet service stop {giver}"
-                yield Claim(taker, giver, conflict, advice, volume)
+    for giver, taker, volume in writers.transfers(before, after):
+        conflict = f"{taker} would write to volume {volume} beside {giver}"
+        yield Claim(taker, giver, conflict, f"first run swarmlet service stop {giver}", volume)
