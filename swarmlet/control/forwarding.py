@@ -59,7 +59,7 @@ from swarmlet.model.publish_addresses import (
     publish_addresses,
 )
 from swarmlet.model.serving import is_optional
-from swarmlet.model.specs import Platform
+from swarmlet.model.specs import Platform, PortConfig
 from swarmlet.model.template_expansion import TemplateContext, expand_text, is_template
 from swarmlet.model.templates import BadTemplate, TemplateScope
 from swarmlet.state.access import enforced_attachments
@@ -317,10 +317,18 @@ def _routes_for_nodes(view: StoreView, service_id: str) -> Iterator[RouteRecord]
             yield route
 
 
+def _is_lent(view: StoreView, service: Service, port: PortConfig) -> bool:
+    """Whether a port of a stopped service leads to another service of its stack for now."""
+    publisher = view.publisher(port.key)
+    return publisher is not None and publisher.id != service.id
+
+
 def _service_with_policy(view: StoreView, ident: str) -> ServiceRecord | None:
     service = view.service(ident)
     guarded = policy_record(view, ident)
-    service = service and replace(service, attachments=enforced_attachments(view, service))
+    if service is not None:
+        ports = tuple(port for port in service.ports if not _is_lent(view, service, port))
+        service = replace(service, attachments=enforced_attachments(view, service), ports=ports)
     record = service_record(service, tuple(_routes_for_nodes(view, ident))) if service else None
     if record and service and is_stopped(view, service):
         # No task will come, so clients are refused at once.

@@ -1,6 +1,6 @@
 """Converts a stack to Docker's specs, and reports all of its problems at once."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import Final, NamedTuple
@@ -124,16 +124,18 @@ def validate_stack(
     project: Project,
     namespace: str,
     data_problems: Callable[[Stack], Iterable[Diagnostic]] = lambda _: (),
+    only: Container[str] | None = None,
 ) -> Stack:
     """Validate a stack and convert it to specs. Raises StackError with all its problems.
 
-    ``data_problems`` checks the data of secrets and configs, wherever that is stored.
+    ``data_problems`` checks the data of secrets and configs, wherever that is stored. If ``only``
+    some services are to run, the others may have the same ports.
     """
     root, findings = project.root, project.findings
     schema.validate_schema(root, findings)
     _limit_ports(root, findings)
     stack = convert_stack(root, namespace, findings)
-    _validate_services(root, stack, namespace, findings)
+    _validate_services(root, stack, namespace, findings, only)
     _validate_networks(root, stack, namespace, findings)
     findings.problems.extend(data_problems(stack))
     if findings.problems:
@@ -187,7 +189,9 @@ def _with_placeholder_ids(spec: Json) -> Json:
     return spec | {"TaskTemplate": template | {"ContainerSpec": container | files}}
 
 
-def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:
+def _validate_services(
+    root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics, only: Container[str] | None
+) -> None:
     """Run the cluster's validation on each service that has no errors so far."""
     services = FieldReader(root, "", findings).child("services")
     specs = {spec["Name"]: spec for spec in stack.services}
@@ -219,7 +223,8 @@ def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: D
                 reader.refuse(key, problem.message)
             else:
                 findings.report(services.mark(name), reader.path, str(problem))
-        _publish(name, spec, reader, published)
+        if only is None or name in only:
+            _publish(name, spec, reader, published)
         if not problems:
             _route(name, service_spec, reader, routes)
 

@@ -5,7 +5,7 @@ can leak: the allocations follow from the stored objects (docs/design/net.md).
 """
 
 import ipaddress
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import cache, partial
 from typing import Final, NamedTuple
 
@@ -29,7 +29,7 @@ from swarmlet.model.objects import Network, Service, Task, TaskCause, TaskState,
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import formats, ingress
+from swarmlet.state import formats, ingress, shared_ports
 from swarmlet.state.commands import Refusal
 from swarmlet.state.https.routes import MayDisplace, displaces_none, resolve_routes
 from swarmlet.state.ipam import first_free_subnet
@@ -170,11 +170,23 @@ class ServiceEndpoint(NamedTuple):
 JoinedNetwork = tuple[Network, tuple[str, ...]]
 
 
+class Standing(NamedTuple):
+    """What holds of a service after a write, although its spec does not say it."""
+
+    is_confined: bool
+    #: It is stopped until a user starts it.
+    is_resting: bool
+
+
 def allocate_endpoint(
-    store: Store, new: Service, old: Service | None, may_displace: MayDisplace, *, is_confined: bool
+    store: Store,
+    new: Service,
+    old: Service | None,
+    may_displace: MayDisplace,
+    standing: Standing,
 ) -> ServiceEndpoint | Refusal:
     """Allocate the virtual addresses, ports and routes of a service; existing ones stay."""
-    requested = _resolve_endpoint(store, new, old, store.at, may_displace, is_confined=is_confined)
+    requested = _resolve_endpoint(store, new, old, store.at, may_displace, standing)
     if isinstance(requested, Refusal):
         return requested
     networks, ports, routes = requested
@@ -209,9 +221,8 @@ def allocation_refusal(
     may_displace: MayDisplace = displaces_none,
 ) -> Refusal | None:
     """Check whether a service could get its addresses and ports now, without allocating them."""
-    requested = _resolve_endpoint(
-        view, new, old, now, may_displace, is_confined=new.id in view.confined
-    )
+    standing = Standing(new.id in view.confined, shared_ports.rests(view, new))
+    requested = _resolve_endpoint(view, new, old, now, may_displace, standing)
     return requested if isinstance(requested, Refusal) else None
 
 
@@ -221,11 +232,10 @@ def _resolve_endpoint(
     old: Service | None,
     now: Instant,
     may_displace: MayDisplace,
-    *,
-    is_confined: bool,
+    standing: Standing,
 ) -> tuple[list[JoinedNetwork], tuple[PortConfig, ...], tuple[RouteRecord, ...]] | Refusal:
     """The networks, ports and routes that a service would get, or the reason why it cannot."""
-    ports = _assign_ports(view, new, old)
+    ports = _assign_ports(view, new, old, is_resting=standing.is_resting)
     if isinstance(ports, Refusal):
         return ports
     routes = resolve_routes(view, new, old, may_displace)
@@ -234,7 +244,7 @@ def _resolve_endpoint(
 
     keeps_ingress = _keeps_ingress(view, new, old)
     # In the ingress network, a deployer's tasks would meet those of all other stacks.
-    gets_own_network = is_confined and ingress.lacks_network(new.spec)
+    gets_own_network = standing.is_confined and ingress.lacks_network(new.spec)
     if keeps_ingress and old is not None and not _is_replaced(old, new):
         gets_own_network = False  # not yet: the move would restart tasks that otherwise run on
     default: Network | Refusal | None
@@ -339,7 +349,7 @@ def _joined_networks(
 
 
 def _assign_ports(
-    store: StoreView, new: Service, old: Service | None
+    store: StoreView, new: Service, old: Service | None, *, is_resting: bool
 ) -> tuple[PortConfig, ...] | Refusal:
     """The ports of a spec, with a published port allocated where the spec names none."""
     if not new.spec.ports:
@@ -360,7 +370,10 @@ def _assign_ports(
                     "rpc error: code = InvalidArgument desc = "
                     f"port '{port.published_port}' is {owner}: publish another",
                 )
-            other = _conflicting_service(store, new.id, port, on_hosts)
+            other = shared_ports.rival_for(store, new, port, is_resting=is_resting)
+            # Two services may have a host port, on nodes of their own.
+            if other is None and port.publish_mode != "host":
+                other = on_hosts.get(port.key)
             if other is not None:
                 return _port_conflict(port, other)
             allocated.append(port)
@@ -417,16 +430,18 @@ def _host_port_owners(store: StoreView, service_id: str) -> dict[PortKey, Servic
     return owners
 
 
-def _conflicting_service(
-    store: StoreView, service_id: str, port: PortConfig, on_hosts: Mapping[PortKey, Service]
-) -> Service | None:
-    """Another service whose published port conflicts with this one, in ingress or host mode."""
-    owner = store.publisher(port.key)
-    if owner is not None and owner.id != service_id:
-        return owner
-    if port.publish_mode == "host":
-        return None  # two services may have a host port, on nodes of their own
-    return on_hosts.get(port.key)
+def start_refusal(view: StoreView, service: Service) -> Refusal | None:
+    """Refuse to start a service while another one of its stack runs with one of its ports."""
+    for port in service.ports:
+        if port.publish_mode == "host":
+            continue
+        if other := shared_ports.rival_for(view, service, port, is_resting=False):
+            message = (
+                f"{service.spec.name} cannot start while {other.spec.name} has its port "
+                f"{port.published_port}; stop that one first"
+            )
+            return Refusal(FailedPrecondition.code, message)
+    return None
 
 
 def _port_conflict(port: PortConfig, other: Service) -> Refusal:

@@ -112,6 +112,7 @@ V0_6: Final = FORMATS["0.6"]
 #: The present version of a service has an outcome, with the incidents of its replicas.
 #: A database knows its setup, the results of its trial replays, and whether it has unlogged tables.
 #: A plan has a hash of its request.
+#: Two services of a stack may have one port, if only one of them runs.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT

@@ -55,6 +55,7 @@ from swarmlet.state import (
     schedules,
     secrets,
     serving,
+    shared_ports,
     sidecars,
     stopping,
     task_claims,
@@ -237,7 +238,9 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
     # The allocation changes the store, and nothing undoes that. So no refusal may come after it.
     may_displace = partial(deployments.may_displace, store, command)
     is_confined = access.is_confined(store, command, old)
-    endpoint = allocator.allocate_endpoint(store, new, old, may_displace, is_confined=is_confined)
+    is_resting = shared_ports.rests(store, old) if old else command.is_stopped
+    standing = allocator.Standing(is_confined, is_resting)
+    endpoint = allocator.allocate_endpoint(store, new, old, may_displace, standing)
     if isinstance(endpoint, Refusal):
         return endpoint
 
@@ -453,6 +456,8 @@ def _set_stopped(store: Store, command: commands.SetStopped, now: Instant) -> Ou
         return Refusal(NotFound.code, f"service {command.id} not found")
     if command.for_job and old.id in store.stopped and old.id not in store.held_for_jobs:
         return None  # a user has stopped it, and only a user starts it
+    if not command.is_stopped and (refusal := allocator.start_refusal(store, old)):
+        return refusal
     if command.for_job and command.is_stopped:
         store.put(store.held_for_jobs, old.id, now)
     else:

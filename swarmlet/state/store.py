@@ -221,7 +221,7 @@ class StoreView:
         self._pools: dict[str, AddressPool] = {}
         self._ingress: list[tuple[Network, AddressPool]] = []
         self._services_by_network: dict[str, dict[str, Service]] = {}
-        self._published: dict[PortKey, str] = {}
+        self._published: dict[PortKey, frozenset[str]] = {}
         self._containers: dict[str, AttachedContainer] = {}
         self._containers_by_node: dict[str, dict[str, AttachedContainer]] = {}
         self._nodes: dict[str, Node] = {}
@@ -397,9 +397,12 @@ class StoreView:
         return self._containers_by_node.get(node_id, {}).values()
 
     def publisher(self, key: PortKey) -> Service | None:
-        """The service that publishes this port on all nodes."""
-        service_id = self._published.get(key)
-        return None if service_id is None else self._services[service_id]
+        """The service that publishes this port on all nodes; of several, the one that runs."""
+        return min(self.publishers(key), key=lambda each: each.id in self.stopped, default=None)
+
+    def publishers(self, key: PortKey) -> list[Service]:
+        """All services that have this port (:mod:`.shared_ports`)."""
+        return [self._services[ident] for ident in sorted(self._published.get(key, ()))]
 
     def task(self, task_id: str) -> Task | None:
         return self._tasks.get(task_id)
@@ -594,7 +597,8 @@ class Store(StoreView):
         for attachment in service.attachments:
             self._services_by_network.setdefault(attachment.network_id, {})[service.id] = service
         for key in ingress_ports(service.ports):
-            self._published[key] = service.id
+            self._published[key] = self._published.get(key, frozenset()) | {service.id}
+            self.change.services.update(self._published[key])  # the port may have changed hands
         self._services[service.id] = service
         if main := main_name(service.spec):
             self._sidecars.setdefault(main, {})[service.id] = service
@@ -646,7 +650,9 @@ class Store(StoreView):
         for attachment in old.attachments:
             _discard(self._services_by_network, attachment.network_id, old.id)
         for key in ingress_ports(old.ports):
-            del self._published[key]
+            if others := self._published.pop(key) - {old.id}:
+                self._published[key] = others
+                self.change.services.update(others)
 
     def put_task(self, task: Task) -> None:
         """Insert or replace a task. It keeps its addresses until it has ended."""

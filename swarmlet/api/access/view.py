@@ -152,7 +152,7 @@ class ScopedView(StoreView):
                 ("_services_by_network", "_sidecars"),
                 lambda _, services: _Filtered(services, self._service),
             ),
-            "_published": lambda _, ident: self._row_of_service(ident, ident),
+            "_published": lambda _, idents: self._row_of_service(min(idents), idents),
         }
         indexes = {name: _Filtered(vars(source)[name], show) for name, show in rules.items()}
         rules = {

@@ -208,7 +208,7 @@ def load_stack(
                 note_writer = partial(leave_notes, app, project, facts)
             original = project
             project, decisions = rewrite_project(project, facts)
-            rewrite_with = partial(_rewrite_again, app, original, facts, decisions)
+            rewrite_with = partial(_rewrite_again, app, original, facts, decisions, sources.only)
         elif sources.send or sources.no_send:
             raise UsageError(
                 "--send and --no-send are for a Compose file", advice="add --as-compose"
@@ -226,7 +226,7 @@ def load_stack(
             project.findings.warnings.extend(problems)
             return ()
 
-        stack = validate_stack(project, name, data_problems)
+        stack = validate_stack(project, name, data_problems, sources.only)
     data = [each for file, each in zip(stack.files, data, strict=True) if file not in lacking]
     stack = stack._replace(files=[file for file in stack.files if file not in lacking])
     for warning in stack.warnings:
@@ -298,12 +298,17 @@ def load_builds(app: App, sources: StackInputs, name: str) -> dict[str, ImageBui
 
 
 def _rewrite_again(
-    app: App, project: Project, facts: ComposeFacts, said: list[str], volumes: ImageVolumes
+    app: App,
+    project: Project,
+    facts: ComposeFacts,
+    said: list[str],
+    only: Collection[str] | None,
+    volumes: ImageVolumes,
 ) -> tuple[Stack, list[str]]:
     facts = replace(facts, image_volumes={**volumes, **facts.image_volumes})
     with report_stack_errors(app, after="nothing was deployed."):
         project, decisions = rewrite_project(project._replace(findings=Diagnostics()), facts)
-        stack = validate_stack(project, facts.stack)
+        stack = validate_stack(project, facts.stack, only=only)
     return stack, [line for line in decisions if line not in said]
 
 

@@ -9,7 +9,7 @@ from swarmlet.cli.errors import InvalidSpec
 from swarmlet.display.ports import port_ranges
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.dependencies import Dependency, deployment_stages
-from swarmlet.model.specs import PortConfig, ServiceSpec
+from swarmlet.model.specs import PortConfig, ServiceSpec, stack_of
 
 ProtocolPort = tuple[str, int]
 
@@ -27,7 +27,10 @@ def port_holders(
     previous_owners: dict[str, list[str]] = {}
     conflicts = []
     exposed = services.list_exposed_services(app)
+    stopped = {each.spec.name: stack_of(each.spec) for each in exposed if each.stopped}
     for name, (protocol, number), owner in _taken_ports(desired, exposed):
+        if stopped.get(owner) == stack_of(desired[name]) and owner not in desired:
+            continue  # within a stack, only the service that runs needs the port
         will_free_it = owner in desired or (prune and owner in current)
         if will_free_it:
             previous_owners.setdefault(name, []).append(owner)
@@ -38,7 +41,8 @@ def port_holders(
         raise InvalidSpec(
             "; ".join(conflicts),
             why="nothing was deployed",
-            advice="publish another port, or remove it from the other service first",
+            advice="publish another port, or remove it from the other service first; within a "
+            "stack, it is enough to stop that service",
         )
     return previous_owners
 

@@ -37,7 +37,8 @@ def compute_plan(running: RunningStack, wanted: WantedState) -> ComputedPlan:
     afterwards = {name: spec for name, spec in running.specs.items() if name not in removed} | specs
 
     order = _Order(wanted)
-    for claim in (*port_claims(running, specs), *proxy_port_claims(running, specs)):
+    idle = {each.step.service for each in wanted.targets if each.step.action is StepAction.IDLE}
+    for claim in (*port_claims(running, specs, idle), *proxy_port_claims(running, specs)):
         order.hand_over(claim, Dependency(claim.holder, required=False))
     for claim in volume_claims(running.specs, afterwards):
         # The taker's task waits on its node until the holder's task has ended.

@@ -1,0 +1,39 @@
+"""Lets two services of a stack publish one port, as long as only one of them runs.
+
+Compose's users switch between two profiles with ``stop`` and ``up``. A stopped service keeps its
+port against every other stack.
+"""
+
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import PortConfig, stack_of
+from swarmlet.state import formats
+from swarmlet.state.stopping import is_held
+from swarmlet.state.store import StoreView
+
+
+def rests(view: StoreView, service: Service) -> bool:
+    """Whether a service is stopped until a user starts it.
+
+    If the leader has stopped it for a job or a recovery, it must find its ports free afterwards.
+    """
+    if service.id not in view.stopped:
+        return False
+    return service.id not in view.held_for_jobs and not is_held(view, service)
+
+
+def rival_for(
+    view: StoreView, service: Service, port: PortConfig, *, is_resting: bool
+) -> Service | None:
+    """The service that publishes a port on all nodes, and keeps this one from having it."""
+    stack = stack_of(service.spec)
+    may_share = bool(stack) and port.publish_mode != "host"
+    if view.effective_format < formats.V0_7:
+        may_share = False
+    for other in view.publishers(port.key):
+        if other.id == service.id:
+            continue
+        if not may_share or stack_of(other.spec) != stack:
+            return other
+        if not is_resting and not rests(view, other):
+            return other
+    return None
