@@ -1,5 +1,7 @@
 """Finds the folders in which an engine keeps its data, which may lie on several disks."""
 
+import os
+import re
 import socket
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +16,9 @@ _CONTAINERD_ROOT: Final = "/var/lib/containerd"
 #: containerd keeps this file open, below its root.
 _CONTAINERD_DATABASE: Final = ("io.containerd.metadata.v1.bolt", "meta.db")
 
+#: The line of a process's mountinfo for a root that is an overlay.
+_UPPER_FOLDER: Final = re.compile(r"^\S+ \S+ \S+ \S+ / .*[ ,]upperdir=([^,\s]+)", re.MULTILINE)
+
 
 def data_folders(info: Json) -> tuple[str, ...]:
     """The engine's root, then the folders of its images, for its ``/info``. Blocks."""
@@ -24,6 +29,18 @@ def data_folders(info: Json) -> tuple[str, ...]:
         address = (info.get("Containerd") or {}).get("Address") or _CONTAINERD_SOCKET
         return root, _containerd_root(address)
     return root, str(Path(root, info.get("Driver") or ""))
+
+
+def writable_layer(details: Json) -> str:
+    """The folder with an inspected container's own files; "" if it cannot be found."""
+    if upper := ((details.get("GraphDriver") or {}).get("Data") or {}).get("UpperDir"):
+        return str(upper)
+    # An engine that keeps its images in containerd does not name it, but a running process does.
+    with suppress(OSError):
+        pid = (details.get("State") or {}).get("Pid")
+        if found := _UPPER_FOLDER.search(os.fsdecode(Path(f"/proc/{pid}/mountinfo").read_bytes())):
+            return found[1]
+    return ""
 
 
 def _containerd_root(address: str) -> str:

@@ -17,6 +17,10 @@ class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
     free_inodes: int = 0
     read_only: bool = False
 
+    @property
+    def has_few_inodes(self) -> bool:
+        return self.free_inodes < self.inodes / 10
+
 
 class OwnerKind(enum.StrEnum):
     """What takes space on a disk. The values are sent between nodes, and to clients."""
@@ -49,6 +53,8 @@ class DiskOwner(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     services: tuple[str, ...] = ()
     size: int = 0
     is_partial: bool = False
+    #: The number of its files and folders; 0 if they were not counted. Since 0.7.
+    files: int = 0
 
 
 class NodeDisk(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

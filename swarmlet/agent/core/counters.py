@@ -44,12 +44,14 @@ class UsageCounters(msgspec.Struct, frozen=True, kw_only=True):
     memory_kills: int = 0
     memory_peak: int = 0
     page_cache: int = 0
+    #: The present number of processes and threads; 0 if they were not counted.
+    processes: int = 0
 
 
 def usage_between(before: UsageCounters | None, after: UsageCounters) -> ResourceUsage:
     """The usage per second between two samples. A counter that was reset gives 0."""
     if before is None or before.at >= after.at:
-        return ResourceUsage(memory=after.memory)
+        return ResourceUsage(memory=after.memory, processes=after.processes)
     seconds = after.at - before.at
 
     def rate(old: int, new: int) -> int:
@@ -62,6 +64,7 @@ def usage_between(before: UsageCounters | None, after: UsageCounters) -> Resourc
         sent=rate(before.sent, after.sent),
         read=rate(before.read, after.read),
         written=rate(before.written, after.written),
+        processes=after.processes,
     )
 
 
@@ -86,6 +89,7 @@ class CgroupFiles(NamedTuple):
     memory_events: str
     memory_peak: str
     blocks: str
+    processes: str
     unified: bool
 
 
@@ -105,6 +109,7 @@ def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
             memory_events=f"{memory}.oom_control",
             memory_peak=f"{memory}.max_usage_in_bytes",
             blocks=f"blkio{paths['blkio']}/blkio.throttle.io_service_bytes_recursive",
+            processes=f"pids{paths.get('pids', paths['memory'])}/pids.current",
             unified=False,
         )
     if "" not in paths:
@@ -117,6 +122,7 @@ def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
         memory_events=f"{folder}/memory.events",
         memory_peak=f"{folder}/memory.peak",
         blocks=f"{folder}/io.stat",
+        processes=f"{folder}/pids.current",
         unified=True,
     )
 
@@ -240,4 +246,5 @@ def parse_engine_stats(stats: JsonObject, timestamp: Seconds) -> UsageCounters:
         sent=sent,
         read=io_bytes["read"],
         written=io_bytes["written"],
+        processes=(stats.get("pids_stats") or {}).get("current", 0),
     )

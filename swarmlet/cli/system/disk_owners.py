@@ -33,8 +33,8 @@ LEAST_SIZE: Final = 1 << 20
 #: Timeout in seconds for the answer. A manager gives a minute to each batch of nodes.
 TIMEOUT: Final = 600.0
 
-#: A table warns if less than this share of a disk's inodes is free: its bytes would not tell.
-_FEW_INODES: Final = 0.1
+#: On a disk with few inodes left, tables also have the owners of this share of its inodes.
+_MANY_FILES: Final = 0.01
 
 
 def print_owners(app: App, node: str) -> None:
@@ -86,13 +86,21 @@ def _disks(report: DiskReport) -> Iterator[tuple[NodeDisks, NodeDisk]]:
 
 
 def _shown_owners(disk: NodeDisk) -> list[DiskOwner]:
-    return [owner for owner in disk.owners if owner.size >= LEAST_SIZE or owner.is_partial]
+    """The owners of many files if inodes run out, the worst first; then those of many bytes."""
+    crowded = [owner for owner in disk.owners if _has_many_files(disk, owner)]
+    crowded.sort(key=lambda owner: -owner.files)
+    large = (owner for owner in disk.owners if owner.size >= LEAST_SIZE or owner.is_partial)
+    return [*crowded, *(owner for owner in large if owner not in crowded)]
+
+
+def _has_many_files(disk: NodeDisk, owner: DiskOwner) -> bool:
+    return disk.space.has_few_inodes and owner.files >= _MANY_FILES * disk.space.inodes
 
 
 def _table_rows(report: DiskReport, limit: int | None = None) -> Iterator[TableRow]:
     """Yield a row for each user of disk space. Only a disk's first row describes the disk."""
     for node, disk in _disks(report):
-        cells = [_owner_cells(owner) for owner in _shown_owners(disk)[:limit]]
+        cells = [_owner_cells(disk, owner) for owner in _shown_owners(disk)[:limit]]
         first, *rest = cells or [{}]
         yield _disk_cells(node, disk) | first
         yield from rest
@@ -103,10 +111,12 @@ def _all_rows(report: DiskReport) -> Iterator[TableRow]:
         for owner in disk.owners:
             yield {
                 **_disk_cells(node, disk),
-                **_owner_cells(owner),
+                **_owner_cells(disk, owner),
+                "Owner": describe_owner(owner),
                 "DiskBytes": str(disk.space.size),
                 "FreeBytes": str(disk.space.free),
                 "Bytes": str(owner.size),
+                "Files": str(owner.files),
                 "Partial": str(owner.is_partial).lower(),
                 "Kind": owner.kind,
                 "Name": owner.name,
@@ -120,8 +130,9 @@ def _disk_cells(node: NodeDisks, disk: NodeDisk) -> dict[str, str]:
     return {"Node": node.name, "Disk": disk.space.path, "Free": free}
 
 
-def _owner_cells(owner: DiskOwner) -> dict[str, str]:
-    return {"Size": owner_size(owner), "Owner": describe_owner(owner)}
+def _owner_cells(disk: NodeDisk, owner: DiskOwner) -> dict[str, str]:
+    files = f" ({owner.files} files)" if _has_many_files(disk, owner) else ""
+    return {"Size": owner_size(owner), "Owner": describe_owner(owner) + files}
 
 
 def _note_how_to_free(app: App, report: DiskReport) -> None:
@@ -149,5 +160,5 @@ def _warn(app: App, report: DiskReport) -> None:
                 f"{node.name}: not all files in {space.path} could be counted in time; what "
                 'the sizes with + lack is in "everything else"'
             )
-        if space.free_inodes < _FEW_INODES * space.inodes:
+        if space.has_few_inodes:
             app.warn(f"{node.name}: {space.path} has room for {space.free_inodes} more files")

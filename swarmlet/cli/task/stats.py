@@ -27,6 +27,7 @@ COLUMNS: Final = (
     Column("MEMORY", "MemUsage"),
     Column("NET IN / OUT", "NetIO", 3),
     Column("READ / WRITTEN", "BlockIO", 4),
+    Column("PIDS", "PIDs", 2),
 )
 
 #: Moves the cursor to the top left, and clears the screen.
@@ -62,7 +63,7 @@ _OTHER_LINES: Final = 3
 @NO_TRUNC
 @pass_app
 def stats(app: App, names: tuple[str, ...], since: str, until: str, *, no_stream: bool) -> None:
-    """Show the resource usage of tasks: processor, memory, network and disk.
+    """Show the resource usage of tasks: processor, memory, network, disk and processes.
 
     It runs until Ctrl-C, even if its output is piped. For one table, add --no-stream.
 
@@ -119,7 +120,7 @@ def _row(cluster: ClusterModel, task: TaskRow) -> TableRow:
     row = {"ID": task.id, "Name": task_name(cluster, task), "Node": task_node(cluster, task)}
     usage = cluster.sample.tasks.get(task.id)
     if usage is None:  # its node does not answer, or has no sample yet
-        return row | dict.fromkeys(("CPUPerc", "MemUsage", "NetIO", "BlockIO"), "-")
+        return row | dict.fromkeys(("CPUPerc", "MemUsage", "NetIO", "BlockIO", "PIDs"), "-")
     limit = f" / {format_bytes(task.memory)}" if task.memory else ""
     return {
         **row,
@@ -127,4 +128,5 @@ def _row(cluster: ClusterModel, task: TaskRow) -> TableRow:
         "MemUsage": format_bytes(usage.memory) + limit,
         "NetIO": f"{format_bytes(usage.received)}/s / {format_bytes(usage.sent)}/s",
         "BlockIO": f"{format_bytes(usage.read)}/s / {format_bytes(usage.written)}/s",
+        "PIDs": str(usage.processes or "-"),
     }

@@ -19,11 +19,15 @@ def shortage_problems(
     view: StoreView, node: Node, shortages: Iterable[Shortage]
 ) -> dict[ProblemKind, ClusterProblem]:
     """The worst problem of each kind. A past shortage counts until its culprit is removed."""
+
+    def existing(tasks: Iterable[Holder]) -> tuple[Holder, ...]:
+        return tuple(task for task in tasks if view.service_by_name(task.service))
+
     problems = []
-    for shortage in shortages:
-        culprit = shortage.culprit
-        is_removed = culprit is not None and view.service_by_name(culprit.service) is None
-        if not is_removed:
+    for reported in shortages:
+        ended = existing(reported.ended)
+        shortage = replace(reported, ended=ended, cleared=existing(reported.cleared))
+        if shortage.culprit is None or existing([shortage.culprit]):
             problems.append(_problem(node, shortage))
         elif shortage.is_present:
             problems.append(_problem(node, replace(shortage, culprit=None)))
@@ -64,11 +68,13 @@ def _facts(shortage: Shortage) -> Iterator[str]:
         place = shortage.path or "it"
         yield f"{place} has {amount(shortage.free)} of {amount(shortage.size)} left"
     holders = list(shortage.holders)
+    outside = shortage.outside
     if shortage.culprit and shortage.culprit.name not in {holder.name for holder in holders}:
         holders.insert(0, shortage.culprit)
+        outside -= shortage.culprit.amount  # it has ended, and left its files behind
     shares = [f"{holder.name} held {amount(holder.amount)}" for holder in holders]
-    if shortage.outside > max((holder.amount for holder in holders), default=0):
-        shares.append(f"{amount(shortage.outside)} were in use outside the running tasks")
+    if outside > max((holder.amount for holder in holders), default=0):
+        shares.append(f"{amount(outside)} were in use otherwise")
     if shares:
         yield ", ".join(shares)
     if shortage.ended:

@@ -17,8 +17,8 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from swarmlet.engine.folders import data_folders
-from swarmlet.errors import SwarmletError
+from swarmlet.engine.folders import data_folders, writable_layer
+from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.dashboard.core import disk_places
 from swarmlet.features.dashboard.core.disk_places import DiskPlace
@@ -61,6 +61,8 @@ class _Inventory(msgspec.Struct):
     info: Json = None
     containers: list[Json] = []
     container_sizes: dict[str, int] = {}
+    #: The folder with the own files of each container, if its engine names one.
+    layers: dict[str, str] = {}
     volumes: list[Json] = []
     copies: Path | None = None
     backup_cache: Path | None = None
@@ -105,10 +107,26 @@ class DiskMeter(NodePart):
         try:
             with trio.fail_after(SIZES_TIMEOUT):
                 inventory.container_sizes = await engine.container_sizes()
+                await self._find_layers(inventory)
         except (SwarmletError, trio.TooSlowError):
             inventory.warnings.append(
                 "its engine has not measured the files in containers, so they count as images"
             )
+
+    async def _find_layers(self, inventory: _Inventory) -> None:
+        """On a disk that runs out of inodes, the engine's sizes do not show who has the files."""
+
+        def has_few_inodes() -> bool:
+            disks = probe.disk_space(data_folders(inventory.info))
+            return any(disk.has_few_inodes for disk in disks)
+
+        limiter = self._disk_thread
+        if await trio.to_thread.run_sync(has_few_inodes, abandon_on_cancel=True, limiter=limiter):
+            for container in inventory.containers:
+                with suppress(NotFound):  # it was removed meanwhile
+                    details = await self._context.engine.inspect(container["Id"])
+                    if layer := writable_layer(details):
+                        inventory.layers[container["Id"]] = layer
 
 
 # --- in the thread ------------------------------------------------------------------------------
@@ -148,7 +166,7 @@ class _DiskSurvey:
 
     def parts(self, device: str) -> list[DiskOwner]:
         return [
-            replace(owner, size=size.size, is_partial=size.is_partial)
+            replace(owner, size=size.size, files=size.files, is_partial=size.is_partial)
             for owner, size in self._sizes[device]
         ]
 
@@ -217,6 +235,10 @@ def _known_places(inventory: _Inventory, engine_folders: Iterable[Path]) -> Iter
                 yield DiskPlace(folder, DiskOwner(kind=OwnerKind.COPY, name=name))
     if inventory.info is not None:
         yield from disk_places.log_places(inventory.info, inventory.containers)
+    for container in inventory.containers:
+        if layer := inventory.layers.get(container["Id"]):
+            owner = disk_places.container_owner(OwnerKind.CONTAINER_FILES, container)
+            yield DiskPlace(Path(layer), owner)
     yield from disk_places.mounted_places(inventory.volumes, inventory.containers)
 
 
@@ -231,6 +253,8 @@ def _other_places(survey: _DiskSurvey) -> list[DiskPlace]:
 
 def _container_files(inventory: _Inventory) -> Iterator[DiskOwner]:
     for container in inventory.containers:
+        if container["Id"] in inventory.layers:
+            continue  # its folder was counted
         owner = disk_places.container_owner(OwnerKind.CONTAINER_FILES, container)
         yield replace(owner, size=inventory.container_sizes.get(container["Id"], 0))
 

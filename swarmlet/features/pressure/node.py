@@ -214,7 +214,7 @@ class PressureGuard(NodePart):
         return sizes
 
     async def _clear(self, task: Holder, container: Container, shortage: Shortage) -> None:
-        log.warning("container-cleared", task=task.task_id, short_of=shortage.supply)
+        log.warning("container-cleared", task=task.task_id, short_of=shortage.supply.value)
         self._records[shortage.supply].note_harm(Harm.CLEARED, task, shortage, trio.current_time())
         worker = self._agent.worker
         worker.discard_container(task.task_id)
@@ -290,7 +290,7 @@ class PressureGuard(NodePart):
             except SwarmletError:
                 worker.note_forced_end(task.task_id, None)
                 raise
-        log.warning("runaway-task-ended", task=task.task_id, short_of=supply, held=amount)
+        log.warning("runaway-task-ended", task=task.task_id, short_of=supply.value, held=amount)
         holder = replace(_holder(task), amount=amount)
         shortage = replace(self._describe(watch), culprit=holder)
         self._records[supply].note_harm(Harm.ENDED, holder, shortage, trio.current_time())

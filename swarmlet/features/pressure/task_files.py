@@ -1,15 +1,13 @@
 """Measures the disks of a node's engine, and what each task has on one of them. All calls block."""
 
 import os
-import re
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmlet.engine.folders import data_folders
+from swarmlet.engine.folders import data_folders, writable_layer
 from swarmlet.features.pressure.core.rule import Holding, SupplyLevel
 from swarmlet.host import probe
 from swarmlet.model.json_types import Json
@@ -23,8 +21,6 @@ COUNT_TIMEOUT: Final = 3.0
 
 #: Seconds for which a changed file counts as new.
 FRESH_FOR: Final = 60.0
-
-_UPPER_FOLDER: Final = re.compile(r"^\S+ \S+ \S+ \S+ / .*[ ,]upperdir=([^,\s]+)", re.MULTILINE)
 
 
 class TaskOnDisk(NamedTuple):
@@ -120,14 +116,8 @@ def _holding(supply: Supply, task: TaskOnDisk, parts: Iterable[_Counted]) -> Hol
 
 def _own_files(details: Json) -> Iterator[str]:
     """The writable layer of a container, and its log."""
-    if upper := ((details.get("GraphDriver") or {}).get("Data") or {}).get("UpperDir"):
-        yield upper
-    else:  # an engine that keeps its images in containerd does not name the folder
-        with suppress(OSError):
-            pid = (details.get("State") or {}).get("Pid")
-            yield from _UPPER_FOLDER.findall(
-                os.fsdecode(Path(f"/proc/{pid}/mountinfo").read_bytes())
-            )
+    if layer := writable_layer(details):
+        yield layer
     if log_file := details.get("LogPath"):
         yield log_file
 

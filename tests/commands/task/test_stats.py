@@ -30,10 +30,10 @@ def busy(cluster):
 
 def test_stats_sorts_tasks_by_cpu_usage(cli, busy):
     assert cli("stats", "--no-stream").out.splitlines() == [
-        "TASK        NODE   CPU     MEMORY         NET IN / OUT    READ / WRITTEN",
-        "worker.n1   n1     40.0%   3MiB           2KiB/s / 0B/s   0B/s / 4KiB/s",
-        "web.1       n1     1.5%    3MiB / 64MiB   2KiB/s / 0B/s   0B/s / 4KiB/s",
-        "web.2       n1     -       -              -               -",
+        "TASK        NODE   CPU     MEMORY         NET IN / OUT    READ / WRITTEN   PIDS",
+        "worker.n1   n1     40.0%   3MiB           2KiB/s / 0B/s   0B/s / 4KiB/s    1",
+        "web.1       n1     1.5%    3MiB / 64MiB   2KiB/s / 0B/s   0B/s / 4KiB/s    1",
+        "web.2       n1     -       -              -               -                -",
     ]
 
 

@@ -24,4 +24,4 @@ class Load:
             name: getattr(self._last, name) + round(rate * seconds)
             for name, rate in self._rates.items()
         }
-        return UsageCounters(at=now, memory=self._memory, **totals)
+        return UsageCounters(at=now, memory=self._memory, processes=1, **totals)

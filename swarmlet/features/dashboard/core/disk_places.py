@@ -90,10 +90,11 @@ def sum_owners(space: DiskSpace, parts: Iterable[DiskOwner]) -> NodeDisk:
     sums: dict[tuple[str, str, tuple[str, ...]], DiskOwner] = {}
     for part in parts:
         key = (part.kind, part.name, part.services)
-        old = sums.get(key) or replace(part, size=0)
+        old = sums.get(key) or replace(part, size=0, files=0)
         is_partial = old.is_partial or part.is_partial
-        sums[key] = replace(old, size=old.size + part.size, is_partial=is_partial)
-    owners = [owner for owner in sums.values() if owner.size > 0 or owner.is_partial]
+        files = old.files + part.files
+        sums[key] = replace(old, size=old.size + part.size, files=files, is_partial=is_partial)
+    owners = [owner for owner in sums.values() if owner.size or owner.files > 1 or owner.is_partial]
     # With compression or clones, the files can add up to more than is in use.
     rest = space.size - space.free - sum(owner.size for owner in owners)
     if rest > 0:
@@ -114,4 +115,6 @@ def split_off_container_files(
         others.append(owner)
         left = max(0, left - owner.size)  # engines count a sparse file in full
     is_partial = any(part.is_partial for part in images)
-    return [*others, DiskOwner(kind=OwnerKind.IMAGES, size=left, is_partial=is_partial)]
+    count = sum(part.files for part in images)
+    rest = DiskOwner(kind=OwnerKind.IMAGES, size=left, files=count, is_partial=is_partial)
+    return [*others, rest]

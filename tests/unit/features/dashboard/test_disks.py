@@ -9,6 +9,7 @@ from unittest import mock
 import msgspec
 import pytest
 import trio
+from swarmlet.cli.system import disk_owners
 from swarmlet.engine.core.convert import SERVICE_NAME_LABEL
 from swarmlet.errors import EngineUnavailable
 from swarmlet.features.dashboard import disk_meter
@@ -103,6 +104,21 @@ async def machine(nursery, tmp_path, monkeypatch):
 
 def bind(source, *, writes=True):
     return {"Type": "bind", "Source": str(source), "RW": writes}
+
+
+async def test_on_a_disk_without_inodes_the_container_with_the_files_is_shown(machine, monkeypatch):
+    layer = machine.docker / "overlay/c1/diff"
+    for number in range(30):
+        fill(layer / str(number), 0)
+    machine.container("c1", "web")
+    machine.inspect = mock.AsyncMock(return_value={"GraphDriver": {"Data": {"UpperDir": layer}}})
+    space = DiskSpace(path="", size=1 << 30, free=1 << 29, inodes=100, free_inodes=0)
+    monkeypatch.setattr(disk_meter.probe, "disk_space", lambda _: [space])
+    await machine.measure()
+    shown = [
+        row.get("Owner") for row in disk_owners._table_rows(DiskReport(nodes=(machine.report,)))
+    ]
+    assert "files in containers of web (31 files)" in shown
 
 
 async def test_each_kind_of_disk_usage_is_counted_once_and_attributed_to_its_source(machine):
