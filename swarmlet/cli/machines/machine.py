@@ -118,7 +118,7 @@ class Machine:
             raise CliError(
                 f"{self.name} is not a Linux machine with bash",
                 why=ssh.last_line(output) if status else f"it runs {self.system.kernel}",
-                advice="use Debian, Ubuntu, Rocky or Alma",
+                advice="use Debian or Ubuntu",
             )
 
     @property

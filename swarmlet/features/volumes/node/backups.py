@@ -96,9 +96,9 @@ class VolumeBackups:
         await partial.touch(durable.OWNER_ONLY, exist_ok=False)
         try:
             pause = await self._capture.archive(request, TarFile(Path(partial)))
-            await files.run("sync", str(partial))
+            await files.sync_one(Path(partial))
             await partial.rename(path)
-            await files.run("sync", str(path.parent))
+            await files.sync_one(Path(path.parent))
         finally:
             with trio.CancelScope(shield=True):
                 await partial.unlink(missing_ok=True)

@@ -356,3 +356,19 @@ async def remove(*paths: Path) -> None:
     """Remove folders recursively."""
     if paths:
         await run("rm", "-rf", "--one-file-system", "--", *paths)
+
+
+async def sync_one(path: Path) -> None:
+    """Sync one file or folder. The ``sync`` of the Rust coreutils would hide a write error."""
+
+    def sync() -> None:
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+    try:
+        await trio.to_thread.run_sync(sync, abandon_on_cancel=True)
+    except OSError as exc:
+        raise FailedPrecondition(f"{path} cannot be written: {exc.strerror}") from exc

@@ -493,16 +493,20 @@ async def test_a_volume_is_not_cloned_on_a_nearly_full_disk(node, monkeypatch):
 async def test_an_archive_is_synced_before_it_gets_its_name_and_its_folder_afterwards(
     node, monkeypatch
 ):
-    run, syncs = files.run, []
+    syncs = []
 
-    async def record(*argv, **options):
-        if argv[0] == "sync":
-            syncs.append((argv[1], node.archive.exists()))
-        return await run(*argv, **options)
+    async def record(path):
+        syncs.append((str(path), node.archive.exists()))
 
-    monkeypatch.setattr(files, "run", record)
+    monkeypatch.setattr(files, "sync_one", record)
     await node.back_up()
     assert syncs == [(f"{node.archive}.tmp", False), (str(node.archive.parent), True)]
+
+
+async def test_a_write_error_at_the_sync_of_a_file_is_reported(tmp_path, monkeypatch):
+    monkeypatch.setattr("os.fsync", mock.Mock(side_effect=OSError(5, "Input/output error")))
+    with pytest.raises(FailedPrecondition, match="Input/output error"):
+        await files.sync_one(tmp_path)
 
 
 async def test_only_its_owner_can_read_an_archive(node):
