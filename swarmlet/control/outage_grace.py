@@ -5,7 +5,8 @@ was lost or has booted during the update, failed tasks do not pause or roll it b
 update stands still for a *grace period*. If a task proves the version meanwhile (:mod:`.proof`),
 the crashes are excused. Otherwise the update fails when the period ends.
 
-The same holds while a later change of the stack takes another service away (:mod:`.siblings`).
+The same holds while an outage or a later change takes another service of the stack away
+(:mod:`.siblings`).
 """
 
 import math
@@ -48,7 +49,7 @@ def find(
     period = progress_timeout(service.spec.task_template)
     # A time in the future is from before the clock was set back.
     outage = max((at for at in _outages(view, service) if at <= now), default=0)
-    absences = (a for task in failed for a in siblings.later_changes(view, service, task))
+    absences = (a for task in failed for a in siblings.absences(view, service, task))
     ends = [outage and outage + period, *(_end_of(absence, period, now) for absence in absences)]
     until = Instant(max(ends))
     if until > status.grace_until:

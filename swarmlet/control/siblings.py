@@ -75,26 +75,61 @@ class Absence(NamedTuple):
     ends_at: Instant | None = None
 
 
-def later_changes(view: StoreView, service: Service, crashed: Task) -> list[Absence]:
-    """The changes after a task's own deployment that had taken a service away when it crashed."""
+def absences(view: StoreView, service: Service, crashed: Task) -> list[Absence]:
+    """The outages and later changes that had taken another service away when a task crashed."""
     deployed_at = _deployed_at(view, service)
-    if not deployed_at:
-        return []
     return [
         absence
         for other in _siblings(view, service)
-        for absence in _absences(view, other)
-        if deployed_at < absence.began_at <= crashed.ended_at
+        for absence in (*_changes(view, other), *_outages(view, other))
+        if 0 < deployed_at < absence.began_at <= crashed.ended_at
         if absence.ends_at is None or start_of(crashed) < absence.ends_at
     ]
 
 
-def _absences(view: StoreView, service: Service) -> Iterator[Absence]:
+def may_have_caused(view: StoreView, service: Service, crashed: Task) -> bool:
+    """Whether something that happened to the stack after a task's deployment may have ended it."""
+    deployed_at = _deployed_at(view, service)
+    if not deployed_at:
+        return False
+    # A later version may break this one for good, as by a new password or a removed database.
+    for later in view.deployments.get(stack_of(service.spec), ()):
+        if deployed_at < later.started_at <= crashed.ended_at:
+            others = (c for name, c in later.changes.items() if name != service.spec.name)
+            if any(change.before and change.before != change.after for change in others):
+                return True
+    return bool(absences(view, service, crashed))
+
+
+def _changes(view: StoreView, service: Service) -> Iterator[Absence]:
     if stopped_at := view.stopped.get(service.id):
         yield Absence(stopped_at)
     if update := service.update_status:
         ends_at = Instant(update.completed_at + _time_to_settle(service))
         yield Absence(update.started_at, None if service.has_open_update else ends_at)
+
+
+def _outages(view: StoreView, service: Service) -> Iterator[Absence]:
+    """The last time at which a service has lost a task with its node, or had it started again."""
+    down = view.down_nodes()
+    began_at = Instant(0)
+    serving_since: list[Instant] = []
+    for task in view.tasks_of_service(service.id):
+        node = view.node(task.node_id)
+        if node is None or not task.running_at:
+            continue
+        if node.id in down:
+            has_ended_before = 0 < task.ended_at < node.status.since
+            began_at = began_at if has_ended_before else max(began_at, node.status.since)
+            continue
+        began_at = max(began_at, task.resumed_at)
+        if task.serves:
+            serving_since.append(task.up_since)
+    if began_at and serving_since:
+        back_at = max(began_at, min(serving_since))
+        yield Absence(began_at, Instant(back_at + _time_to_settle(service)))
+    elif began_at and not service.spec.is_job:
+        yield Absence(began_at)
 
 
 def _deployed_at(view: StoreView, service: Service) -> Instant:

@@ -82,8 +82,8 @@ class Crash(_Record, frozen=True, kw_only=True):
     message: str
     #: ``message`` without Docker's prefix.
     plain_message: str
-    #: A later change of the stack had taken another service away, which this one may need.
-    follows_change: bool = False
+    #: An outage or a later change has hit another service of the stack, which this one may need.
+    is_excused: bool = False
 
 
 class Incident(_Record, frozen=True, kw_only=True):

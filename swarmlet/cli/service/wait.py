@@ -130,7 +130,7 @@ class CrashLogs:
 
     def show(self, view: ProgressView, statuses: Sequence[ServiceProgress]) -> None:
         for status in statuses:
-            looping = [p.task_id for p in status.problems if p.task_id and p.times >= CRASH_LOOP]
+            looping = [p.task_id for p in status.problems if p.task_id and p.times > 1]
             has_failed = status.failed or status.repeated_failure  # its error comes with the log
             if looping and not has_failed and status.name not in self._printed:
                 self._printed.add(status.name)

@@ -141,7 +141,7 @@ def _crash_of(view: StoreView, service: Service, task: Task) -> Crash:
         ended_at=task.ended_at,
         message=problem.message,
         plain_message=problem.plain_message,
-        follows_change=bool(siblings.later_changes(view, service, task)),
+        is_excused=siblings.may_have_caused(view, service, task),
     )
 
 

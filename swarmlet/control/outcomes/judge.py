@@ -67,7 +67,7 @@ def outcome_of(
         if known.cause is OutcomeCause.UPDATE_PAUSED:
             return replace(paused, is_blamed=known.is_blamed)  # its incident may be over
         crashes = (incident.last for incident in known.incidents)
-        is_excused = any(c.follows_change for c in crashes if c.task_id == status.failed_task)
+        is_excused = any(c.is_excused for c in crashes if c.task_id == status.failed_task)
         return replace(paused, is_blamed=not is_excused)
 
     # The steps of a release take as long as their author chose. A release that waits for tasks is
@@ -180,7 +180,7 @@ def _is_blamed(known: VersionOutcome, incident: Incident) -> bool:
     """Whether the last crash of an incident shows that the version is bad."""
     crash = incident.last
     follows_outage = crash.ended_at <= known.grace_until
-    is_excused = known.was_proven or follows_outage or crash.follows_change
+    is_excused = known.was_proven or follows_outage or crash.is_excused
     return incident.streak > 0 and not is_excused
 
 

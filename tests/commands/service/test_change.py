@@ -350,7 +350,8 @@ def test_create_restarts_its_stability_check_when_a_task_stops_running(cluster):
 
 
 def test_the_timeout_names_the_task_and_its_error(cluster):
-    command = cluster.start(*f"{CREATE} --timeout 60s --restart-delay 1s crashes:1".split())
+    options = "--timeout 60s --ready-timeout 5m --restart-delay 1s"
+    command = cluster.start(*f"{CREATE} {options} crashes:1".split())
     cluster.until(lambda: command.err)
     command.suspend()  # so that its time runs out between two attempts
     cluster.sleep(60)

@@ -5,14 +5,15 @@ from msgspec.structs import replace
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.control.outcomes.recorder import OutcomeRecorder
 from swarmlet.control.stacks.rollback_target import default_target
-from swarmlet.model.objects import TaskState
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.outcomes import OutcomeCause, OutcomeState
-from swarmlet.model.specs import RestartPolicy, UpdateConfig
+from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats, fsm
 from swarmlet.state.commands import STALE, PutOutcome, decode, encode
 
 from tests.fakes.stacks import StackWorld, member
+from tests.fakes.world import a_node
 from tests.unit.control.test_proof import keep_crashing, lose, start_containers_again
 
 NOT_RESTARTED = RestartPolicy(condition="none")
@@ -170,6 +171,35 @@ def test_an_update_outlasts_the_crashes_that_a_later_change_of_its_database_caus
     world.tick(150)
     assert world.running_images("web") == [image]
     assert world.states()[1] == ("succeeded" if recovers else "failed")
+
+
+@pytest.mark.parametrize("removes", [False, True])
+def test_a_version_is_not_blamed_if_the_next_one_breaks_its_database_for_good(world, removes):
+    world.deploy(db(), web())
+    world.send(*([] if removes else [db("db:2")]), web(), prune=("db",) if removes else ())
+    keep_crashing(world, "web", seconds=150, after=1)
+    assert stored(world).state is OutcomeState.FAILED
+    assert world.states()[0] == "succeeded"
+
+
+@pytest.mark.parametrize("is_update", [False, True])
+def test_a_version_is_not_blamed_for_crashes_while_the_node_of_its_database_is_down(
+    world, is_update
+):
+    def on(node):
+        return Placement(constraints=(f"node.id == {node}",))
+
+    world.nodes(a_node("n2"))
+    database = member("db", replicas=1, placement=on("n2"))
+    if is_update:
+        world.deploy(database, web("app:0", placement=on("n1"), update=ROLLS_BACK))
+    world.deploy(database, web(placement=on("n1"), update=ROLLS_BACK), atomic=True)
+    world.node_state("n2", NodeState.DOWN)
+    keep_crashing(world, "web", seconds=150, after=1)
+    world.node_state("n2", NodeState.READY)
+    world.tick(150)
+    assert world.running_images("web") == ["app:1"]
+    assert set(world.states()) == {"succeeded"}
 
 
 def test_while_a_manager_is_older_a_crash_loop_fails_without_a_stored_outcome(world):
