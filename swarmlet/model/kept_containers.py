@@ -32,6 +32,15 @@ def recreations(spec: TaskSpec) -> int:
     return spec.force_update // RECREATION
 
 
+def may_write_single_file(spec: ServiceSpec) -> bool:
+    """Whether a service writes to a mount that may be one file. A whole volume is a folder."""
+    for mount in spec.task_template.container.mounts:
+        has_subpath = mount.volume_options is not None and bool(mount.volume_options.subpath)
+        if not mount.read_only and (mount.type == "bind" or has_subpath):
+            return True
+    return False
+
+
 def leaves_hostname_open(spec: TaskSpec) -> bool:
     """Whether the cluster may choose the host name of a container."""
     container = spec.container

@@ -13,6 +13,7 @@ class RiskKind(enum.StrEnum):
     """The kinds of risks, in the order in which lists show them."""
 
     ANONYMOUS_DATA = "anonymous-data"
+    LOOSE_JOURNAL = "loose-journal"
     NO_BACKUP = "no-backup"
     LONG_PAUSE = "long-pause"
     UNLOGGED_TABLES = "unlogged-tables"

@@ -10,12 +10,13 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context, polling, tasks
 from swarmlet.cli.common.labels import warn_of_ignored_labels
+from swarmlet.cli.common.loose_journals import warn_of_loose_journals
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.risks import warn_of_lockouts
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, PartialFailure, UsageError
-from swarmlet.cli.node import reports
+from swarmlet.cli.node import moved, reports
 from swarmlet.cli.node.show import get_node, resolve_node
 from swarmlet.client.api import RemoteError, encode_filters
 from swarmlet.client.objects import write_spec
@@ -177,7 +178,9 @@ def lead(app: App, node: str) -> None:
 
 @click.command(epilog=example("swarmlet node drain wrk-2", "swarmlet node drain --wait wrk-2"))
 @NODE_NAMES
-@click.option("--wait", is_flag=True, help="Wait until the nodes run no tasks and no one-offs.")
+@click.option(
+    "--wait", is_flag=True, help="Wait until the nodes are empty, and what has moved serves."
+)
 @TIMEOUT
 @pass_app
 def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
@@ -188,9 +191,13 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
 
     def drain_node(name: str) -> None:
         _warn_of_drain(app, name, waits=wait)
+        replicas = moved.serving_on(app, get_node(app, name).id) if wait else set()
+        start = app.monotonic()
         set_spec(app, name, "Availability", "drain")
         if wait:
             wait_until_drained(app, name, limit)
+            time_left = None if limit is None else limit - (app.monotonic() - start)
+            moved.wait_until_serving(app, name, replicas, time_left)
         app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
 
     for_each_name(app, node, drain_node)
@@ -228,6 +235,7 @@ def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
     for line in reports.visitors(app, node_id).drain_warnings(name):
         app.warn(line)
     _warn_of_last_worker(app, name)
+    warn_of_loose_journals(app, node_id=node_id)
     budgets = reports.drain_budgets(app, node_id)
     for line in budgets.warnings:
         app.warn(line)

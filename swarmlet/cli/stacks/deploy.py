@@ -8,6 +8,7 @@ import click
 from click.core import ParameterSource
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.loose_journals import warn_of_loose_journals
 from swarmlet.cli.common.options import DETACH, ENV_FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_timeout
@@ -32,6 +33,7 @@ from swarmlet.cli.stacks.turn import Turn, describe, read_turns
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import EditableService
+from swarmlet.model.kept_containers import keeps_containers, may_write_single_file
 from swarmlet.model.stack_plans import Goal
 
 REPLACE: Final = click.option(
@@ -266,6 +268,9 @@ def _conclude(
     print_results(app, settled, only_warnings=options.is_brief)
     time_left = options.timeout and max(0.0, options.timeout - (app.monotonic() - start))
     registry.wait_for_copies(app, time_left, stack=name)
+    specs = (service.spec for service in outcome.deployed)
+    if names := [s.name for s in specs if keeps_containers(s) and may_write_single_file(s)]:
+        warn_of_loose_journals(app, services=names)
     count = count_of(len(outcome.statuses), "service")
     has_written = any(each.needs_write for each in change.desired.values())
     has_removed = options.prune and bool(change.obsolete)

@@ -16,7 +16,7 @@ from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model import budgets
 from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.access.roles import Caller
-from swarmlet.model.api.anonymous_files import AnonymousFiles
+from swarmlet.model.api.anonymous_files import AnonymousFiles, LooseJournal
 from swarmlet.model.notifications.receiver_urls import parse_receiver_url
 from swarmlet.model.notifications.records import NotificationReceiver
 from swarmlet.model.objects import Node, Service
@@ -74,12 +74,17 @@ class _StackData:
         self.managed: list[_Data] = []
         self.unmanaged: list[tuple[Service, Mount]] = []
         self.anonymous: list[AnonymousFiles] = []
+        self.journals: list[LooseJournal] = []
         #: The names of the services that could start on another node without their volumes.
         self.may_start_empty: list[str] = []
 
 
 def find_risks(
-    view: StoreView, caller: Caller, now: Instant, anonymous: Sequence[AnonymousFiles] = ()
+    view: StoreView,
+    caller: Caller,
+    now: Instant,
+    anonymous: Sequence[AnonymousFiles] = (),
+    journals: Sequence[LooseJournal] = (),
 ) -> Iterator[Risk | None]:
     """Yield the risks that a caller may see, even accepted ones, and None to allow a pause.
 
@@ -93,6 +98,9 @@ def find_risks(
         return  # it is meant to be lost, and refuses every remedy
     stacks = defaultdict(_StackData, {"": _StackData()})
     yield from _collect_data(view, caller, anonymous, stacks)
+    for journal in journals:
+        if owner := view.service_by_name(journal.service):
+            stacks[stack_of(owner.spec)].journals.append(journal)
     found: list[Risk] = []
     accepted = ACCEPTED.get(view.cluster_labels, frozenset())
     for stack, data in stacks.items():
@@ -100,6 +108,7 @@ def find_risks(
         with_cluster = caller.is_admin and not stack
         risks = (
             _anonymous_data(data.anonymous),
+            _loose_journal(data.journals),
             _no_backup(view, data.managed, is_admin=caller.is_admin, with_state=with_cluster),
             _long_pause(view, data.managed),
             _unlogged_tables(view, data.managed),
@@ -422,6 +431,16 @@ def _anonymous_data(found: Sequence[AnonymousFiles]) -> Risk | None:
         title=f"the files in {name_first(names, _NAMED)} are lost when their container is replaced",
         advice=f"save them, and mount a named volume there: {found[0].saving_command}",
     )
+
+
+def _loose_journal(found: Sequence[LooseJournal]) -> Risk | None:
+    if not found:
+        return None
+    title = found[0].danger
+    names = list(dict.fromkeys(f"{each.path} of {each.service}" for each in found))
+    if others := names[1:]:
+        title += f"; the same goes for {name_first(others, _NAMED)}"
+    return Risk(kind=RiskKind.LOOSE_JOURNAL, title=title, advice=found[0].advice)
 
 
 def _may_matter(service: Service) -> bool:

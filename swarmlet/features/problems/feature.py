@@ -12,10 +12,16 @@ from swarmlet.control.problems.risks import find_risks
 from swarmlet.errors import Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.problems.anonymous_files import AnonymousFileFinder, list_anonymous_files
+from swarmlet.features.problems.loose_journals import LooseJournalFinder, list_loose_journals
 from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model import causes
-from swarmlet.model.api.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
+from swarmlet.model.api.anonymous_files import (
+    LIST_ANONYMOUS,
+    LIST_JOURNALS,
+    AnonymousQuery,
+    JournalQuery,
+)
 from swarmlet.model.api.problems import LIST_PROBLEMS, ApiProblem
 from swarmlet.model.api.risks import LIST_RISKS
 from swarmlet.model.api_routes import Nothing
@@ -79,8 +85,9 @@ async def list_risks(call: ApiCall, _: Nothing) -> list[Risk]:
     """The protection that the cluster lacks, also if that is accepted."""
     await fresh_view(call)
     anonymous = (await list_anonymous_files(call, AnonymousQuery())).found
+    journals = await list_loose_journals(call, JournalQuery())
     view = call.unfiltered.view()
-    return await run_steps(find_risks(view, call.caller, call.backend.now(), anonymous))
+    return await run_steps(find_risks(view, call.caller, call.backend.now(), anonymous, journals))
 
 
 ROUTES: Final = routes(
@@ -89,6 +96,10 @@ ROUTES: Final = routes(
 )
 
 PROBLEMS: Final = Feature(
-    routes=(*ROUTES, typed_route(LIST_ANONYMOUS, list_anonymous_files)),
-    parts=(ProblemFinder, ProblemMetrics, AnonymousFileFinder),
+    routes=(
+        *ROUTES,
+        typed_route(LIST_ANONYMOUS, list_anonymous_files),
+        typed_route(LIST_JOURNALS, list_loose_journals),
+    ),
+    parts=(ProblemFinder, ProblemMetrics, AnonymousFileFinder, LooseJournalFinder),
 )

@@ -1,4 +1,4 @@
-"""Reports of files in anonymous volumes, which are lost when their task is replaced."""
+"""Reports of files that are lost with their container: in anonymous volumes, and journals."""
 
 from typing import Final
 
@@ -33,4 +33,36 @@ class AnonymousReport(ApiBody, frozen=True):
 
 LIST_ANONYMOUS: Final = TypedRoute(
     "GET", "/swarmlet/anonymous-files", Permission.VIEW, AnonymousQuery, AnonymousReport, "0.6"
+)
+
+
+class LooseJournal(ApiBody, frozen=True):
+    """The journal of a database that is mounted as one file. It lies in the container."""
+
+    service: str
+    node_id: str
+    path: str
+    journal: str
+
+    @property
+    def danger(self) -> str:
+        return (
+            f"{self.service} mounts only the file {self.path}, so its journal {self.journal} with "
+            "the latest commits is in no copy or backup, and a move or an update may lose it"
+        )
+
+    @property
+    def advice(self) -> str:
+        return (
+            "keep the database in a folder of its own, and mount that folder in place of the file"
+        )
+
+
+class JournalQuery(ApiQuery, frozen=True):
+    #: The names of the services to look at, separated by commas; "" for all.
+    services: str = ""
+
+
+LIST_JOURNALS: Final = TypedRoute(
+    "GET", "/swarmlet/loose-journals", Permission.VIEW, JournalQuery, list[LooseJournal], "0.7"
 )

@@ -1,6 +1,7 @@
 """A service with Compose's meaning keeps its container and its host name as Compose would."""
 
 import pytest
+from swarmlet.features.problems import loose_journals
 from swarmlet.model import capabilities
 from swarmlet.state.store import StoreView
 
@@ -308,3 +309,26 @@ def test_a_program_that_had_to_be_killed_at_its_stop_is_shown_as_such(
     monkeypatch.setattr(shop.engine, "_stopped", lambda each, _: shop.engine.end(each["Id"], code))
     compose("stop")
     assert ("killed after 2 s" in shop.run("service ps shop_web").out) is is_shown
+
+
+@pytest.mark.parametrize(
+    ("mounts", "is_loose"),
+    [(["/srv/app.db:/db/app.db"], True), (["/srv/app.db:/db/app.db", "data:/db"], False)],
+)
+def test_a_journal_in_the_container_is_named_by_up_status_and_drain(
+    shop, compose, monkeypatch, mounts, is_loose
+):
+    monkeypatch.setattr(loose_journals, "has_file", lambda _, path: path == "/db/app.db-wal")
+    write(shop, volumes=mounts)
+    create = shop.engine._create
+
+    def create_with_file(name, body):
+        answer = create(name, body)
+        file = {"Name": "", "Destination": "/db/app.db", "RW": True}
+        shop.engine.containers[answer["Id"]]["Mounts"].append(file)
+        return answer
+
+    monkeypatch.setattr(shop.engine, "_create", create_with_file)
+    assert ("its journal /db/app.db-wal" in compose("up -d").err) is is_loose
+    assert ("loose-journal" in shop.run("status").err) is is_loose
+    assert ("mount that folder" in shop.run("node drain n1").err) is is_loose

@@ -166,6 +166,26 @@ def test_drain_can_wait_until_the_node_is_empty(cli, cluster):
     assert not cluster.machines["n2"].engine.running()
 
 
+@pytest.mark.parametrize("options", [(), ("--timeout=30s",)])
+def test_a_drain_waits_until_what_it_has_moved_serves(cli, cluster, options):
+    """The image ``slow`` listens after 50 seconds."""
+    cluster.ok("node", "update", "--availability=pause", "n1")
+    check = ("--health-cmd=check", "--health-interval=1s", "--health-start-period=90s")
+    cluster.ok("service", "create", "--name=db", *check, "slow:1")
+    cluster.ok("node", "activate", "n1")
+    result = cli("node", "drain", "--wait", *options, "n2")
+    serves = any(task.serves for task in cluster.world.view.tasks())
+    assert (result.status, serves) == ((9, False) if options else (0, True))
+    assert "waiting until db.1 serves again" in result.err
+
+
+def test_a_drain_only_warns_of_a_replica_that_no_other_node_can_run(cli, cluster):
+    cluster.ok("service", "create", "--name=db", "--constraint=node.hostname==n2", "serves:1")
+    result = cli("node", "drain", "--wait", "n2")
+    assert result.status == 0
+    assert "db.1 runs nowhere now: no suitable node" in result.err
+
+
 def test_a_drain_that_times_out_counts_the_tasks_that_are_left(cli, cluster):
     run_on_worker(cluster)
     take_down(cluster, "n2")

@@ -30,6 +30,7 @@ VERDICTS = {
         GET /networks, GET /networks/{id},
         GET /swarmlet/routes/logs, GET /swarmlet/work,
         GET /swarmlet/as-docker, GET /swarmlet/anonymous-files, GET /volumes/{name},
+        GET /swarmlet/loose-journals,
         GET /swarmlet/routes, GET /swarmlet/proxy, GET /swarmlet/certificates,
         GET /swarmlet/certificates/root, GET /swarmlet/problems, GET /swarmlet/risks,
         GET /swarmlet/web-sessions, DELETE /swarmlet/web-sessions,
