@@ -21,6 +21,7 @@ import msgspec
 from scripts.benchmarks import (
     beginnings,
     changed_line,
+    compose_restart,
     compose_size,
     distribution,
     footprint,
@@ -102,6 +103,7 @@ BENCHES = (
     Bench("routes-transfers", routes.transfers, 6),
     Bench("routes-changes", routes.changes, 10),
     Bench("web", web.measure, 5),
+    Bench("compose-restart", compose_restart.measure, 5),
     Bench("rollback", releases.rollback, 5),
     Bench("container-killed", losses.container_killed, 5),
     Bench("lost-worker", losses.lost_worker, 6),
