@@ -180,7 +180,10 @@ def _sum(sizes: Iterable[int | None]) -> DiskAmount:
 def _is_prunable_container(container: Json, live: Collection[str]) -> bool:
     if CREATED_LABEL in _labels(container):
         return False
-    return container["State"] in _STOPPED and _labels(container).get(_TASK) not in live
+    # A task that has taken a container over is in its name, and not in its labels.
+    named_tasks = {name.rpartition(".")[2] for name in container.get("Names") or ()}
+    is_live = any(task in live for task in (_labels(container).get(_TASK), *named_tasks))
+    return container["State"] in _STOPPED and not is_live
 
 
 def _is_free(image: DockerImage, released: Mapping[str, int], options: PruneOptions) -> bool:
