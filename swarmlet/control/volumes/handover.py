@@ -12,6 +12,7 @@ from swarmlet.model.objects import Service, Task
 from swarmlet.model.volumes import writers
 from swarmlet.model.volumes.default_policy import written_sources
 from swarmlet.model.volumes.records import task_volumes
+from swarmlet.model.volumes.writers import Writer
 from swarmlet.state import volumes
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
@@ -30,22 +31,35 @@ def reason_to_wait(view: StoreView, task: Task, *, sleeps: bool) -> str:
         return ""
     own = task_writer(service, task)
     for name in (name for name in task_volumes(task) if writes(task, name)):
-        for holder, other in _writing_tasks(view, name, but=service.id):
-            theirs = task_writer(holder, other)
-            if name not in writers.common_volumes(own, theirs):
+        for holder in _services_on(view, name):
+            if holder.id == service.id:
                 continue
-            is_forbidden = bool(writers.forbidden_volume(own, theirs))
-            if not _is_leaving(view, holder, name):
-                if is_forbidden:
-                    return writers.wait_message(own, theirs, name)
+            if _is_leaving(view, holder, name):
+                if _must_outwait(view, task, own, holder, name, sleeps=sleeps):
+                    return f"waiting for the task of {holder.spec.name} to give up volume {name}"
                 continue
-            # An application must restart or wake while its worker is slow to leave.
-            is_successor = not sleeps and not _has_run_beside(view, task, other, name)
-            # An update stops a task only when the next has a node, so a swap would never end.
-            is_swap = other.is_active and _waits_for(view, holder.id, service.id)
-            if (is_forbidden or is_successor) and not is_swap:
-                return f"waiting for the task of {other.service_name} to give up volume {name}"
+            theirs = Writer.of(holder.spec)
+            if writers.forbidden_volume(own, theirs) == name and _writing_tasks(view, holder, name):
+                return writers.wait_message(own, theirs, name)
     return ""
+
+
+def _must_outwait(
+    view: StoreView, task: Task, own: Writer, holder: Service, name: str, *, sleeps: bool
+) -> bool:
+    """Whether a task waits for the last tasks of a service that has given a volume up."""
+    for other in _writing_tasks(view, holder, name):
+        theirs = task_writer(holder, other)
+        if name not in writers.common_volumes(own, theirs):
+            continue
+        # An application must restart or wake while its worker is slow to leave.
+        is_sharer = sleeps or _has_run_beside(view, task, other, name)
+        if is_sharer and not writers.forbidden_volume(own, theirs):
+            continue
+        # An update stops a task only when the next has a node, so a swap would never end.
+        if not (other.is_active and _waits_for(view, holder.id, task.service_id)):
+            return True
+    return False
 
 
 def _has_run_beside(view: StoreView, task: Task, other: Task, name: str) -> bool:
@@ -55,17 +69,18 @@ def _has_run_beside(view: StoreView, task: Task, other: Task, name: str) -> bool
     return last is not None and writes(last, name) and have_overlapped(last, other)
 
 
-def _writing_tasks(view: StoreView, name: str, *, but: str = "") -> Iterator[tuple[Service, Task]]:
-    """The tasks that may write to a volume now, with their services, except those of one service.
+def _services_on(view: StoreView, name: str) -> list[Service]:
+    services = filter(None, map(view.service, sorted(view.volumes.service_ids(name))))
+    return [service for service in services if not service.spec.is_job]
+
+
+def _writing_tasks(view: StoreView, service: Service, name: str) -> list[Task]:
+    """The tasks of a service that may write to a volume now.
 
     Sidecars are left to the node: one stops only after its main service's next task has a node.
     """
-    for service in filter(None, map(view.service, sorted(view.volumes.service_ids(name)))):
-        if service.id == but or service.spec.is_job:
-            continue
-        for task in view.tasks_of_service(service.id):
-            if writes(task, name) and may_run(view, task) and not task.main_task:
-                yield service, task
+    tasks = (task for task in view.tasks_of_service(service.id) if not task.main_task)
+    return [task for task in tasks if writes(task, name) and may_run(view, task)]
 
 
 def _is_leaving(view: StoreView, service: Service, name: str) -> bool:
@@ -80,8 +95,8 @@ def _waits_for(view: StoreView, service_id: str, other_id: str) -> bool:
     def holders(ident: str) -> Iterator[str]:
         service = view.service(ident)
         for name in written_sources(service.spec) if service and service.spec.replicas else ():
-            for holder, _ in _writing_tasks(view, name):
-                if _is_leaving(view, holder, name):
+            for holder in _services_on(view, name):
+                if _is_leaving(view, holder, name) and _writing_tasks(view, holder, name):
                     yield holder.id
 
     return other_id in reachable([service_id], holders)

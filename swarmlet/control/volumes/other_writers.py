@@ -3,7 +3,7 @@
 :func:`swarmlet.model.volumes.writers.clash` decides which of them matter.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import product
 from typing import Final, NamedTuple
 
@@ -61,14 +61,22 @@ def task_writer(service: Service, task: Task) -> Writer:
     return Writer(service.spec.name, version.spec.labels, mounts)
 
 
-def _holders(view: StoreView, writer: Writer, planned: _Planned) -> Iterator[Holder]:
+def _holders(
+    view: StoreView, writer: Writer, services: Iterable[Service], planned: _Planned
+) -> Iterator[Holder]:
     if not writers.written_mounts(writer):
         return
-    for service in sorted(view.services(), key=lambda service: service.spec.name):
+    for service in sorted(services, key=lambda service: service.spec.name):
         spec = planned.get(service.spec.name, service.spec)
         if spec and spec.task_template.container.mounts and not is_stopped(view, service):
             if found := writers.clash(writer, writers.active(spec)):
                 yield Holder(service, found)
+
+
+def _holders_with_tasks(view: StoreView, writer: Writer) -> Iterator[Holder]:
+    """The holders that the index of volumes knows, so that a dashboard need not try each pair."""
+    idents = {ident for mount in writer.mounts for ident in view.volumes.service_ids(mount.source)}
+    return _holders(view, writer, filter(None, map(view.service, idents)), {})
 
 
 # --- rollbacks ----------------------------------------------------------------------------------
@@ -83,7 +91,7 @@ def rollback_holder(
     ``service`` is None if it has been removed. ``planned`` is given for the rollback of a stack.
     """
     returning = writers.joined(service.spec if service else None, earlier)
-    for holder in _holders(view, returning, planned or {}):
+    for holder in _holders(view, returning, view.services(), planned or {}):
         is_of_version = planned is not None and stack_of(holder.service.spec) == stack_of(earlier)
         were_together = is_of_version or _have_run_together(view, service, holder)
         if holder.clash.is_forbidden or not were_together:
@@ -129,7 +137,7 @@ def require_one_owner(view: StoreView, spec: ServiceSpec, before: ServiceSpec | 
     """
     if writers.SHARES.name not in spec.labels:
         return  # Docker's client gets what Swarm gives it
-    for holder in _holders(view, writers.joined(before, spec), {}):
+    for holder in _holders_with_tasks(view, writers.joined(before, spec)):
         other = holder.service.spec
         volume = holder.clash.volume
         if stack_of(other) != stack_of(spec) and _owns(spec, volume) and _owns(other, volume):
@@ -148,7 +156,7 @@ def _owns(spec: ServiceSpec, volume: str) -> bool:
 
 def warnings(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[str]:
     """Warn once if a change gives a volume a second writer that no stack file has asked for."""
-    for holder in _holders(view, writers.joined(before, spec), {}):
+    for holder in _holders_with_tasks(view, writers.joined(before, spec)):
         other = holder.service.spec
         is_one_stack = bool(stack_of(spec)) and stack_of(other) == stack_of(spec)
         is_one_group = bool(main_name(spec)) and main_name(other) == main_name(spec)
