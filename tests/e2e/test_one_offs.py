@@ -150,6 +150,26 @@ def test_the_data_of_a_running_database_is_read_only_unless_the_user_insists(sho
     assert "x" in shop.swarmlet("m1", "exec", "shop_db", "/busybox", "ls", "/data").stdout.split()
 
 
+@pytest.mark.release
+def test_a_one_off_and_a_task_start_no_postgres_beside_one_in_another_container(shop):
+    server = ("sh", "-c", "postgres || exec sleep 600")  # the node reads only the command
+    settings = ("--init", "--env", "PGDATA=/pg", "--mount", "source=pg,target=/pg", IMAGE, *server)
+    shop.engine("w1", "run", "-d", "--name", "plain", *settings)
+    place = ("--constraint", "node.role==worker")
+    shop.docker(
+        "m1", "service", "create", "-d", "--no-resolve-image", "--name", "pg", *place, *settings
+    )
+    eventually(
+        lambda: any("plain, which runs PostgreSQL" in str(t["Status"]) for t in shop.tasks("pg")),
+        "the task waits",
+    )
+    shop.engine("w1", "rm", "-f", "plain")
+    shop.wait_running("pg", 1)
+    refused = shop.swarmlet("m1", "run", "--write-volumes", "pg", check=False)
+    assert "a second server would destroy the data" in refused.stderr
+    shop.docker("m1", "service", "rm", "pg")
+
+
 def test_a_debug_container_sees_the_processes_files_and_ports_of_a_task_without_a_shell(shop):
     script = "cat /proc/1/comm; ls /proc/1/root/busybox; echo hi | nc 127.0.0.1 7; exit 4"
     words = ("exec", "--image", IMAGE, "shop_db", "sh", "-c", script)

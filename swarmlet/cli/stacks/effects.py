@@ -16,6 +16,7 @@ from swarmlet.model.api.service_history import SERVICE_HISTORY, ServiceRevision
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
+from swarmlet.model.volumes.writers import SHARES
 from swarmlet.runtime.plain_text import one_line
 
 _VARIABLES: Final = "TaskTemplate.ContainerSpec.Env"
@@ -112,7 +113,9 @@ def _values_by_name(variables: Sequence[str] | None) -> dict[str, str]:
 def _summarize(changes: Sequence[FieldDiff]) -> str:
     """Sum up differences in a line: ``changed: replicas 5 → 2, Env.MODE; removed: Env.DEBUG``."""
     groups: dict[str, list[FieldDiff]] = {"changed": [], "added": [], "removed": []}
-    for change in changes:
+    # The record of a volume's sharers is renewed with any change. The user has not written it.
+    own = [change for change in changes if change.path != f"Labels.{SHARES.name}"]
+    for change in own or changes:
         if change.before is None and change.path != FORCED:
             groups["added"].append(change)
         elif change.after is None:

@@ -161,7 +161,7 @@ def test_a_stack_without_records_is_left_as_it_is_and_its_orphan_goes_on_sharing
     with shop.unchanged(but_history=True):
         shop.deploy(both)
     for version in "12":
-        shop.deploy(file(app=database(environment={"V": version})))
+        assert "shares" not in shop.deploy(file(app=database(environment={"V": version}))).err
     shop.run("service update --force shop_worker")
     assert mounted(shop) == {"app": DATA, "worker": DATA}
 
