@@ -42,12 +42,12 @@ from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL, docker_name
 from swarmlet.model.objects import Cluster, Task
 from swarmlet.model.specs import NodeSpec, decode_spec
-from swarmlet.model.stack_plans import PlanStep, StepAction
+from swarmlet.model.stack_plans import PlanPart, PlanStep, StepAction
 from swarmlet.obs.audit_entry import MAX_FIELDS, AuditEntry, AuditResult, clip
 from swarmlet.obs.audit_log import AuditLog, AuditSeries, to_datetime
 from swarmlet.runtime.clock import format_time
 from swarmlet.state import lookup
-from swarmlet.state.commands import AnyCommand, BeginPlan, PutCluster
+from swarmlet.state.commands import AddPlanPart, AnyCommand, BeginPlan, PutCluster
 from swarmlet.state.store import StoreView
 
 RequestHandler = Callable[[Exchange, Caller], Awaitable[None]]
@@ -91,6 +91,8 @@ class AuditedRequest:
     ) -> None:
         self.entry = entry
         self._backend = backend
+        #: Of a large plan. Their steps are recorded when it begins.
+        self._parts: list[PlanPart] = []
         self._log = audit_log
         self._rules = rules
 
@@ -115,7 +117,11 @@ class AuditedRequest:
         plans = [command.plan for command in commands if isinstance(command, BeginPlan)]
         for plan in plans:
             self.entry.action = audit_actions.PLAN_ACTIONS[plan.kind]
-        steps = [e for plan in plans for step in plan.steps for e in self._entries_of(step)]
+        for part in (command for command in commands if isinstance(command, AddPlanPart)):
+            self._parts[part.position :] = [part.part]
+        begun = [step for plan in plans for step in plan.steps]
+        begun += (step for part in self._parts for step in part.steps if plans)
+        steps = [entry for step in begun for entry in self._entries_of(step)]
         await self._backend.propose(*commands)
         for entry in steps:
             self._log.end(entry, _series(entry, None))

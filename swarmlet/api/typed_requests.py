@@ -87,6 +87,8 @@ async def _read_body(call: ApiCall, route: AnyRoute) -> Json:
         return None
     if route.takes_state:  # the exchange keeps it, so the usual limits do not apply afterwards
         await call.exchange.read_body(limit=_STATE_BYTES, seconds=_STATE_SECONDS)
+    elif route.max_bytes:
+        await call.exchange.read_body(limit=route.max_bytes, seconds=_STATE_SECONDS)
     raw = await call.raw_body()
     with suppress(InvalidInput):  # if the route reads its body, that gives the error
         return await call.parsed_body()

@@ -107,6 +107,8 @@ class TypedRoute(NamedTuple, Generic[Request, Reply]):
     ignores: tuple[str, ...] = ()
     #: Its request may hold the whole state of a cluster, which is far larger than any other.
     takes_state: bool = False
+    #: The most bytes of its request, if that may be larger than usual.
+    max_bytes: int = 0
 
     @property
     def takes_json(self) -> bool:

@@ -122,3 +122,4 @@ TRIAL_REPLAYS: Final = Capability("0.7", "does not try whether a database's log 
 LOG_ADDITIONS: Final = Capability("0.7", "would restore a database without its latest commits")
 SAVED_LOG_TIMES: Final = Capability("0.7", "cannot store up to when a database's log is saved")
 KEPT_CONTAINERS: Final = Capability("0.7", "gives each task a new container and host name")
+LARGE_PLANS: Final = Capability("0.7", "cannot store a plan of this size")

@@ -1,7 +1,7 @@
 """A plan: the steps that a command asks the leader to apply to a stack, and their progress.
 
 A stack has at most one running plan. A command that finds one takes a place in line, as a plan
-without steps. It works out its steps only when its turn has come, so they never rest on a state
+without steps. Its steps are computed only when its turn has come, so they never rest on a state
 that the plan before it has changed.
 """
 
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.dependencies import Dependency, DependencyCondition
 from swarmlet.model.objects import Author
+from swarmlet.model.origins import Origin
 from swarmlet.runtime.clock import Instant
 
 
@@ -125,6 +126,13 @@ class PlanStep(_Record, frozen=True, kw_only=True):
         return {need.service for need in self.after if need.condition is completed}
 
 
+class PlanPart(_Record, frozen=True):
+    """Some steps of a plan that is too large for one entry of the log, with their origins."""
+
+    steps: tuple[PlanStep, ...]
+    service_origins: dict[str, Origin] = {}
+
+
 class TakenStep(_Record, frozen=True):
     service: str
     effect: StepEffect
@@ -199,6 +207,10 @@ class Plan(_Record, frozen=True, kw_only=True):
     generation: int | None = None
     #: A hash of the request that has begun it; "" while a manager is older than 0.7.
     request_digest: str = ""
+    #: While it waits: its steps, as far as they are stored.
+    parts: tuple[PlanPart, ...] = ()
+    #: While it waits: it asks for nothing new, so the plan that runs does not give way to it.
+    changes_nothing: bool = False
 
     @property
     def is_open(self) -> bool:
@@ -224,4 +236,4 @@ class Plan(_Record, frozen=True, kw_only=True):
     def without_specs(self) -> "Plan":
         """The plan without its specs and registry logins, which are large or secret."""
         steps = tuple(replace(step, spec=b"", registry_auth="") for step in self.steps)
-        return replace(self, steps=steps)
+        return replace(self, steps=steps, parts=())

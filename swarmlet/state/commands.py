@@ -43,7 +43,7 @@ from swarmlet.model.outcomes import VersionOutcome
 from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
-from swarmlet.model.stack_plans import Plan, PlanFailure, PlanState, TakenStep
+from swarmlet.model.stack_plans import Plan, PlanFailure, PlanPart, PlanState, TakenStep
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
@@ -643,6 +643,23 @@ class BeginPlan(Command, frozen=True, kw_only=True):
     service_origins: dict[str, Origin] = {}
     seen: dict[str, int] | None = None
     replaced: tuple[str, ...] = ()
+    #: Its steps and origins are in so many parts of the waiting plan. Since format 11.
+    part_count: int = 0
+
+
+formats.SINCE[BeginPlan] = {"part_count": formats.V0_7}
+
+
+class AddPlanPart(Command, frozen=True, kw_only=True):
+    """Store a part of a waiting plan, in place of those from ``position`` on. Since format 11.
+
+    It is refused unless the parts before it are there.
+    """
+
+    stack: str
+    id: str
+    position: int
+    part: PlanPart
 
 
 ServiceWrite = PutService | SetStopped | DeleteService

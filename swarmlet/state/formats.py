@@ -111,8 +111,8 @@ V0_6: Final = FORMATS["0.6"]
 #: The record of a backup says whether it was made without a pause.
 #: The present version of a service has an outcome, with the incidents of its replicas.
 #: A database knows its setup, the results of its trial replays, and whether it has unlogged tables.
-#: A plan has a hash of its request.
 #: Two services of a stack may have one port, if only one of them runs.
+#: A plan has a hash of its request. One that waits may have parts, and may change nothing.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -165,7 +165,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "short_of": V0_7,
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
-    Plan: {"request_digest": V0_7},
+    Plan: dict.fromkeys(("request_digest", "parts", "changes_nothing"), V0_7),
     JobRun: {"timed_out": V0_3, "only_exit_code": V0_5},
     ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},
     Task: {

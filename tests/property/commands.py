@@ -62,6 +62,7 @@ from swarmlet.model.stack_plans import (
     Cleanup,
     Plan,
     PlanKind,
+    PlanPart,
     PlanState,
     PlanStep,
     StepEffect,
@@ -73,6 +74,7 @@ from swarmlet.model.volumes.records import BackupRecord, VolumeGroup
 from swarmlet.model.web import WebSession
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
+    AddPlanPart,
     AddReceiver,
     AnnotateTasks,
     AnyCommand,
@@ -547,10 +549,18 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
         ),
         st.builds(JoinLine, stack=_stacks, plan=_plans),
         st.builds(
+            AddPlanPart,
+            stack=_stacks,
+            id=_deployment_ids,
+            position=st.integers(0, 1),
+            part=st.just(PlanPart((PlanStep(service="b"),))),
+        ),
+        st.builds(
             BeginPlan,
             stack=_stacks,
             plan=_plans,
             replaced=_some(_deployment_ids),
+            part_count=st.integers(0, 1),
             service_origins=st.sampled_from([{}, {"a": Origin(files=("compose.yml",))}]),
         ),
         st.builds(

@@ -81,7 +81,7 @@ def optional_features_of(module: str) -> set[str]:
         return set()
     if module.startswith("swarmlet.cli.compose."):  # the commands of stacks, in Compose's words
         return {"stacks"}
-    if module.startswith("swarmlet.model.stack_planning."):  # ``model.stacks`` is a module
+    if module.startswith(("swarmlet.model.stack_planning.", "swarmlet.model.api.wanted_stacks")):
         return {"stacks"}
     if module.startswith("swarmlet.features.encryption."):  # only turns it on and off
         return {"encryption"}

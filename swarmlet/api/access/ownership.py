@@ -37,6 +37,9 @@ def require_own_command(view: StoreView, caller: Caller, command: commands.AnyCo
             require_own_stack(caller, command.stack)
             _require_own_names(view, caller, (step.service for step in plan.steps))
             _require_own_names(view, caller, deployment.obsolete if deployment else ())
+        case commands.AddPlanPart(part=part):
+            require_own_stack(caller, command.stack)
+            _require_own_names(view, caller, (step.service for step in part.steps))
         case (
             commands.SetDeploymentState()
             | commands.DeleteDeployments()

@@ -16,9 +16,9 @@ from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_builds, lo
 from swarmlet.cli.stacks.deploy import deploy_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.selection import only_services
-from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.stand_in import pulled_by_script
 from swarmlet.model.api.images import ListedImage
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.builds import builders_of

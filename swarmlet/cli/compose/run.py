@@ -15,16 +15,16 @@ from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.service import registry
-from swarmlet.cli.stacks.changes import preserve_unmanaged_fields
 from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack, report_stack_errors
 from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS
 from swarmlet.cli.stacks.deploy_options import DeployOptions
-from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.task.run import ENTRYPOINT, WRITE_VOLUMES, parse_entrypoint, run_one_off
 from swarmlet.client.typed import decode
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.one_offs import OneOffRequest
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import ContainerSpec, ServiceSpec
+from swarmlet.model.stack_planning.updates import preserve_unmanaged_fields
 from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.compose.outline import with_dependencies
 from swarmlet.stack.problems import Diagnostics, StackError
@@ -135,7 +135,7 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
         spec = project.deployed[service].spec_json
     else:
         registry.renew_login(app, change.existing.details, change.headers)
-        spec = preserve_unmanaged_fields(change.spec_json, change.existing.spec_json, change.digest)
+        spec = preserve_unmanaged_fields(change.pinned_json, change.existing.spec_json)
     wanted = decode(spec, ServiceSpec)
     container, loans = run_mounts.with_mounts(app, project, wanted, mounts)
     container = _with_capabilities(container, how["cap_add"], how["cap_drop"])

@@ -18,7 +18,7 @@ from swarmlet.cli.service.convergence import fetch_progress
 from swarmlet.cli.stacks import lifecycle
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.ordered import Waiting
-from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.stack_plans import PlanKind
 from swarmlet.stack.compose.memory import is_remembered
 from swarmlet.stack.compose.outline import with_dependencies, with_dependents

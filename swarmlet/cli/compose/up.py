@@ -21,10 +21,9 @@ from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack
 from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS, REPLACE
 from swarmlet.cli.stacks.origins import announce
-from swarmlet.cli.stacks.reruns import gets_new_tasks
 from swarmlet.cli.stacks.selection import with_replicas
-from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.stand_in import is_standing_in
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.quantities import parse_count
 from swarmlet.model.stack_plans import Goal
@@ -198,7 +197,9 @@ def _require_up_to_date(project: ComposeProject, asked: Mapping[str, DesiredServ
 
     A script's ``start`` would run their old version, and succeed.
     """
-    outdated = [project.short_name(name) for name, each in asked.items() if gets_new_tasks(each)]
+    outdated = [
+        project.short_name(name) for name, each in asked.items() if each.update.gets_new_tasks
+    ]
     if outdated:
         names = " ".join(outdated)
         raise UnsupportedCommand(

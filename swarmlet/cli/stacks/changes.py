@@ -1,5 +1,6 @@
 """What a deployment changes in each service of a stack, and how a dry run shows it."""
 
+import copy
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -8,42 +9,30 @@ from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.known_settings import require_idle_creation, require_support
 from swarmlet.cli.common.services import ports_by_address
 from swarmlet.cli.service import edit, registry
-from swarmlet.cli.stacks.effects import Wording, find_effects
+from swarmlet.cli.stacks.effects import Effects, Wording, find_effects
 from swarmlet.client.typed import decode
-from swarmlet.display.cells import HALTED
 from swarmlet.display.ports import port_ranges
 from swarmlet.model.api.docker.services import EditableService
-from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
-from swarmlet.model.basic_labels import ON_CHANGE, RERUN
+from swarmlet.model.api.wanted_stacks import PlannedStep, ServiceEffect, Treatment
 from swarmlet.model.json_types import Json
-from swarmlet.model.kept_containers import RECREATION, keeps_containers
-from swarmlet.model.naming import AS_COMPOSE_LABEL, IMAGE_LABEL
+from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.publish_addresses import ANY_IPV4, named_addresses, names_single_ports
 from swarmlet.model.schedules.labels import (
-    SCHEDULE,
     TO_HAVE_NO_RUNS,
-    is_unscheduled_job,
     loses_schedule,
 )
-from swarmlet.model.sidecars import change_warning, main_name_in
-from swarmlet.model.spec_diff import comparable, diff_specs
+from swarmlet.model.sidecars import change_warning
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_planning.updates import ServiceUpdate
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
-from swarmlet.model.volumes.writers import SHARES, Writer, written_mounts
 
 
 class DesiredService(NamedTuple):
     """The spec that a stack file asks for, and the existing service or None.
 
     ``digest`` is the resolved image, and ``headers`` has its registry login. ``is_unbuilt``: a dry
-    run has skipped the build of the image. ``is_forced``: its tasks are replaced in any case.
-    ``is_recreated``: they also get new containers, which a restart would not give them.
-    ``is_idle``: if it exists, it is left alone; else it is created, and stays stopped.
-    ``is_start_wanted``: the user expects that it is started if it is stopped.
-    ``reruns``: whether it runs again although it is unchanged; None leaves that to its spec.
-    ``is_unfinished``: it is a job whose last run has not completed.
-    ``wording``: how the plan speaks of its changes.
+    run has skipped the build of the image. ``wording``: how the plan speaks of its changes.
     """
 
     spec_json: Json
@@ -51,12 +40,7 @@ class DesiredService(NamedTuple):
     digest: registry.DigestResult | None
     headers: Mapping[str, str]
     is_unbuilt: bool = False
-    is_forced: bool = False
-    is_recreated: bool = False
-    is_idle: bool = False
-    is_start_wanted: bool = False
-    reruns: bool | None = None
-    is_unfinished: bool = False
+    treatment: Treatment = Treatment.UPDATE
     wording: Wording = Wording()
 
     @property
@@ -64,48 +48,33 @@ class DesiredService(NamedTuple):
         return decode(self.spec_json, ServiceSpec)
 
     @property
-    def is_as_compose(self) -> bool:
-        return AS_COMPOSE_LABEL in (self.spec_json.get("Labels") or {})
+    def pinned_json(self) -> Json:
+        """The spec with the image to run. Without a new digest, an image keeps its old one."""
+        image = self.digest
+        if self.existing is not None and not isinstance(image, registry.PinnedImage):
+            if not self.has_same_image:
+                return self.spec_json
+            image = pinned_image(self.existing.spec_json)
+        spec = copy.deepcopy(self.spec_json)
+        registry.pin_image(spec, image)
+        return spec
+
+    @property
+    def update(self) -> ServiceUpdate:
+        """How the planner compares it with the existing service, for the lines that explain it."""
+        return ServiceUpdate.treated(self.pinned_json, self.existing, self.treatment)
 
     @property
     def changed(self) -> Json:
-        """The spec to send to the existing service; None if there is none or nothing changes."""
-        if self.existing is None or self.is_idle:
-            return None
-        desired = preserve_unmanaged_fields(self.spec_json, self.existing.spec_json, self.digest)
-        if self.is_forced or self.reruns:
-            template = desired["TaskTemplate"]
-            step = RECREATION if self.is_recreated and keeps_containers(self.spec) else 1
-            template["ForceUpdate"] = template.get("ForceUpdate", 0) + step
-        is_same = desired == comparable(self.existing.spec_json)
-        if is_same and not self.paused and not self.runs_again:
-            return None
-        return desired
+        """The spec that the existing service gets; None if there is none or nothing changes."""
+        return self.update.changed
 
-    @property
-    def runs_again(self) -> bool:
-        """Whether the deployment runs the service again, as it does with a job."""
-        return runs_again(self.spec) if self.reruns is None else self.reruns
-
-    @property
-    def paused(self) -> bool:
-        """Whether an update or a job stopped half-way. Sending the same spec resumes it."""
-        if self.existing is None:
-            return False
-        service = self.existing.details
-        is_stopped_job = service.job_status is not None and service.job_status.stopped
-        return is_stopped_job or service.update_status.state in HALTED
-
-    @property
-    def needs_start(self) -> bool:
-        """Whether the existing service is stopped. A sidecar starts with its main service."""
-        is_stopped = self.existing is not None and self.existing.details.stopped
-        return is_stopped and not self.is_idle and not main_name_in(self.spec.labels)
-
-    @property
-    def needs_write(self) -> bool:
-        """Whether the service is to be created, updated or started."""
-        return self.existing is None or self.changed is not None or self.needs_start
+    def treated(self, treatment: Treatment) -> "DesiredService":
+        """This service with the spec that a treatment gives it."""
+        service = self._replace(treatment=treatment)
+        if self.existing is None or not treatment.keeps_settings:
+            return service
+        return service._replace(spec_json=service.update.spec_json, digest=None)
 
     @property
     def has_same_image(self) -> bool:
@@ -182,32 +151,34 @@ def pinned_image(spec_json: Json) -> registry.PinnedImage:
 _IF_BUILT: Final = "would be updated if the build gives another image"
 
 
-def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool) -> None:
-    """Print what a deployment would do to each service; with ``fields``, each changed field."""
-    for name, change in changes.items():
-        if change.existing is None:
-            app.out(f"service {name}  would be created")
-        elif (changed := change.changed) is None:
-            login = ", its login would be renewed" if change.headers else ""
-            effect = _IF_BUILT if change.is_unbuilt else "unchanged"
-            app.out(f"service {name}  {effect}{login}")
-        else:
-            before = comparable(change.existing.spec_json)
-            replaced = change.paused or replaces_tasks(before, changed)
-            tasks = "its tasks" if replaced else "no task"
-            effect = f"be updated, {tasks} would be replaced"
-            if change.is_unbuilt and not replaced:
-                effect = "be updated, its tasks would be replaced if the build gives another image"
-            app.out(f"service {name}  would {'run again' if change.runs_again else effect}")
-            if fields:
-                show_fields(app, diff_specs(before, changed))
-            find_effects(app, change.existing, changed, change.wording).show(app)
-            if loses_schedule(change.existing.details.spec, change.spec):
-                app.warn(f"without its schedule, job {name} would run at once; {TO_HAVE_NO_RUNS}")
-        if change.needs_start and change.is_start_wanted:
-            app.out(f"service {name}  would be started")
-        elif change.needs_start:
-            app.warn(f"service {name} was stopped by hand, and would be started")
+def print_step(app: App, step: PlannedStep, change: DesiredService, *, fields: bool) -> None:
+    """Print what a deployment would do to a service; with ``fields``, each changed field."""
+    name = step.service
+    if change.existing is None:
+        app.out(f"service {name}  would be created")
+    elif step.effect == ServiceEffect.KEEP:
+        login = ", its login would be renewed" if change.headers else ""
+        app.out(f"service {name}  {_IF_BUILT if change.is_unbuilt else 'unchanged'}{login}")
+    else:
+        tasks = "its tasks" if step.replaces_tasks else "no task"
+        effect = f"be updated, {tasks} would be replaced"
+        if change.is_unbuilt and not step.replaces_tasks:
+            effect = "be updated, its tasks would be replaced if the build gives another image"
+        app.out(
+            f"service {name}  would {'run again' if step.effect == ServiceEffect.RERUN else effect}"
+        )
+        if fields:
+            show_fields(app, step.differences)
+        effects_of(app, change).show(app)
+        if loses_schedule(change.existing.details.spec, change.spec):
+            app.warn(f"without its schedule, job {name} would run at once; {TO_HAVE_NO_RUNS}")
+
+
+def effects_of(app: App, change: DesiredService) -> Effects:
+    changed = change.changed
+    if change.existing is None or changed is None:
+        return Effects()
+    return find_effects(app, change.existing, changed, change.wording)
 
 
 def require_known_settings(app: App, changes: Mapping[str, DesiredService]) -> None:
@@ -215,7 +186,7 @@ def require_known_settings(app: App, changes: Mapping[str, DesiredService]) -> N
     for name, change in changes.items():
         old_labels = change.existing.details.spec.labels if change.existing else {}
         require_support(app, change.spec_json, old_labels)
-        if change.existing is None and change.is_idle:
+        if change.existing is None and change.treatment is Treatment.IDLE:
             require_idle_creation(app, name)
 
 
@@ -259,68 +230,9 @@ def _warn_of_closed_ports(app: App, old: ServiceSpec, new: ServiceSpec) -> None:
             )
 
 
-# --- changes of one service ---------------------------------------------------------------------
-
-#: A change of placement replaces only tasks on nodes that no longer qualify.
-_PLACEMENT: Final = "TaskTemplate.Placement"
-
-
-def runs_again(spec: ServiceSpec) -> bool:
-    """Whether the service is a job that any update runs again, even with the same spec."""
-    if not is_unscheduled_job(spec):
-        return False
-    return spec.labels.get(RERUN.name) != ON_CHANGE
-
-
-def replaces_tasks(before: Json, after: Json) -> bool:
-    """Whether an update between two specs replaces running tasks; never for a scheduled job."""
-    old_labels = decode(before, ServiceSpec).labels
-    new_labels = decode(after, ServiceSpec).labels
-    if SCHEDULE.name in new_labels:
-        return False
-    if main_name_in(old_labels) != main_name_in(new_labels):
-        return True
-    paths = [difference.path for difference in diff_specs(before, after)]
-    ports = any(path.startswith("EndpointSpec.Ports") for path in paths)
-    return ports or any(
-        path.startswith("TaskTemplate.") and not path.startswith(_PLACEMENT) for path in paths
-    )
-
-
-def preserve_unmanaged_fields(
-    spec: Json, before: Json, answer: registry.DigestResult | None = None
-) -> Json:
-    """Return the spec to send, with the old values of fields that stack files cannot set.
-
-    Without a new digest, an unchanged image keeps its old one, as in Docker. The counter of forced
-    updates and the autoscaler's replicas are kept too.
-    """
-    new = decode(spec, ServiceSpec)
-    old = decode(before, ServiceSpec)
-    desired = comparable(spec)
-    if isinstance(answer, registry.PinnedImage):
-        registry.pin_image(desired, answer)
-    elif keeps_image(new, old):
-        registry.pin_image(desired, pinned_image(before))
-    if old.task_template.force_update:  # a counter that went back to 0 would replace all tasks
-        desired["TaskTemplate"]["ForceUpdate"] = old.task_template.force_update
-    scaled_to = old.labels.get(CURRENT_LABEL)
-    stays_autoscaled = bool(scaled_to and replica_range(new.labels))
-    if stays_autoscaled:
-        desired["Labels"] = new.labels | {CURRENT_LABEL: scaled_to}
-    # An unchanged service keeps the record of its sharers; a deployment renews it with any change.
-    if SHARES.name in old.labels and written_mounts(Writer.of(new)):
-        desired["Labels"] = {SHARES.name: old.labels[SHARES.name]} | desired["Labels"]
-    # A sidecar has the number of replicas of its main service, whatever the file says.
-    stays_replicated = old.mode.replicated is not None and new.mode.replicated is not None
-    if stays_autoscaled or (main_name_in(new.labels) and stays_replicated):
-        desired["Mode"] = comparable(before["Mode"])
-    return desired
-
-
 def keeps_image(spec: ServiceSpec, before: ServiceSpec) -> bool:
     """Whether a service still runs the image that its stack file names, as at the last deploy."""
-    file_image = spec.labels[IMAGE_LABEL]
+    file_image = spec.labels.get(IMAGE_LABEL, "")
     if before.labels.get(IMAGE_LABEL) != file_image:
         return False
     # The label alone is not enough: ``service update --image`` leaves it as it is.

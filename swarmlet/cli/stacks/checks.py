@@ -12,12 +12,12 @@ from swarmlet.cli.stacks import (
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.privileges import require_privileges
-from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.client.typed import decode, find
 from swarmlet.errors import SwarmletError
 from swarmlet.model import sidecars
 from swarmlet.model.api import cluster_backups
 from swarmlet.model.api.docker.services import ApiService, EditableService
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.network_policies.groups import had_closed_host, host_problem
 from swarmlet.model.network_policies.labels import HOST
 from swarmlet.model.specs import ServiceSpec

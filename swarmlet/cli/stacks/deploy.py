@@ -1,4 +1,4 @@
-"""``stack deploy``: plans the changes of a stack, hands them over, and prints the result."""
+"""``stack deploy``: sends what a stack's files want to the cluster, and prints the result."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -25,15 +25,15 @@ from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.handover import Handover, PlanTooLarge
 from swarmlet.cli.stacks.origins import announce, note_unread_dotenv
-from swarmlet.cli.stacks.planning import Planner
 from swarmlet.cli.stacks.ports import describe_published_ports
-from swarmlet.cli.stacks.steps import StackChange, describe_migrations
-from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.cli.stacks.preparation import Preparation
 from swarmlet.cli.stacks.turn import Turn, describe, read_turns
+from swarmlet.cli.stacks.wanted import PreparedStack, describe_migrations, preview
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.kept_containers import keeps_containers, may_write_single_file
+from swarmlet.model.api.wanted_stacks import ServiceEffect, StackPlan, Treatment
 from swarmlet.model.stack_plans import Goal
 
 REPLACE: Final = click.option(
@@ -183,23 +183,23 @@ def deploy_stack(
     turn = Turn(app, name, options.kind, options.turns) if options.turns else None
     if loaded.checkout and options.turns:
         note_unread_dotenv(app, name, loaded.checkout, options.turns)
-    planner = Planner(app, loaded, name, existing, options)
+    preparation = Preparation(app, loaded, name, existing, options)
     if options.dry:
-        change = planner.work_out(stores_needs=turn is not None)
-        _print_plan(app, change, options, turn)
+        change = preparation.prepare(stores_needs=turn is not None)
+        previewed = preview(app, name, change.wanted, change.existing, options)
+        _print_plan(app, change, previewed, options, turn)
         return change.asked
     if loaded.leave_notes:
         loaded.leave_notes()
     if _only_prepares_one_off(existing, options):
-        return planner.work_out(stores_needs=False).asked
-    change, outcome = _carry_out(app, name, planner, turn, options)
-    if not options.prune:
-        _name_obsolete(app, change, options)
+        return preparation.prepare(stores_needs=False).asked
+    change, plan, outcome = _carry_out(app, name, preparation, turn, options)
+    _name_orphans(app, plan, options)
     if options.goal is not Goal.WRITTEN:
-        _conclude(app, name, change, outcome, options, start=start)
-    elif not any(service.is_idle for service in change.desired.values()):
+        _conclude(app, name, plan, outcome, options, start=start)
+    elif Treatment.IDLE not in options.treatments.values():
         app.note(f"follow it with: swarmlet stack ps {name}")
-    _name_unchecked(app, planner.images.unchecked)
+    _name_unchecked(app, preparation.images.unchecked)
     return change.asked
 
 
@@ -218,46 +218,56 @@ def _only_prepares_one_off(existing: Mapping[str, EditableService], options: Dep
     )
 
 
-def _print_plan(app: App, change: StackChange, options: DeployOptions, turn: Turn | None) -> None:
+def _print_plan(
+    app: App, change: PreparedStack, plan: StackPlan, options: DeployOptions, turn: Turn | None
+) -> None:
     # A pipeline's log has more readers than the cluster's .env, and any field may quote that.
     hides_values = turn is not None and turn.has_stored_dotenv
-    services = {name: change.desired[name] for name in change.asked}
-    changes.print_plan(app, services, fields=options.diff and not hides_values)
+    steps = {step.service: step for step in plan.steps}
+    for name, service in change.desired.items():
+        changes.print_step(app, steps[name], service, fields=options.diff and not hides_values)
+        if steps[name].starts and name in options.treatments:
+            app.out(f"service {name}  would be started")
+        elif steps[name].starts:
+            app.warn(f"service {name} was stopped by hand, and would be started")
     if options.diff and hides_values:
         app.note("the fields' values are not shown, since they may come from the cluster's .env")
-    for name in sorted(change.in_the_way | change.obsolete) if options.prune else ():
+    for name in sorted({*steps, *plan.obsolete} - change.desired.keys()):
         app.out(f"service {name}  would be removed")
     if turn is None:
         return
-    for line in describe_migrations(change):
+    for line in describe_migrations(plan):
         app.note(line)
     if turn.ahead:
         app.warn(f"{describe(turn.ahead[0])} has not ended, and may change this plan")
 
 
 def _carry_out(
-    app: App, name: str, planner: Planner, turn: Turn | None, options: DeployOptions
-) -> tuple[StackChange, Outcome]:
+    app: App, name: str, preparation: Preparation, turn: Turn | None, options: DeployOptions
+) -> tuple[PreparedStack, StackPlan, Outcome]:
     if turn is None:
-        change = planner.work_out(stores_needs=False)
+        change = preparation.prepare(stores_needs=False)
     else:
-        handover = Handover(app, turn, planner, options)
+        handover = Handover(app, turn, preparation, options)
         try:
             outcome = handover.run()
         except PlanTooLarge:
-            app.warn("the changes are too large for one plan, so this command must run to its end")
+            app.warn(
+                "an older manager cannot store so large a plan; this command must run to its end"
+            )
             change = handover.change
         else:
-            return handover.change, outcome
-    from swarmlet.cli.stacks import older_rollout  # noqa: PLC0415 - few deployments need it
+            return handover.change, handover.plan, outcome
+    from swarmlet.cli.stacks import older_planning, older_rollout  # noqa: PLC0415 - few need it
 
-    return change, older_rollout.roll_out(app, name, change, options)
+    planned = older_planning.plan_here(app, name, change.wanted, change.existing)
+    return change, planned.report, older_rollout.roll_out(app, name, change, planned, options)
 
 
 def _conclude(
     app: App,
     name: str,
-    change: StackChange,
+    plan: StackPlan,
     outcome: Outcome,
     options: DeployOptions,
     *,
@@ -272,13 +282,12 @@ def _conclude(
     if names := [s.name for s in specs if keeps_containers(s) and may_write_single_file(s)]:
         warn_of_loose_journals(app, services=names)
     count = count_of(len(outcome.statuses), "service")
-    has_written = any(each.needs_write for each in change.desired.values())
-    has_removed = options.prune and bool(change.obsolete)
+    has_changed = any(step.effect != ServiceEffect.KEEP or step.starts for step in plan.steps)
     if outcome.unsettled:
         _warn_of_unsettled(app, outcome.unsettled)
     elif releasing := in_release(outcome.statuses):
         app.note(f"{name}: waits for the promotion of {', '.join(releasing)}")
-    elif options.is_brief and not has_written and not has_removed:
+    elif options.is_brief and not has_changed and not plan.obsolete:
         app.note(f"{name}: {count} unchanged")
         return
     else:
@@ -302,9 +311,9 @@ def _warn_of_unsettled(app: App, statuses: Sequence[ServiceProgress]) -> None:
         app.warn(f"{status.name} was started, but {state}{reason}; see {advice}")
 
 
-def _name_obsolete(app: App, change: StackChange, options: DeployOptions) -> None:
+def _name_orphans(app: App, plan: StackPlan, options: DeployOptions) -> None:
     flag = "--remove-orphans" if options.is_brief else "--prune"
-    for name in change.obsolete:
+    for name in plan.orphans:
         app.note(f"service {name}  is not in the file; {flag} would remove it")
 
 

@@ -4,8 +4,8 @@ from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from swarmlet.cli.service.registry import PinnedImage
-from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.model.api.plan_routes import StackTurns
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.stack_plans import Goal, PlanKind
 
 
@@ -45,3 +45,8 @@ class DeployOptions(NamedTuple):
     is_brief: bool = False
     #: The Compose project that an import stops first, so the stack may have its data and ports.
     imported: str = ""
+
+    @property
+    def manager_plans(self) -> bool:
+        """Whether the manager computes the plan. An older one leaves that to the command."""
+        return self.turns is not None and self.turns.computes_plans

@@ -5,40 +5,47 @@ import msgspec
 from swarmlet.cli.app import App
 from swarmlet.cli.service.wait import name_promotions
 from swarmlet.cli.stacks.aftermath import Aftermath
+from swarmlet.cli.stacks.changes import effects_of
 from swarmlet.cli.stacks.deploy_options import DeployOptions
-from swarmlet.cli.stacks.effects import Effects, find_effects
-from swarmlet.cli.stacks.planning import Planner
-from swarmlet.cli.stacks.steps import StackChange, describe_migrations, plan_request
+from swarmlet.cli.stacks.effects import Effects
+from swarmlet.cli.stacks.preparation import Preparation
 from swarmlet.cli.stacks.turn import Turn, describe
+from swarmlet.cli.stacks.wanted import PreparedStack, describe_migrations
 from swarmlet.cli.stacks.watching import Outcome, PlanWatcher
-from swarmlet.errors import SwarmletError
+from swarmlet.client.api import RemoteError
+from swarmlet.errors import NotSupported, SwarmletError
 from swarmlet.model.api.plan_routes import (
     MAX_PLAN_BYTES,
     FailureReport,
     PlanProgress,
     PlanRequest,
     StepReport,
+    StepRequest,
 )
-from swarmlet.model.stack_plans import FailureCause, PlanKind, StepEffect
+from swarmlet.model.api.wanted_stacks import DeployRequest, ServiceEffect, StackPlan, Treatment
+from swarmlet.model.stack_plans import FailureCause, PlanKind, StepAction, StepEffect
 
 
 class PlanTooLarge(Exception):
-    """The changed specs of a stack do not fit into one entry of the managers' log."""
+    """An older manager cannot store the plan, which does not fit into one entry of the log."""
 
 
 class Handover:
     """Submits one deployment to the leader, and follows it.
 
-    ``change`` is set only after the wait for earlier deployments of the stack.
+    ``change`` is set only after the wait for earlier deployments of the stack, and ``plan`` once
+    that has begun.
     """
 
-    change: StackChange
-    _request: PlanRequest
+    change: PreparedStack
+    plan: StackPlan
 
-    def __init__(self, app: App, turn: Turn, planner: Planner, options: DeployOptions) -> None:
+    def __init__(
+        self, app: App, turn: Turn, preparation: Preparation, options: DeployOptions
+    ) -> None:
         self._app = app
         self._turn = turn
-        self._planner = planner
+        self._preparation = preparation
         self._options = options
         self._effects: dict[str, Effects] = {}
         self._held: set[str] = set()
@@ -50,12 +57,14 @@ class Handover:
         """
         app, turn, options = self._app, self._turn, self._options
         turn.check_again = options.check_again
+        if turn.kind is PlanKind.DEPLOYMENT:
+            turn.changes_nothing = self._preparation.changes_nothing
         first = self._hand_over()
         for other in turn.ahead if options.replaces else ():
             app.warn(f"this replaces {describe(other)}")
-        for line in describe_migrations(self.change) if turn.kind is PlanKind.DEPLOYMENT else ():
+        for line in describe_migrations(self.plan):
             app.note(line)
-        watcher = PlanWatcher(app, turn, self._request, self._show, is_brief=options.is_brief)
+        watcher = PlanWatcher(app, turn, self._watched(), self._show, is_brief=options.is_brief)
         try:
             outcome = watcher.watch(first)
         except SwarmletError as error:
@@ -63,7 +72,7 @@ class Handover:
                 self._explain(error, watcher.progress.failure, watcher)
             raise
         left = {service.spec.name for service in outcome.deployed}
-        for name in self._request.obsolete:
+        for name in self.plan.obsolete:
             if name not in left:
                 app.note(f"service {name}  removed")
         name_promotions(app, outcome.statuses)
@@ -72,33 +81,64 @@ class Handover:
     def _hand_over(self) -> PlanProgress:
         options = self._options
         try:
+            if options.manager_plans:
+                return self._send_specs()
             return self._turn.hand_over(
-                self._work_out, replaces=options.replaces, timeout=options.timeout
+                self._plan_here, replaces=options.replaces, timeout=options.timeout
             )
         except (SwarmletError, KeyboardInterrupt):
             # Else a colleague would deploy this build unawares, perhaps over a newer one.
-            if tags := ", ".join(self._planner.built):
+            if tags := ", ".join(self._preparation.built):
                 self._app.warn(
                     f"this command's build stays as {tags}, and the next deployment takes it; "
                     "for another version, deploy with --build"
                 )
             raise
 
-    def _work_out(self) -> PlanRequest:
+    def _send_specs(self) -> PlanProgress:
+        options = self._options
+        try:
+            begun = self._turn.deploy(
+                self._prepare, replaces=options.replaces, timeout=options.timeout
+            )
+        except RemoteError as error:
+            if error.status == NotSupported.http_status:
+                raise PlanTooLarge from error
+            raise
+        self.plan = begun
+        return begun.progress
+
+    def _prepare(self) -> DeployRequest:
         if self._turn.has_waited:
-            self._planner.read_again()
-        self.change = self._planner.work_out(stores_needs=True, jobs_run=self._turn.jobs_run)
-        self._request = plan_request(self.change, self._options)
-        if len(msgspec.json.encode(self._request)) > MAX_PLAN_BYTES:
+            self._preparation.read_again()
+        self.change = self._preparation.prepare(stores_needs=True)
+        desired = self.change.desired
+        self._effects = {name: effects_of(self._app, each) for name, each in desired.items()}
+        return self.change.request(self._options)
+
+    def _plan_here(self) -> PlanRequest:
+        from swarmlet.cli.stacks import older_planning  # noqa: PLC0415 - few deployments need it
+
+        turn = self._turn
+        asked = self._prepare()
+        existing = self.change.existing
+        planned = older_planning.plan_here(self._app, turn.stack, asked, existing, turn.jobs_run)
+        self.plan = planned.report
+        request = planned.as_request(asked)
+        if len(msgspec.json.encode(request)) > MAX_PLAN_BYTES:
             raise PlanTooLarge
-        self._effects = {}
-        for step in self._request.steps:
-            service = self.change.desired.get(step.service)
-            # For a rerun, the counter of forced updates would be named as a change.
-            if service and service.existing and step.spec and not service.reruns:
-                effects = find_effects(self._app, service.existing, step.spec, service.wording)
-                self._effects[step.service] = effects
-        return self._request
+        return request
+
+    def _watched(self) -> PlanRequest:
+        """The plan as far as its watcher needs it."""
+        request = self.change.request(self._options)
+        steps = tuple(
+            StepRequest(service=step.service, action=StepAction(step.action), after=step.after)
+            for step in self.plan.steps
+        )
+        return PlanRequest(
+            kind=request.kind, steps=steps, timeout=request.timeout, atomic=request.atomic
+        )
 
     def _show(self, step: StepReport) -> None:
         app = self._app
@@ -110,13 +150,16 @@ class Handover:
         elif step.effect == StepEffect.SKIPPED:
             app.warn(f"service {name} keeps what somebody else has written meanwhile")
         elif step.effect == StepEffect.UPDATED and service:
-            app.note(f"service {name}  {'runs again' if service.runs_again else 'updated'}")
+            reruns = any(
+                s.service == name and s.effect == ServiceEffect.RERUN for s in self.plan.steps
+            )
+            app.note(f"service {name}  {'runs again' if reruns else 'updated'}")
             self._effects.get(name, Effects()).show(app)
         elif step.effect != StepEffect.UNCHANGED:
             app.note(f"service {name}  {step.effect}")
-        elif service and not service.is_idle and not self._options.is_brief:
+        elif service and service.treatment is not Treatment.IDLE and not self._options.is_brief:
             app.note(f"service {name}  unchanged{', login renewed' if service.headers else ''}")
-        if step.was_started and service and service.is_start_wanted:
+        if step.was_started and name in self._options.treatments:
             app.note(f"service {name}  started")
         elif step.was_started:
             app.warn(f"service {name} was stopped by hand, and is started")

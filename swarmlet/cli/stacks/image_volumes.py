@@ -12,10 +12,10 @@ from swarmlet.cli.stacks import anonymous_files, meaning
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
-from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.image_lookups import LookupQuery
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.basic_labels import PULL
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL

@@ -1,7 +1,7 @@
 """The networks of a stack: created before its services, removed after them."""
 
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -32,7 +32,12 @@ def _find_network(app: App, stack: str, name: str) -> ApiNetwork | None:
 
 
 def ensure_networks(
-    app: App, name: str, networks: Sequence["StackNetwork"], *, dry: bool = False
+    app: App,
+    name: str,
+    networks: Sequence["StackNetwork"],
+    before_creating: Callable[[], None],
+    *,
+    dry: bool,
 ) -> dict[str, str]:
     """Create the missing networks of a stack, or for ``dry`` list them; return IDs by name."""
     ids: dict[str, str] = {}
@@ -41,6 +46,8 @@ def ensure_networks(
         if desired.body is None:  # it is external
             continue
         actual: ApiNetwork | idempotent.Creation
+        if desired.name not in existing:
+            before_creating()
         if desired.name in existing:
             actual = existing[desired.name]
         elif dry:

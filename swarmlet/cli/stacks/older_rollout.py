@@ -1,12 +1,14 @@
 """Deploys a stack step by step from this computer, for managers of swarmlet 0.5 and older.
 
-They cannot carry out a plan. So the command writes each service itself, judges its health, and
-reports its progress. Such a deployment stops when the command does, and others may overtake it.
+They cannot carry out a plan, and those of 0.6 no large one. So the command writes each service
+itself, judges its health, and reports its progress. Such a deployment stops when the command does,
+and others may overtake it.
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from swarmlet.cli.app import App
@@ -34,9 +36,8 @@ from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.effects import find_effects
-from swarmlet.cli.stacks.reruns import has_final_exit
 from swarmlet.cli.stacks.secrets import list_stack_files, remove_files
-from swarmlet.cli.stacks.steps import StackChange, writing_order
+from swarmlet.cli.stacks.wanted import PreparedStack
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.client.api import RemoteError, is_unsupported, quote_segment
 from swarmlet.client.typed import ask, decode, find
@@ -59,6 +60,9 @@ from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.notices import NoticeCause
 from swarmlet.model.objects import UpdateState
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_planning.deployment import PlannedDeployment
+from swarmlet.model.stack_planning.reruns import has_final_exit
+from swarmlet.model.stack_planning.updates import ServiceUpdate
 from swarmlet.model.stack_plans import Goal
 from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import utc_now
@@ -83,27 +87,27 @@ _ORDER: Final = (
 )
 
 
-def roll_out(app: App, name: str, change: StackChange, options: DeployOptions) -> Outcome:
-    """Carry out a deployment. Raises SwarmletError."""
-    record = RecordedDeployment(app, name, atomic=change.atomic)
-    pruned = change.obsolete if options.prune else {}
-    # A service that a rollback creates again may not find its data, so it is removed last.
-    last = pruned if change.atomic else {}
-    if not options.is_brief or any(each.needs_write for each in change.desired.values()):
-        to_run = [key for key, each in change.desired.items() if not each.is_idle]
-        record.begin(to_run, [*last], options.timeout)
-    rollout = Rollout(
-        app,
-        record,
-        change.desired,
-        change.after,
-        options.timeout,
-        is_default_timeout=options.is_default_timeout,
-    )
+def roll_out(
+    app: App, name: str, change: PreparedStack, plan: PlannedDeployment, options: DeployOptions
+) -> Outcome:
+    """Carry out a deployment's plan. Raises SwarmletError."""
+    record = RecordedDeployment(app, name, atomic=change.wanted.atomic)
+    names = [step.service for step in plan.steps]
+    in_the_way = list(takewhile(lambda name: name not in plan.services, names))
+    pruned = [name for name in names[len(in_the_way) :] if name not in plan.services]
+    last = plan.report.obsolete
+    if not options.is_brief or any(each.needs_write for each in plan.services.values()):
+        to_run = [key for key, each in plan.services.items() if not each.is_idle]
+        record.begin(to_run, last, options.timeout)
+    rollout = Rollout(app, record, change.desired, plan, options)
+
+    def remove(names: Sequence[str]) -> None:
+        _remove(app, record, {name: change.existing[name] for name in names})
+
     with record.explaining_failure(is_default_timeout=options.is_default_timeout):
-        _remove(app, record, change.in_the_way)
+        remove(in_the_way)
         ids = rollout.run()
-        _remove(app, record, {} if change.atomic else pruned)
+        remove(pruned)
         record.mark_sent()
         if options.goal is Goal.WRITTEN:
             return Outcome([], [], [])
@@ -116,7 +120,7 @@ def roll_out(app: App, name: str, change: StackChange, options: DeployOptions) -
         else:
             statuses = rollout.wait(ids, follow=follow)
             if not in_release(statuses):
-                _remove(app, record, last)
+                remove(last)
                 record.mark_succeeded()
     deployed = list_stack_services(app, name)
     _prune_files(app, name, deployed)
@@ -357,27 +361,29 @@ class RecordedDeployment:
 
 
 class Rollout:
-    """Creates and updates services in dependency order, within ``limit`` seconds in total."""
+    """Creates and updates services in dependency order, within the command's timeout."""
 
     def __init__(
         self,
         app: App,
         record: RecordedDeployment,
-        changes: Mapping[str, DesiredService],
-        after: Mapping[str, Sequence[Dependency]],
-        limit: float | None,
-        *,
-        is_default_timeout: bool,
+        desired: Mapping[str, DesiredService],
+        plan: PlannedDeployment,
+        options: DeployOptions,
     ) -> None:
         self._app = app
         self._record = record
         self._stack = record.stack
-        self._changes = changes
+        self._desired = desired
+        steps = [step for step in plan.steps if step.service in plan.services]
+        #: In the order in which they are written.
+        self._changes = {step.service: plan.services[step.service] for step in steps}
         self._dependencies = {
-            name: [need for need in needs if need.awaited] for name, needs in after.items()
+            step.service: [need for need in step.after if need.awaited] for step in steps
         }
-        self._ends = None if limit is None else app.monotonic() + limit
-        self._is_default_timeout = is_default_timeout
+        self._ends = None if options.timeout is None else app.monotonic() + options.timeout
+        self._is_default_timeout = options.is_default_timeout
+        self._treated = options.treatments.keys()
         self._unchanged_ids: set[str] = set()
 
     @property
@@ -430,8 +436,7 @@ class Rollout:
         return ids
 
     def _apply_together(self, names: Sequence[str]) -> dict[str, str]:
-        wave = writing_order({name: self._changes[name] for name in names})
-        return {name: self._apply(name) for name in wave}
+        return {name: self._apply(name) for name in self._changes if name in names}
 
     def _run_by_conditions(self) -> dict[str, str]:
         """Send each service as soon as its own conditions hold, as Compose does.
@@ -546,7 +551,7 @@ class Rollout:
 
     def _start(self, name: str, service_id: str) -> None:
         set_stopped(self._app, service_id, stopped=False)
-        if self._changes[name].is_start_wanted:
+        if name in self._treated:
             self._app.note(f"service {name}  started")
         else:
             self._app.warn(f"service {name} was stopped by hand, and is started")
@@ -555,35 +560,36 @@ class Rollout:
             # The update has waited for this start. Its rollback must fail the deployment.
             self._unchanged_ids.discard(service_id)
         change = self._changes[name]
-        if change.is_as_compose and not status.job and has_final_exit(status):
+        if change.is_as_compose and not status.job and has_final_exit(status.health):
             # While it was stopped, its health did not show that its task had ended before.
             self._unchanged_ids.discard(service_id)
             service = fetch_service(self._app, service_id)
             self._update(name, change._replace(reruns=True), service)
 
-    def _create(self, name: str, change: DesiredService) -> idempotent.Creation | EditableService:
+    def _create(self, name: str, change: ServiceUpdate) -> idempotent.Creation | EditableService:
         """Create a service, or return the one that another deployment has created meanwhile."""
-        registry.pin_image(change.spec_json, change.digest)
         return idempotent.create_or_get(
             self._app.client,
             "/services/create",
             change.spec_json,
             lambda: editable_services(self._app, self._stack).get(name),
             query={**self._record.query, **({"start": "false"} if change.is_idle else {})},
-            headers=change.headers,
+            headers=self._desired[name].headers,
         )
 
-    def _update(self, name: str, change: DesiredService, service: EditableService) -> None:
+    def _update(self, name: str, change: ServiceUpdate, service: EditableService) -> None:
         app = self._app
         desired = change._replace(existing=service).changed
         if desired is None:
-            renewed = registry.renew_login(app, service.details, change.headers)
+            renewed = registry.renew_login(app, service.details, self._desired[name].headers)
             app.note(f"service {name}  unchanged{', login renewed' if renewed else ''}")
             self._unchanged_ids.add(service.details.id)
             return
         query = {"registryAuthFrom": "spec", **self._record.query}
-        effects = find_effects(app, service, desired, change.wording)
-        print_warnings(app, write_service(app, service, desired, change.headers, **query))
+        effects = find_effects(app, service, desired, self._desired[name].wording)
+        print_warnings(
+            app, write_service(app, service, desired, self._desired[name].headers, **query)
+        )
         self._record.written[name] = change.spec
         if service.details.job_status is None:
             self._record.updated.append(name)
@@ -697,4 +703,4 @@ class Patience:
 def _has_exited(status: ServiceProgress) -> bool:
     """Whether a service has started, and then failed in a way that no restart follows."""
     has_failed = bool(status.failed) and not status.rolled_back
-    return has_failed and has_final_exit(status) and status.has_had_processes
+    return has_failed and has_final_exit(status.health) and status.has_had_processes

@@ -11,17 +11,18 @@ from swarmlet.cli import contexts, git
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import NotConfirmed
 from swarmlet.cli.service import registry
-from swarmlet.cli.stacks.changes import DesiredService, preserve_unmanaged_fields
+from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.checkout import STORED_DOTENV, Checkout
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.lost_values import Running, is_as_recorded, lost_values
-from swarmlet.cli.stacks.steps import StackChange
-from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.cli.stacks.wanted import PreparedStack
 from swarmlet.model.api.plan_routes import StackTurns
 from swarmlet.model.api.stacks import HistoryEntry
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.origins import Origin, dotenv_config
 from swarmlet.model.spec_diff import comparable
+from swarmlet.model.stack_planning.updates import preserve_unmanaged_fields
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.inputs import ServiceInputs, VariableGap
 from swarmlet.stack.problems import Lack
@@ -175,7 +176,7 @@ class OriginCheck:
                 yield f"commit {own}  {lag} the running commit {running}"
                 return
 
-    def with_origins(self, change: StackChange) -> StackChange:
+    def with_origins(self, change: PreparedStack) -> PreparedStack:
         """Add to a deployment's change the files, variables and commit that it comes from."""
         checkout = self._checkout
         origins = {name: self._new_origin(name) for name in self._from_files()}
@@ -227,5 +228,5 @@ def _gets_other_spec(service: DesiredService) -> bool:
     if service.existing is None:
         return True
     before = service.existing.spec_json
-    after = preserve_unmanaged_fields(service.spec_json, before, service.digest)
+    after = preserve_unmanaged_fields(service.pinned_json, before)
     return bool(after != comparable(before))

@@ -9,10 +9,10 @@ from swarmlet.cli.stacks import withdrawn
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.secrets import DesiredFile
-from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.display.changes import author_cells
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.stacks import HistoryEntry
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.stack.inputs import name_in_project
 from swarmlet.stack.references import SECRET
 from swarmlet.stack.resources import PACK, StackFileObject

@@ -2,7 +2,7 @@
 
 import base64
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -55,11 +55,13 @@ class StoredFile(NamedTuple):
 
 
 def ensure_files(
-    app: App, objects: Sequence[DesiredFile], *, dry: bool = False
+    app: App, objects: Sequence[DesiredFile], before_creating: Callable[[], None], *, dry: bool
 ) -> dict[tuple[FileObjectKind, str], Json]:
     """Create missing secrets and configs, or for ``dry`` list them; return a reference to each."""
     return {
-        (desired.kind, desired.stack_key): desired.reference(_ensure_file(app, desired, dry=dry))
+        (desired.kind, desired.stack_key): desired.reference(
+            _ensure_file(app, desired, before_creating, dry=dry)
+        )
         for desired in objects
         if desired.body is not None
     }
@@ -71,12 +73,15 @@ def _find_file(app: App, desired: DesiredFile) -> ApiObject | None:
     return next((file for file in candidates if file.spec.name == desired.name), None)
 
 
-def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> str:
+def _ensure_file(
+    app: App, desired: DesiredFile, before_creating: Callable[[], None], *, dry: bool
+) -> str:
     """Create a secret or config unless it exists, and return its ID."""
     path = desired.kind.path
     find = partial(_find_file, app, desired)
     existing = find()
     if existing is None:
+        before_creating()
         if dry:
             if not desired.is_packed:
                 app.out(f"{desired.kind.noun} {desired.name}  would be created")

@@ -24,6 +24,7 @@ from swarmlet.model.api.plan_routes import (
     StackTurns,
     TurnRequest,
 )
+from swarmlet.model.api.wanted_stacks import DEPLOY_STACK, BegunPlan, DeployRequest
 from swarmlet.model.api.work import WorkSubject, work_id
 from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
 from swarmlet.model.stack_plans import PlanKind, PlanState
@@ -44,6 +45,17 @@ def read_turns(app: App, stack: str) -> StackTurns | None:
         raise
 
 
+@contextmanager
+def patient_client(app: App) -> Generator[None]:
+    """Give the requests in the block the time that the planning of a large stack needs."""
+    usual = app.client.timeout
+    app.client.timeout = max(usual, _HANDOVER_TIMEOUT)
+    try:
+        yield
+    finally:
+        app.client.timeout = usual
+
+
 class Turn:
     """A command's place in a stack's queue, through which it hands its plan to the leader."""
 
@@ -59,6 +71,8 @@ class Turn:
         self.jobs_run: tuple[str, ...] = ()
         #: Repeats the command's own checks after a wait. It may raise SwarmletError.
         self.check_again: Callable[[], object] = lambda: None
+        #: Whether the command asks for nothing new. No plan gives way to it then.
+        self.changes_nothing: Callable[[], bool] = lambda: False
         self._app = app
         self._asked_at = turns.now
         self._is_in_line = False
@@ -79,15 +93,39 @@ class Turn:
 
         Raises SwarmletError.
         """
+
+        def request() -> PlanRequest:
+            return replace(work_out(), asked_at=self._asked_at)
+
+        return self._take(plan_routes.HAND_OVER, request, replaces=replaces, timeout=timeout)
+
+    def deploy(
+        self, prepare: Callable[[], DeployRequest], *, replaces: bool, timeout: float | None
+    ) -> BegunPlan:
+        """As :meth:`hand_over`, but send the wanted specs, for which the manager makes the plan."""
+
+        def request() -> DeployRequest:
+            return replace(prepare(), id=self.id, asked_at=self._asked_at)
+
+        return self._take(DEPLOY_STACK, request, replaces=replaces, timeout=timeout)
+
+    def _take(
+        self,
+        route: TypedRoute[Request, Reply],
+        work_out: Callable[[], Request],
+        *,
+        replaces: bool,
+        timeout: float | None,
+    ) -> Reply:
         for _ in range(ATTEMPTS):
             with self._leaving_line_on(BaseException):
                 if (self.ahead or self.has_waited) and not replaces:
                     self._wait(timeout)
                     self.check_again()
-                request = replace(work_out(), asked_at=self._asked_at)
+                request = work_out()
             with self._leaving_line_on(RemoteError):
-                if progress := self._send(request):
-                    return progress
+                if answer := self._send(route, request):
+                    return answer
             self.has_waited = True
         self._leave_line()
         raise DidNotConverge(
@@ -95,16 +133,14 @@ class Turn:
             advice=f"swarmlet stack history {self.stack} shows who; then repeat the command",
         )
 
-    def _send(self, request: PlanRequest) -> PlanProgress | None:
+    def _send(self, route: TypedRoute[Request, Reply], request: Request) -> Reply | None:
         """Hand a plan to the leader, and return the answer; None if somebody else was first.
 
         The plan's ID makes a repeated request harmless.
         """
-        client = self._app.client
-        usual = client.timeout
-        client.timeout = max(usual, _HANDOVER_TIMEOUT)
         try:
-            return next(poll(self._app, lambda: self.ask(plan_routes.HAND_OVER, request)))
+            with patient_client(self._app):
+                return next(poll(self._app, lambda: self.ask(route, request)))
         except KeyboardInterrupt:
             self._app.note(f"the cluster may have begun the {self.kind}; {self.ways_on}")
             raise
@@ -115,8 +151,6 @@ class Turn:
             elif error.remote_code == OutOfSequence.code:
                 return None
             raise
-        finally:
-            client.timeout = usual
 
     @property
     def follows_removal(self) -> bool:
@@ -134,8 +168,9 @@ class Turn:
 
     def _wait(self, timeout: float | None) -> None:
         app = self._app
+        place = TurnRequest(kind=self.kind, changes_nothing=self.changes_nothing())
         self.has_waited = self._is_in_line = True
-        next(poll(app, lambda: self.ask(plan_routes.JOIN_LINE, TurnRequest(kind=self.kind))))
+        next(poll(app, lambda: self.ask(plan_routes.JOIN_LINE, place)))
         shown = ""
         for progress in poll(app, lambda: self.ask(plan_routes.PROGRESS, ProgressQuery()), timeout):
             if progress.state != PlanState.WAITING:

@@ -11,6 +11,7 @@ from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.spec_diff import diff_specs
+from swarmlet.model.stack_planning.updates import file_of
 from swarmlet.model.stacks import DeploymentState
 from swarmlet.stack.references import CONFIG, SECRET
 
@@ -36,11 +37,6 @@ class FileSwap(NamedTuple):
 
     old: str
     new: str
-
-
-def file_of(version: str) -> str:
-    """The name that all versions of a secret or config share."""
-    return version.rpartition(".")[0]
 
 
 def files_in(spec: Json) -> set[str]:

@@ -16,7 +16,6 @@ from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy import deploy_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.selection import only_services, with_replicas
-from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.cli.swarm_import import takeover
 from swarmlet.cli.swarm_import.copying import FolderCopy, MachineFolder, copy_all
 from swarmlet.cli.swarm_import.core.facts import ImportChoices, ImportFinding, differs, refused
@@ -28,6 +27,7 @@ from swarmlet.cli.swarm_import.project_sides import ProjectSides
 from swarmlet.cli.swarm_import.survey import examine, read_cluster
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError
+from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NODE_LOCAL, find_overlap

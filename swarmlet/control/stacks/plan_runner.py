@@ -253,7 +253,7 @@ class PlanRunner:
         """End a plan that gets no further, so that its correction does not wait behind it."""
         unhealthy = self._long_unhealthy(awaited)
         waiting = open_plans(self._view, self._stack)[1:]
-        is_corrected = any(plan.kind is PlanKind.DEPLOYMENT for plan in waiting)
+        is_corrected = any(p.kind is PlanKind.DEPLOYMENT and not p.changes_nothing for p in waiting)
         # For a mere restart, an atomic deployment must not be taken back before its time is up.
         is_pressed = is_corrected or (bool(waiting) and not self._judge.is_atomic)
         if is_pressed and worst.is_stuck and stuck_for > GIVES_WAY_AFTER:

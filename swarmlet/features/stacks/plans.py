@@ -13,7 +13,7 @@ from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routes import admission, service_history, services
 from swarmlet.api.routing import typed_route
 from swarmlet.control.decision import without_rpc_prefix
-from swarmlet.control.stacks import turns
+from swarmlet.control.stacks import parts, turns
 from swarmlet.control.stacks.cleanup import stopping_tasks
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.pulls import pulls_of
@@ -63,13 +63,14 @@ _FIRST_LOOK: Final = 0.2
 
 async def list_turns(call: ApiCall, _: Nothing) -> StackTurns:
     """List the operations on a stack for which a new plan would have to wait."""
-    view = await _supported_view(call)
+    view = await supported_view(call)
     return StackTurns(
         origins=_origins(view, call.params["name"]),
         dotenv=_stored_dotenv(call),
         ahead=_ahead(view, call.params["name"], ""),
         next_id=call.backend.new_id(),
         now=call.backend.now(),
+        computes_plans=call.caller.has(Permission.DEPLOY),
     )
 
 
@@ -90,17 +91,18 @@ def _stored_dotenv(call: ApiCall) -> bytes | None:
 
 async def join_line(call: ApiCall, request: TurnRequest) -> PlanProgress:
     """Reserve a place for a plan in the stack's queue."""
-    _require_new_id(call, await _supported_view(call))
+    _require_new_id(call, await supported_view(call))
     plan = Plan(
         id=call.params["id"],
         kind=request.kind,
         author=await service_history.identify_author(call),
         by_deployer=not call.caller.is_admin,
+        changes_nothing=request.changes_nothing,
     )
     await call.backend.propose(JoinLine(stack=call.params["name"], plan=plan))
     if (known := _find(call)).kind is not request.kind:
         raise repeats.id_is_taken(call, known)
-    return await _progress(call, known=0)
+    return await report(call)
 
 
 async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
@@ -108,16 +110,37 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
 
     It is a conflict if another plan comes first, or if the stack is not as the client has seen it.
     """
-    stack, ident = call.params["name"], call.params["id"]
-    view = await _supported_view(call)
+    if await repeated_plan(call):
+        return await report(call)
+    return await begin_plan(call, request)
+
+
+async def repeated_plan(call: ApiCall) -> Plan | None:
+    """The plan that this request has begun before, if its answer was lost."""
+    view = await supported_view(call)
     _require_new_id(call, view)
-    known = find_plan(view, stack, ident)
-    if known is not None and known.state is not PlanState.WAITING:
-        await repeats.require_same_request(call, known)
-        return await _progress(call, known=0)
-    replaced = _replaced_plans(call, view, request)
-    if request.seen is not None and request.seen != service_versions(view, stack):
+    known = find_plan(view, call.params["name"], call.params["id"])
+    if known is None or known.state is PlanState.WAITING:
+        return None
+    await repeats.require_same_request(call, known)
+    return known
+
+
+def require_turn(call: ApiCall, seen: dict[str, int] | None, *, replaces: bool) -> None:
+    """Raise OutOfSequence if another plan comes first, or the stack is not as it was seen."""
+    stack = call.params["name"]
+    view = call.backend.view()
+    must_wait = not replaces and turns.ahead_of(view, stack, call.params["id"])
+    if must_wait or seen not in (None, service_versions(view, stack)):
         raise OutOfSequence(f"stack {stack}")
+
+
+async def begin_plan(call: ApiCall, request: PlanRequest) -> PlanProgress:
+    """Check a plan's steps, and store it as the one that runs. Raises SwarmletError."""
+    stack = call.params["name"]
+    view = call.backend.view()
+    replaced = _replaced_plans(call, view) if request.replaces else ()
+    require_turn(call, request.seen, replaces=request.replaces)
     last = latest(view, stack)
     removals = await admit_cleanup(call, request)
     admitted = await admit_plan(call, request)
@@ -137,23 +160,32 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
         service_origins=request.service_origins,
         replaced=replaced,
     )
-    await call.backend.propose(command)
+    await _store(call, command)
     await repeats.require_same_request(call, _find(call))  # two may have come at the same moment
     for action, name in removals:
         call.record_step(action, name)
     with trio.move_on_after(_FIRST_LOOK), call.backend.changes() as next_change:
         while _find(call).is_open:
             await next_change()
-    return replace(await _progress(call, known=0), warnings=tuple(admitted.warnings))
+    return replace(await report(call), warnings=tuple(admitted.warnings))
 
 
-def _replaced_plans(call: ApiCall, view: StoreView, request: PlanRequest) -> tuple[str, ...]:
-    """The IDs of the plans that a new one ends. Raises OutOfSequence if it must wait instead."""
+async def _store(call: ApiCall, command: BeginPlan) -> None:
+    if parts.fits_into_one(command):
+        await call.backend.propose(command)
+        return
+    if not call.backend.view().supports(capabilities.LARGE_PLANS):
+        raise NotSupported(
+            f"a manager with an older release of swarmlet {capabilities.LARGE_PLANS.lack}",
+            advice="upgrade swarmlet on all managers",
+        )
+    for each in parts.in_parts(command):
+        await call.backend.propose(each)
+
+
+def _replaced_plans(call: ApiCall, view: StoreView) -> tuple[str, ...]:
+    """The IDs of the plans that a new one ends, in place of waiting for them."""
     stack, ident = call.params["name"], call.params["id"]
-    if not request.replaces:
-        if turns.ahead_of(view, stack, ident):
-            raise OutOfSequence(f"stack {stack}")
-        return ()
     # Those in line were asked for earlier, and would undo this one.
     others = [plan for plan in open_plans(view, stack) if plan.id != ident]
     for plan in others:
@@ -164,18 +196,18 @@ def _replaced_plans(call: ApiCall, view: StoreView, request: PlanRequest) -> tup
 
 async def inspect_plan(call: ApiCall, query: ProgressQuery) -> PlanProgress:
     """The progress of a stack's plan, or its result if it has ended."""
-    view = await _supported_view(call)
+    view = await supported_view(call)
     plan = find_plan(view, call.params["name"], call.params["id"])
     if plan is None or plan.is_open:
         # A manager without a quorum would say for ever that the plan runs, or that there is none.
         for reason in filter(None, (call.backend.stale_reason(), *call.stale_reasons)):
             raise reason
-    return await _progress(call, known=query.known)
+    return await report(call, known=query.known)
 
 
 async def cancel_plan(call: ApiCall, _: Nothing) -> Nothing:
     """Cancel a plan, so that it takes no further step."""
-    await _supported_view(call)
+    await supported_view(call)
     plan = _find(call)
     require_may_end(call.caller, call.params["name"], plan)
     if not plan.is_open:
@@ -192,7 +224,7 @@ async def cancel_plan(call: ApiCall, _: Nothing) -> Nothing:
     return Nothing()
 
 
-async def _supported_view(call: ApiCall) -> StoreView:
+async def supported_view(call: ApiCall) -> StoreView:
     view = await fresh_view(call)
     if not view.supports(capabilities.PLANS):
         raise NotSupported(
@@ -226,13 +258,14 @@ def _find(call: ApiCall) -> Plan:
 # --- reports --------------------------------------------------------------------------------------
 
 
-async def _progress(call: ApiCall, *, known: int) -> PlanProgress:
+async def report(call: ApiCall, *, known: int = 0) -> PlanProgress:
+    """The progress of the request's plan, after the ``known`` steps."""
     stack = call.params["name"]
     view = call.backend.view()
     plan = _find(call)
     progress = PlanProgress(**asdict(_summary(view, plan)), state=plan.state)
     if plan.state is PlanState.WAITING:
-        jobs = tuple(_jobs_run_since(view, stack, plan))
+        jobs = tuple(jobs_run_since(view, stack, plan))
         return replace(progress, ahead=_ahead(view, stack, plan.id), jobs_run=jobs)
     if plan.is_open:
         unfiltered = call.unfiltered.view()  # only that has the specs of the steps
@@ -269,7 +302,7 @@ def _summary(view: StoreView, work: Plan | Deployment) -> PlanSummary:
     return PlanSummary(id=work.id, kind=str(work.kind), author=author, began_at=began_at)
 
 
-def _jobs_run_since(view: StoreView, stack: str, waiting: Plan) -> Iterator[str]:
+def jobs_run_since(view: StoreView, stack: str, waiting: Plan) -> Iterator[str]:
     for plan in view.plans[stack]:
         if plan.state is PlanState.SUCCEEDED and plan.ended_at >= waiting.began_at:
             names = (step.service for step in plan.steps if step.action is StepAction.RUN)

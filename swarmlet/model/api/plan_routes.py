@@ -52,10 +52,14 @@ class StackTurns(ApiBody, frozen=True, kw_only=True):
     next_id: str
     #: The cluster's time, in nanoseconds.
     now: int = 0
+    #: Whether the caller may leave the planning to the manager (:mod:`.wanted_stacks`).
+    computes_plans: bool = False
 
 
-class TurnRequest(ApiBody, frozen=True, kw_only=True):
+class TurnRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     kind: PlanKind
+    #: As its preview says. A plan that waits for a task's health then does not give way to it.
+    changes_nothing: bool = False
 
 
 class StepRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):

@@ -34,14 +34,13 @@ def compute_plan(running: RunningStack, wanted: WantedState) -> ComputedPlan:
     """The plan that takes a stack from what runs to what is wanted."""
     specs = wanted.specs
     removed = sorted(wanted.dropped) if wanted.prunes else []
-    afterwards = {name: spec for name, spec in running.specs.items() if name not in removed} | specs
 
     order = _Order(wanted)
     idle = {each.step.service for each in wanted.targets if each.step.action is StepAction.IDLE}
     for claim in (*port_claims(running, specs, idle), *proxy_port_claims(running, specs)):
         order.hand_over(claim, Dependency(claim.holder, required=False))
-    for claim in volume_claims(running.specs, afterwards):
-        # The taker's task waits on its node until the holder's task has ended.
+    for claim in volume_claims(running, wanted):
+        # The holder may get healthy only when the taker runs, whose node waits for the volume.
         order.hand_over(claim, Dependency(claim.holder, awaited=False))
     takers = {claim.taker for claim in name_claims(running, specs) if order.is_given_up(claim)}
 
@@ -50,7 +49,7 @@ def compute_plan(running: RunningStack, wanted: WantedState) -> ComputedPlan:
     last = [name for name in removed if name not in in_the_way]
     own_steps = {target.step.service: target.step for target in wanted.targets}
     steps = [*map(_removal, first)]
-    for name in writing_order(specs, takers):
+    for name in _writing_order(specs, takers):
         steps.append(replace(own_steps[name], after=tuple(order.after[name])))
     if wanted.prunes_after_success:
         return ComputedPlan(tuple(steps), tuple(last), order.handovers, order.unmet)
@@ -61,7 +60,7 @@ def _removal(name: str) -> StepRequest:
     return StepRequest(service=name, action=StepAction.REMOVE)
 
 
-def writing_order(specs: Mapping[str, ServiceSpec], route_takers: set[str]) -> list[str]:
+def _writing_order(specs: Mapping[str, ServiceSpec], route_takers: set[str]) -> list[str]:
     """The order in which to create or update services that do not wait for each other."""
     others = list(specs.values())
 
@@ -84,21 +83,19 @@ class _Order:
     def __init__(self, wanted: WantedState) -> None:
         self._wanted = wanted
         self.after = {each.step.service: list(each.step.after) for each in wanted.targets}
+        self._changed = {e.step.service for e in wanted.targets if not e.step.keeps_settings}
         self.handovers: list[Claim] = []
         self.unmet: list[Claim] = []
 
     def is_given_up(self, claim: Claim) -> bool:
         """Whether the plan changes or removes a claim's holder. If not, the claim is unmet."""
-        if claim.holder in self.after:
+        is_dropped = claim.holder in self._wanted.dropped
+        if claim.holder in self._changed or (is_dropped and self._wanted.prunes):
             return True
-        if claim.holder not in self._wanted.dropped:
-            self.unmet.append(claim)
-            return False
-        if not self._wanted.prunes:
-            self.unmet.append(
-                claim._replace(conflict=f"{claim.conflict}, which --prune would remove")
-            )
-        return self._wanted.prunes
+        if is_dropped and not claim.volume:
+            claim = claim._replace(conflict=f"{claim.conflict}, which --prune would remove")
+        self.unmet.append(claim)
+        return False
 
     def hand_over(self, claim: Claim, wait: Dependency) -> None:
         """Let a claim's taker come after its holder."""
@@ -114,8 +111,9 @@ class _Order:
                 if need.service in handed or not self._waits(need.service, taker)
             ]
         if self._waits(holder, taker):
-            reason = f"{claim.conflict}, which must itself wait for {taker}"
-            self.unmet.append(claim._replace(conflict=reason))
+            reason = f"since {holder} waits for {taker}, because of depends_on or a port"
+            if claim.is_binding:
+                self.unmet.append(claim._replace(conflict=f"{claim.conflict}, {reason}"))
             return
         self.handovers.append(claim)
         if wait not in self.after[taker]:

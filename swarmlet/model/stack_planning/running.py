@@ -64,3 +64,5 @@ class Claim(NamedTuple):
     advice: str
     #: "" for a port or a route.
     volume: str = ""
+    #: If not, the holder only should go first, and both may have it for a while.
+    is_binding: bool = True

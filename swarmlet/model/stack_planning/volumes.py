@@ -1,19 +1,82 @@
-"""Finds the volumes that pass from one service to another, as in a rename."""
+"""Finds the volumes that pass from one service to another, as in a rename.
+
+Two databases on the same files destroy them. :mod:`swarmlet.model.volumes.writers` has the rule.
+"""
 
 from collections.abc import Iterator, Mapping
 
+from swarmlet.model.dependencies import reachable
+from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stack_planning.running import Claim
+from swarmlet.model.stack_planning.running import Claim, RunningStack, WantedState
+from swarmlet.model.stack_plans import StepAction
 from swarmlet.model.volumes import writers
+from swarmlet.model.volumes.writers import Writer
 
 
-def volume_claims(
-    before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]
+def volume_claims(running: RunningStack, wanted: WantedState) -> Iterator[Claim]:
+    """The volumes that services are to write, and that others must first give up."""
+    updated = {
+        each.step.service: each.spec for each in wanted.targets if not each.step.keeps_settings
+    }
+    started_as_is = {
+        each.step.service
+        for each in wanted.targets
+        if each.step.keeps_settings and each.step.action is StepAction.RUN
+    }
+    # A stopped service holds no volume, unless this plan starts it with its present spec.
+    holders = {
+        name: service.spec
+        for name, service in running.services.items()
+        if not service.is_stopped or name in started_as_is
+    }
+    staying = {name: spec for name, spec in holders.items() if name not in updated}
+    yield from _beside_staying(updated, staying, wanted)
+    removed = staying.keys() & wanted.dropped if wanted.prunes else ()
+    # A sidecar is written with its main service, and its node lets it wait for the volume.
+    changed = {name: spec for name, spec in updated.items() if not is_sidecar(spec)}
+    leaving = {name: spec for name, spec in holders.items() if name in changed or name in removed}
+    yield from _passed(leaving, changed)
+
+
+def _beside_staying(
+    updated: Mapping[str, ServiceSpec], staying: Mapping[str, ServiceSpec], wanted: WantedState
 ) -> Iterator[Claim]:
-    """The services that begin to write to a volume which another one gives up.
+    """The claims against services that get no other spec."""
+    others = list(filter(writers.written_mounts, map(writers.active, staying.values())))
+    for own in filter(writers.written_mounts, map(writers.active, updated.values())):
+        for other in others:
+            if not (volume := writers.forbidden_volume(own, other)):
+                continue
+            conflict = _conflict(own.name, other.name, volume)
+            if other.name in wanted.dropped:
+                conflict += ", which is not in the file, but still exists"
+                advice = (
+                    "if you have renamed it, deploy with --prune (compose: --remove-orphans); "
+                    f"if both shall run, put {other.name} back into the file"
+                )
+            else:
+                conflict += f", since this command does not update {other.name}"
+                advice = f"let it update {other.name} too, without --no-recreate"
+            yield Claim(own.name, other.name, conflict, advice, volume)
 
-    Two databases on the same files destroy them.
-    """
-    for giver, taker, volume in writers.transfers(before, after):
-        conflict = f"{taker} would write to volume {volume} beside {giver}"
-        yield Claim(taker, giver, conflict, f"first run swarmlet service stop {giver}", volume)
+
+def _passed(before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]) -> Iterator[Claim]:
+    """The claims to the volumes that services stop writing."""
+    passed = list(writers.transfers(before, after))
+
+    def givers(name: str) -> Iterator[str]:
+        return (each.giver for each in passed if each.taker == name)
+
+    for giver, taker, volume in passed:
+        # In a swap neither can go first. Both stop, and then their node starts them.
+        if taker in reachable([giver], givers):
+            continue
+        is_forbidden = writers.forbidden_volume(Writer.of(after[taker]), Writer.of(before[giver]))
+        advice = f"first run swarmlet service stop {giver}"
+        conflict = _conflict(taker, giver, volume)
+        yield Claim(taker, giver, conflict, advice, volume, is_binding=bool(is_forbidden))
+
+
+def _conflict(taker: str, holder: str, volume: str) -> str:
+    return f"{taker} would write to volume {volume} beside {holder}"

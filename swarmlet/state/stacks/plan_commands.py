@@ -19,6 +19,7 @@ from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import (
     STALE,
+    AddPlanPart,
     BeginDeployment,
     BeginPlan,
     CleanUp,
@@ -62,6 +63,18 @@ def _join_line(store: Store, command: JoinLine, _now: Instant) -> Outcome:
 
 
 @applies
+def _add_plan_part(store: Store, command: AddPlanPart, _now: Instant) -> Outcome:
+    plan = find_plan(store, command.stack, command.id)
+    if store.effective_format < formats.V0_7 or plan is None:
+        return STALE
+    if plan.state is not PlanState.WAITING or not 0 <= command.position <= len(plan.parts):
+        return STALE
+    parts = (*plan.parts[: command.position], command.part)
+    store_plan(store, command.stack, replace(plan, parts=parts))
+    return None
+
+
+@applies
 def _begin_plan(store: Store, command: BeginPlan, _now: Instant) -> Outcome:
     stack = command.stack
     plan = command.plan
@@ -71,6 +84,13 @@ def _begin_plan(store: Store, command: BeginPlan, _now: Instant) -> Outcome:
         return None  # a repeated handover must not run the steps again
     if store.effective_format < formats.V0_6 or _is_outdated(store, command):
         return STALE
+    origins = dict(command.service_origins)
+    if command.part_count:
+        if known is None or len(known.parts) != command.part_count:
+            return STALE  # a plan without some of its steps would succeed, and leave a mix
+        plan = replace(plan, steps=tuple(step for part in known.parts for step in part.steps))
+        for part in known.parts:
+            origins |= part.service_origins
     line = open_plans(store, stack)
     staying = [each for each in line if each.id not in command.replaced]
     has_turn = not staying or staying[0].id == plan.id
@@ -85,7 +105,7 @@ def _begin_plan(store: Store, command: BeginPlan, _now: Instant) -> Outcome:
         _supersede_version(store, stack)
     if command.deployment is not None:
         _apply(store, BeginDeployment(stack=stack, deployment=command.deployment))
-    record_origins(store, stack, command.service_origins)
+    record_origins(store, stack, origins)
     _add(store, stack, plan, PlanState.RUNNING)
     return None
 

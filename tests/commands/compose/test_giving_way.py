@@ -7,7 +7,6 @@ from tests.commands.stacks.shop import error_of
 
 CHECK = {"test": "check", "interval": "2s", "start_period": "5m"}
 APP = {"image": "app:1", "pull_policy": "never"}
-CORRECT = ("stack", "deploy", "--resolve-image=never", "--as-compose", "-c", "compose.yml", "shop")
 
 
 def with_database(image, **more):
@@ -48,6 +47,15 @@ def test_a_deployment_that_waits_for_health_does_not_give_way_to_a_restart(shop)
     assert "was busy" in error_of(shop.run("restart --timeout 40s shop", 9))
 
 
+def test_a_deployment_that_waits_for_health_does_not_give_way_to_its_own_repetition(shop):
+    file = with_database("deaf:1") | {"configs": {"site": {"content": "first"}}}
+    file["services"]["web"] |= {"configs": ["site"]}
+    first = shop.start_deploying(file, "--as-compose")
+    shop.cluster.until(lambda: shop.containers("db"))
+    assert "was busy" in error_of(shop.deploy(file, "--timeout=40s", status=9))
+    assert "gave way" not in first.err
+
+
 def test_an_up_that_only_runs_a_job_again_does_not_reject_a_slower_release(cluster):
     site = Site(cluster)
     release = site.hold_before_its_first_change("compose", "up", "-d", env={"V": "2"})
@@ -74,3 +82,12 @@ def test_a_stack_with_more_services_than_addresses_is_refused_before_any_change(
         refused = shop.deploy(in_small_network(a=1, b=2, c=1), status=1)
     assert "need 2 further addresses in network shop_default, which has 0 free" in refused.err
     shop.deploy(in_small_network(a=2, b=1), "--detach")
+
+
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_a_new_stack_that_cannot_fit_does_not_even_get_its_network(shop, options):
+    with shop.unchanged():
+        refused = shop.deploy(
+            {"services": {"a": APP | {"deploy": {"replicas": 253}}}}, *options, status=1
+        )
+    assert "need 254 further addresses in network shop_default, which has 253 free" in refused.err

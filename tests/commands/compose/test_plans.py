@@ -89,7 +89,7 @@ def site(cluster):
 
 
 def is_handover(request):
-    return request.method == "POST" and request.path.split("/")[-2] == "plans"
+    return request.method == "POST" and request.path.endswith("/deploy")
 
 
 # --- the command does not matter ---
@@ -155,15 +155,6 @@ def test_a_deployment_finishes_in_the_cluster_if_its_migration_outlasts_the_comm
     assert "the deployment goes on in the cluster" in error_of(command)
     site.end_migration()
     site.until_runs(web=2)
-
-
-def test_changes_that_do_not_fit_into_one_plan_are_written_by_the_command(site, monkeypatch):
-    monkeypatch.setattr("swarmlet.cli.stacks.handover.MAX_PLAN_BYTES", 100)
-    command = site.migrating(2)
-    site.end_migration()
-    assert site.status_of(command) == 0
-    assert "this command must run to its end" in command.err
-    assert site.versions() == {"web": 2, "worker": 2}
 
 
 def test_a_deployment_fails_if_a_service_is_too_large_for_a_raft_log_entry(site, monkeypatch):

@@ -45,7 +45,8 @@ class Shop:
         held = []
 
         def hold(command, request) -> None:
-            if not held and request.method in {"POST", "DELETE"} and "check" not in request.path:
+            only_asks = "check" in request.path or request.path.endswith("/preview")
+            if not held and request.method in {"POST", "DELETE"} and not only_asks:
                 held.append(request)
                 command.suspend()
 
@@ -62,6 +63,13 @@ class Shop:
     def refuse_plans(self) -> None:
         """Answer as while a manager runs 0.5, so that commands take each step themselves."""
         self.cluster.script("GET /swarmlet/stacks/shop/plans", (501, {"message": "older"}))
+
+    def refuse_specs(self) -> None:
+        """Answer as a manager of 0.6, which carries plans out, but computes none."""
+        path = "/swarmlet/stacks/shop/plans"
+        turns = self.cluster.get(path)
+        del turns["ComputesPlans"]
+        self.cluster.script(f"GET {path}", (200, turns))
 
     # What the cluster stores.
 

@@ -7,12 +7,14 @@ from pathlib import Path
 import msgspec
 import pytest
 from swarmlet.api.core.shapes import service_spec_to_json, strip_client_defaults
-from swarmlet.cli.stacks.changes import preserve_unmanaged_fields, runs_again
+from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.ports import describe_published_ports
 from swarmlet.client.typed import decode
+from swarmlet.model.api.docker.base import Editable
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.spec_diff import comparable
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_planning.updates import preserve_unmanaged_fields, runs_again
 
 from tests.fakes import swarm
 from tests.unit.stack.stacks import stack_of
@@ -35,7 +37,8 @@ def test_image_keeps_its_digest_while_the_file_names_the_same_tag():
     spec, _ = stack_of(SHOP).services
     before = copy.deepcopy(spec)
     before["TaskTemplate"]["ContainerSpec"]["Image"] = "nginx:1.29@sha256:abc"
-    assert preserve_unmanaged_fields(spec, before) == comparable(before)
+    existing = Editable(decode({"Spec": before}, ApiService), {"Spec": before})
+    assert DesiredService(spec, existing, None, {}).changed is None
 
 
 #: A stack with partial sections that the server fills in, and zero values that it omits.

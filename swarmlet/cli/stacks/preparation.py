@@ -1,15 +1,16 @@
-"""Works out what a deployment changes in a stack, and uploads what its services will need."""
+"""Makes the specs that a deployment wants from its files, and uploads what they refer to."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+import copy
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
-from typing import NamedTuple
+
+import msgspec
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.known_settings import require_known_after
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import NoSuchObject
-from swarmlet.cli.https.stack_checks import RouteMoves, plan_routes
 from swarmlet.cli.stacks import (
     access,
     changes,
@@ -32,50 +33,38 @@ from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.cli.stacks.left_volumes import left_behind
 from swarmlet.cli.stacks.lost_values import Running
 from swarmlet.cli.stacks.origins import OriginCheck
-from swarmlet.cli.stacks.ports import port_holders, with_port_dependencies
 from swarmlet.cli.stacks.privileges import drop_forbidden_privileges
-from swarmlet.cli.stacks.reruns import with_reruns
-from swarmlet.cli.stacks.steps import StackChange
 from swarmlet.cli.stacks.treatments import (
-    Treatment,
     has_files_of_rollback,
     treated_services,
     unsent_route_secrets,
     with_new_files,
 )
 from swarmlet.cli.stacks.turn import read_turns
-from swarmlet.cli.stacks.volume_transfers import StackWriters
+from swarmlet.cli.stacks.wanted import PreparedStack, preview
 from swarmlet.client.api import quote_segment
 from swarmlet.client.objects import find_object
 from swarmlet.client.typed import decode
+from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.base import ApiObject
 from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.plan_routes import TURNS
-from swarmlet.model.dependencies import DEPENDS_ON, Dependency, label_text
+from swarmlet.model.api.wanted_stacks import PlanPreview, Treatment, WantedService, WantedStack
+from swarmlet.model.dependencies import DEPENDS_ON, label_text
 from swarmlet.model.json_types import Json
+from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Goal
+from swarmlet.model.volumes.writers import Writer, written_mounts
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.references import FileObjectKind
 from swarmlet.stack.resources import StackNetwork
 
 
-class _Transfers(NamedTuple):
-    """The routes, ports and volumes that a deployment moves from one service to another."""
-
-    routes: RouteMoves
-    #: By service: those that hold a port which it is to get.
-    ports: Mapping[str, list[str]]
-    #: The services that must give up a port or a volume before another one can have it.
-    in_the_way: set[str]
-    #: By service: its dependencies, among them those that give a volume up to it.
-    after: Mapping[str, Sequence[Dependency]]
-
-
-class Planner:
-    """Plans a deployment, again whenever the stack changes, but checks and builds only once.
+class Preparation:
+    """Prepares a deployment, again whenever the stack changes, but checks and builds only once.
 
     The files are not read again: their owner may be on another branch after a long wait.
     """
@@ -120,19 +109,18 @@ class Planner:
         require_workable(self._app, self._loaded, self._name, self._existing, self._options)
         self._require_values()
 
-    def work_out(self, *, stores_needs: bool, jobs_run: Collection[str] = ()) -> StackChange:
-        """Work out what the deployment changes in the stack as it is now.
+    def prepare(self, *, stores_needs: bool) -> PreparedStack:
+        """Upload what is missing, and say what the deployment means for the stack as it is now.
 
         ``stores_needs`` says that the managers know ``depends_on``. Raises SwarmletError.
         """
         options = self._options
         existing = {name: s for name, s in self._existing.items() if name not in options.spared}
         current = {name: service.details.spec for name, service in existing.items()}
-        loaded = self._with_image_volumes()
+        loaded = self._with_image_volumes(self._app, options)
         stack = loaded.stack
-        # Before the upload, so that a refused deployment leaves no networks or files behind.
-        writers = self._writers(loaded)
-        transfers = self._plan_transfers(loaded, current, writers)
+        in_file = {spec.name: spec for spec in loaded.specs()}
+        compose_projects.require_harmless(self._app, in_file, current, imported=options.imported)
         files = config.desired_files(stack.files, loaded.data)
         files, old_secrets = returns.check_secrets(
             loaded, files, self._existing, options.treatments, self._history
@@ -141,8 +129,7 @@ class Planner:
         # ``asked`` is what the files say. ``desired`` is what this command makes of it: a restart,
         # for example, keeps the present settings.
         asked = self._desired(self._upload(loaded, files, stores_needs=stores_needs))
-        treated = writers.with_records(self._app, treated_services(asked, options.treatments))
-        desired = with_reruns(self._app, treated, stack.after, jobs_run)
+        desired = treated_services(asked, options.treatments)
         desired = self._with_wording(desired, loaded, old_secrets)
         replaced = {
             name: spec for name, spec in current.items() if options.prune or name in desired
@@ -151,17 +138,8 @@ class Planner:
         self._warn_of_changes(replaced, desired)
         self._name_left_volumes(loaded, replaced.keys() - desired.keys())
 
-        in_the_way = transfers.in_the_way
         obsolete = sorted(existing.keys() - desired.keys())
-        change = StackChange(
-            asked=asked,
-            desired=transfers.routes.ordered(desired),
-            after=with_port_dependencies(transfers.after, transfers.ports),
-            in_the_way={name: existing[name] for name in obsolete if name in in_the_way},
-            obsolete={name: existing[name] for name in obsolete if name not in in_the_way},
-            atomic=stack.atomic if options.atomic is None else options.atomic,
-            seen={name: s.details.version.index for name, s in self._existing.items()},
-        )
+        change = PreparedStack(self._wanted(loaded, asked), asked, desired, self._existing)
         if check := self._origin_check():
             change = check.with_origins(change)
             self._note(check.lines(obsolete if options.prune else ()))
@@ -173,6 +151,53 @@ class Planner:
         endings = describe_endings(replaced, {name: s.spec for name, s in desired.items()})
         self._warn(f"with this deployment, {text}" for text in endings)
         return change
+
+    def changes_nothing(self) -> bool:
+        """Whether the stack has the wanted specs already, or gets them from the plan that runs."""
+        if not self._options.manager_plans:
+            return False
+        quiet = copy.copy(self._app)
+        quiet.quiet = True  # its notes come when the deployment's turn has come
+        try:
+            loaded = self._with_image_volumes(quiet, self._options._replace(dry=True))
+            return self._preview_by_names(loaded).changes_nothing
+        except SwarmletError:
+            return False  # the plan that runs may yet remove the cause
+
+    def _preview_by_names(self, loaded: LoadedStack) -> PlanPreview:
+        """The plan for specs that only name their networks and files, which may not exist yet."""
+        stack = loaded.stack
+        files = config.desired_files(stack.files, loaded.data)
+        references = {(file.kind, file.stack_key): file.reference("") for file in files}
+        specs = secrets.with_file_references(stack.services, references)
+        specs = access.with_confined_fields(self._with_needs(loaded, specs), self._confined)
+        wanted = self._wanted(loaded, self._desired(specs))
+        networks = [decode(each.body, NetworkSpec) for each in stack.networks if each.body]
+        return preview(self._app, self._name, wanted, self._existing, self._options, networks)
+
+    def _wanted(
+        self, loaded: LoadedStack, asked: Mapping[str, changes.DesiredService]
+    ) -> WantedStack:
+        options = self._options
+        services = [
+            WantedService(
+                spec=service.pinned_json,
+                registry_auth=next(iter(service.headers.values()), ""),
+                treatment=options.treatments.get(name, Treatment.UPDATE),
+                after=tuple(loaded.stack.after.get(name, ())),
+                is_unbuilt=service.is_unbuilt,
+            )
+            for name, service in asked.items()
+        ]
+        sharers = (spec for spec in loaded.left_out if written_mounts(Writer.of(spec)))
+        return WantedStack(
+            services=tuple(services),
+            kind=options.kind,
+            prune=options.prune,
+            spared=tuple(sorted(options.spared)),
+            left_out=tuple(map(msgspec.to_builtins, sharers)),
+            atomic=loaded.stack.atomic if options.atomic is None else options.atomic,
+        )
 
     def _note(self, lines: Iterable[str]) -> None:
         for line in self._unsaid(lines):
@@ -188,47 +213,9 @@ class Planner:
                 self._said.add(line)
                 yield line
 
-    def _with_image_volumes(self) -> LoadedStack:
+    def _with_image_volumes(self, app: App, options: DeployOptions) -> LoadedStack:
         services = self._desired(self._loaded.stack.services)
-        return with_image_volumes(self._app, self._loaded, self._name, services, self._options)
-
-    def _plan_transfers(
-        self, loaded: LoadedStack, current: Mapping[str, ServiceSpec], writers: StackWriters
-    ) -> _Transfers:
-        """Find the routes, ports and volumes that move between the stack's services.
-
-        Raises SwarmletError if a service needs one that it cannot get.
-        """
-        app = self._app
-        prune = self._options.prune
-        in_file = {spec.name: spec for spec in loaded.specs()}
-        compose_projects.require_harmless(app, in_file, current, imported=self._options.imported)
-        afterwards = dict(in_file)
-        for name, treatment in self._options.treatments.items():
-            # Else a restart would be refused for a port or a route that it does not apply.
-            if treatment.keeps_settings and name in in_file and name in current:
-                afterwards[name] = current[name]
-        routes = plan_routes(app, self._name, afterwards, current, prune=prune)
-        ports = routes.with_holders(port_holders(app, afterwards, current, prune=prune))
-        former = writers.former_writers(pruned=current.keys() - in_file.keys() if prune else ())
-        after = writers.order(_among(loaded.stack.after, in_file), ports)
-        return _Transfers(routes, ports, former.union(*ports.values()), after)
-
-    def _writers(self, loaded: LoadedStack) -> StackWriters:
-        treatments = self._options.treatments
-        existing = self._existing
-        in_hand = {spec.name: spec for spec in loaded.specs()}
-        kept = {name for name, each in treatments.items() if each.keeps_settings}
-        updated = {name for name in in_hand if name not in kept or name not in existing}
-        not_started = {name for name, each in treatments.items() if each is Treatment.IDLE}
-        started_as_is = in_hand.keys() - updated - not_started
-        stopped = {name for name, service in existing.items() if service.details.stopped}
-        return StackWriters(
-            {spec.name: spec for spec in loaded.left_out} | in_hand,
-            {name: service.details.spec for name, service in existing.items()},
-            updated=updated,
-            idle=stopped - started_as_is,
-        )
+        return with_image_volumes(app, self._loaded, self._name, services, options)
 
     def _origin_check(self) -> OriginCheck | None:
         # The files of an import are on another machine.
@@ -272,12 +259,28 @@ class Planner:
         self, loaded: LoadedStack, files: Sequence[secrets.DesiredFile], *, stores_needs: bool
     ) -> list[Json]:
         """Create the networks and files that are missing, and return the specs to store."""
-        specs = _prepare_specs(self._app, loaded, files, self._name, dry=self._options.dry)
-        for spec in specs if stores_needs else ():
-            if needs := loaded.stack.after.get(spec["Name"]):
-                spec["Labels"][DEPENDS_ON.name] = label_text(self._name, needs)
+
+        @cache
+        def require_plan() -> None:
+            """A deployment that is refused must leave no networks or files behind."""
+            self._preview_by_names(loaded)
+
+        specs = _prepare_specs(
+            self._app, loaded, files, require_plan, dry=self._options.dry, name=self._name
+        )
+        if stores_needs:
+            specs = self._with_needs(loaded, specs)
         specs = drop_forbidden_privileges(self._app, specs)
         return access.with_confined_fields(specs, self._confined)
+
+    def _with_needs(self, loaded: LoadedStack, specs: Sequence[Json]) -> list[Json]:
+        """The specs with their ``depends_on`` as a label."""
+        labelled = []
+        for spec in specs:
+            needs = loaded.stack.after.get(spec["Name"])
+            label = {DEPENDS_ON.name: label_text(self._name, needs)} if needs else {}
+            labelled.append(spec | {"Labels": spec["Labels"] | label})
+        return labelled
 
     def _lines_of_reloaded_files(
         self, desired: Mapping[str, changes.DesiredService]
@@ -316,23 +319,22 @@ class Planner:
         )
 
 
-def _among(
-    after: Mapping[str, Sequence[Dependency]], names: Collection[str]
-) -> dict[str, list[Dependency]]:
-    """The dependencies of these services, without those on services outside the deployment."""
-    return {name: [need for need in after.get(name, ()) if need.service in names] for name in names}
-
-
 def _prepare_specs(
-    app: App, loaded: LoadedStack, desired: Sequence[secrets.DesiredFile], name: str, *, dry: bool
+    app: App,
+    loaded: LoadedStack,
+    desired: Sequence[secrets.DesiredFile],
+    before_creating: Callable[[], None],
+    *,
+    name: str,
+    dry: bool,
 ) -> list[Json]:
     """Create missing networks, secrets and configs unless ``dry``; return specs that use them."""
     stack = loaded.stack
     networks, files = resolve_externals(app, stack.networks, desired)
-    files |= secrets.ensure_files(app, desired, dry=dry)
+    files |= secrets.ensure_files(app, desired, before_creating, dry=dry)
     if not dry:
         secrets.drop_older_memory(app, name, desired)
-    networks |= stack_networks.ensure_networks(app, name, stack.networks, dry=dry)
+    networks |= stack_networks.ensure_networks(app, name, stack.networks, before_creating, dry=dry)
     specs = stack.services
     if stack.labels_before_ipv6 and has_older_manager(app, name):
         specs = [_without_ipv6_address(app, spec, stack.labels_before_ipv6) for spec in specs]

@@ -1,0 +1,217 @@
+"""``/swarmlet/stacks/{name}/deploy`` and ``preview``: plans the way to a stack's wanted specs."""
+
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import Final, TypeVar
+
+import msgspec
+import trio
+from msgspec.structs import asdict, replace
+
+from swarmlet.api.access.ownership import require_own_stack
+from swarmlet.api.core import bodies, shapes
+from swarmlet.api.handler import ApiCall
+from swarmlet.api.routes import services
+from swarmlet.api.routing import typed_route
+from swarmlet.control.stacks.addresses import require_addresses
+from swarmlet.control.stacks.rollback import with_present_files
+from swarmlet.control.stacks.running import running_stack
+from swarmlet.errors import InvalidInput
+from swarmlet.features.stacks import plans
+from swarmlet.model.api.docker.base import Editable
+from swarmlet.model.api.docker.services import ApiService, EditableService
+from swarmlet.model.api.plan_routes import PlanProgress
+from swarmlet.model.api.wanted_stacks import (
+    DEPLOY_STACK,
+    PREVIEW_STACK,
+    BegunPlan,
+    DeployRequest,
+    PlannedStep,
+    PlanPreview,
+    PreviewRequest,
+    ServiceEffect,
+    WantedStack,
+)
+from swarmlet.model.defaults import normalize_spec
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.spec_diff import comparable
+from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
+from swarmlet.model.stack_planning.deployment import PlannedDeployment, plan_deployment
+from swarmlet.model.stack_planning.updates import ServiceUpdate, typed
+from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state.plans import find_plan, running_plan
+from swarmlet.state.stacks.deployments import service_versions, stack_services
+from swarmlet.state.store import StoreView
+
+_Wanted = TypeVar("_Wanted", bound=WantedStack)
+
+#: With more services, planning runs in a thread. It would hold up the manager's heartbeats.
+_MANY_SERVICES: Final = 50
+
+_KINDS: Final = (PlanKind.DEPLOYMENT, PlanKind.START, PlanKind.RESTART)
+
+
+async def deploy_stack(call: ApiCall, request: DeployRequest) -> BegunPlan:
+    """Give a stack these services. The manager computes the plan, and the leader carries it out.
+
+    It is a conflict if another plan comes first. Then wait in line, or set ``Replaces``.
+    """
+    stack = call.params["name"]
+    call = replace(call, params={**call.params, "id": request.id or call.backend.new_id()})
+    if begun := await plans.repeated_plan(call):
+        return _repeated(call.backend.view(), stack, begun, await plans.report(call))
+    view = call.backend.view()
+    if request.seen is None:
+        request = replace(request, seen=service_versions(view, stack))
+    plans.require_turn(call, request.seen, replaces=request.replaces)
+    waiting = find_plan(view, stack, call.params["id"])
+    jobs_run = [*plans.jobs_run_since(view, stack, waiting)] if waiting else []
+    planned = await _plan(call, await _resolved(call, request), jobs_run)
+    progress = await plans.begin_plan(call, planned.as_request(request))
+    return BegunPlan(**asdict(planned.report), progress=progress)
+
+
+async def preview_stack(call: ApiCall, request: PreviewRequest) -> PlanPreview:
+    """The plan that would give a stack these services. Nothing is changed.
+
+    Their secrets, configs and networks need not exist yet, so the specs are not fully checked.
+    """
+    stack = call.params["name"]
+    require_own_stack(call.caller, stack)
+    await plans.supported_view(call)
+    request = await _resolved(call, request)
+    planned = await _plan(call, request, ())
+    steps = [PlanStep(service=name, action=StepAction.REMOVE) for name in planned.report.obsolete]
+    for step in planned.steps:
+        spec = (
+            b""
+            if step.spec is None
+            else msgspec.msgpack.encode(planned.services[step.service].spec)
+        )
+        steps.append(PlanStep(service=step.service, action=step.action, spec=spec))
+    view = call.unfiltered.view()
+    require_addresses(view, steps, call.backend.now(), request.new_networks)
+    report = replace(planned.report, steps=planned.with_differences())
+    changes_nothing = _changes_nothing(request, planned, running_plan(view, stack))
+    return PlanPreview(**asdict(report), changes_nothing=changes_nothing)
+
+
+async def _plan(call: ApiCall, wanted: WantedStack, jobs_run: Collection[str]) -> PlannedDeployment:
+    stack = call.params["name"]
+    view = call.backend.view()
+    running = running_stack(view, stack)
+    members = list(stack_services(view, stack))
+    entries = await run_steps(services.list_entries(view, members, with_health=True))
+
+    def plan() -> PlannedDeployment:
+        existing = {each.details.spec.name: each for each in map(_editable, entries)}
+        return plan_deployment(wanted, running, existing, jobs_run=jobs_run)
+
+    if len(wanted.services) > _MANY_SERVICES:
+        return await trio.to_thread.run_sync(plan)
+    return plan()
+
+
+def _editable(entry: Json) -> EditableService:
+    document = msgspec.json.decode(entry)
+    return Editable(msgspec.convert(document, ApiService), document)
+
+
+# --- the request ----------------------------------------------------------------------------------
+
+
+async def _resolved(call: ApiCall, wanted: _Wanted) -> _Wanted:
+    """The request with specs in the form in which they are stored. Raises InvalidInput."""
+    if wanted.kind not in _KINDS:
+        raise InvalidInput(f"Kind: one of {', '.join(_KINDS)} is wanted, not {wanted.kind}")
+    resolve = partial(_resolved_spec, call.backend.view(), call.params["name"])
+    resolved = [replace(each, spec=await call.step(resolve, each.spec)) for each in wanted.services]
+    if len({each.spec["Name"] for each in resolved}) < len(resolved):
+        raise InvalidInput("Services: two services have the same name")
+    if not resolved and wanted.prune and not wanted.spared:
+        raise InvalidInput(
+            "Services: there is none, so Prune would remove the whole stack",
+            advice=f"to remove it: swarmlet stack rm {call.params['name']}",
+        )
+    left_out = [await call.step(resolve, spec) for spec in wanted.left_out]
+    return replace(wanted, services=tuple(resolved), left_out=tuple(left_out))
+
+
+def _resolved_spec(view: StoreView, stack: str, sent: Json) -> Json:
+    """A spec with its defaults and the IDs of its networks and files, or it would always differ."""
+    spec = bodies.convert(sent, ServiceSpec)
+    if not spec.name or stack_of(spec) != stack or spec.task_template.container_spec is None:
+        raise InvalidInput(
+            f"Services: each spec needs a Name, a ContainerSpec and the label {STACK_LABEL}={stack}"
+        )
+
+    def with_id(attachment: NetworkAttachment) -> NetworkAttachment:
+        network = view.network_by_name(attachment.target)
+        return replace(attachment, target=network.id) if network else attachment
+
+    resolved = normalize_spec(with_present_files(view, spec))
+    networks = tuple(map(with_id, spec.task_template.networks))
+    resolved = replace(resolved, task_template=replace(resolved.task_template, networks=networks))
+    try:
+        is_as_sent = comparable(_as_json(resolved)) == comparable(_as_json(typed(sent)))
+    except msgspec.ValidationError:  # it has nulls, which Docker's API takes for absent fields
+        is_as_sent = False
+    return sent if is_as_sent else _as_json(resolved)
+
+
+def _as_json(spec: object) -> Json:
+    return msgspec.json.decode(msgspec.json.encode(spec))
+
+
+# --- replies --------------------------------------------------------------------------------------
+
+
+def _changes_nothing(wanted: WantedStack, planned: PlannedDeployment, running: Plan | None) -> bool:
+    """Whether a stack has its wanted specs once the plan that runs has taken all its steps."""
+    coming: Mapping[str, PlanStep] = {s.service: s for s in running.pending()} if running else {}
+    removed = (step.service for step in planned.steps if step.action is StepAction.REMOVE)
+    for name in removed:
+        if name not in coming or coming[name].action is not StepAction.REMOVE:
+            return False
+    for asked in wanted.services:
+        existing = planned.services[asked.spec["Name"]].existing
+        step = coming.get(asked.spec["Name"])
+        if spec := decode_spec(step.spec) if step else None:
+            existing = _editable(msgspec.json.encode({"Spec": shapes.service_spec_to_json(spec)}))
+        update = ServiceUpdate.treated(asked.spec, existing, asked.treatment)
+        if existing is None or update._replace(reruns=False).changed is not None:
+            return False
+    return True
+
+
+def _repeated(view: StoreView, stack: str, plan: Plan, progress: PlanProgress) -> BegunPlan:
+    """The answer to a repeated request, from what is stored of its plan."""
+    version = next((each for each in view.deployments.get(stack, ()) if each.id == plan.id), None)
+    steps = tuple(
+        PlannedStep(
+            service=step.service,
+            effect=_effect_of(step),
+            action=step.action,
+            after=step.after,
+            starts=step.starts,
+            migrations=step.stops_for,
+        )
+        for step in plan.steps
+    )
+    return BegunPlan(steps=steps, obsolete=version.obsolete if version else (), progress=progress)
+
+
+def _effect_of(step: PlanStep) -> ServiceEffect:
+    if step.action is StepAction.REMOVE:
+        return ServiceEffect.REMOVE
+    if not step.writes:
+        return ServiceEffect.KEEP
+    return ServiceEffect.UPDATE if step.service_id else ServiceEffect.CREATE
+
+
+ROUTES: Final = (
+    typed_route(DEPLOY_STACK, deploy_stack),
+    typed_route(PREVIEW_STACK, preview_stack),
+)
