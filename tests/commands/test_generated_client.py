@@ -67,21 +67,17 @@ class Program:
             answer = connection.getresponse()
             return httpx.Response(answer.status, headers=answer.getheaders(), content=answer.read())
 
-    def deploy(self, *specs, plan_id=None):
+    def deploy(self, *specs, plan_id=""):
         """Submit the specs of the stack ``shop``, and return the answer."""
         models = self.models
-        steps = [
-            models.StepRequest(service=spec["Name"], spec=models.ServiceSpec.from_dict(spec))
-            for spec in specs
-        ]
-        plan = models.PlanRequest(kind=models.PlanKind.DEPLOYMENT, steps=steps)
-        plan_id = plan_id or self.ask("get_stack_plans", "shop").next_id
-        return self.answer_to("post_stack_plan", "shop", plan_id, body=plan)
+        services = [models.WantedService(spec=models.ServiceSpec.from_dict(s)) for s in specs]
+        request = models.DeployRequest(services=services, id=plan_id)
+        return self.answer_to("post_stack_deploy", "shop", body=request)
 
     def follow(self, answer):
         """Poll the plan that an answer names, and return its last progress."""
         assert answer.status_code == 200, answer.content
-        plan_id = answer.parsed.id
+        plan_id = answer.parsed.progress.id
         ends = {self.models.PlanState.SUCCEEDED, self.models.PlanState.FAILED}
         self.cluster.until(lambda: self.ask("get_stack_plan", "shop", plan_id).state in ends, 300)
         return self.ask("get_stack_plan", "shop", plan_id)
@@ -144,7 +140,8 @@ def test_a_program_tells_a_conflict_by_its_status_and_its_code(program):
 def test_an_id_that_comes_again_is_harmless_only_with_the_same_request(program, cluster):
     models = program.models
     program.follow(program.deploy(web(), plan_id="build7"))
-    assert program.deploy(web(), plan_id="build7").parsed.state is models.PlanState.SUCCEEDED
+    again = program.deploy(web(), plan_id="build7").parsed
+    assert again.progress.state is models.PlanState.SUCCEEDED
     other = program.deploy(web("serves:2"), plan_id="build7")
     assert (other.status_code, other.parsed.code) == (409, models.ErrorCode.EXISTS)
     stop = models.TurnRequest(kind=models.PlanKind.STOP)

@@ -32,8 +32,8 @@ from swarmlet.cli.stacks.wanted import PreparedStack, describe_migrations, previ
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import EditableService
-from swarmlet.model.kept_containers import keeps_containers, may_write_single_file
 from swarmlet.model.api.wanted_stacks import ServiceEffect, StackPlan, Treatment
+from swarmlet.model.kept_containers import keeps_containers, may_write_single_file
 from swarmlet.model.stack_plans import Goal
 
 REPLACE: Final = click.option(
