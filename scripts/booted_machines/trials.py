@@ -160,7 +160,9 @@ def memory(cluster: Cluster) -> Iterator[Verdict]:
     """On each machine, a task without a limit keeps the memory full."""
     cluster.deploy()
     before = {machine: _memory_shortage(machine) for machine in cluster.machines}
+    cluster.swarmlet("update", "--no-end-runaway-tasks")  # or the memory would never be full
     yield from _overload(cluster, "memory", _FILL_MEMORY)
+    cluster.swarmlet("update", "--end-runaway-tasks")
     for machine in cluster.machines:
         after = _memory_shortage(machine)
         kills = after.oom_kills - before[machine].oom_kills

@@ -133,6 +133,25 @@ def test_the_container_that_filled_a_disk_is_deleted_unless_compose_would_keep_i
     assert (container in engine.containers) == bool(labels)
 
 
+@pytest.mark.parametrize("volume", ["", "a" * 64], ids=["none", "anonymous"])
+def test_the_large_container_of_a_failed_task_is_deleted_unless_a_volume_would_go_too(
+    cluster, volume
+):
+    limit(cluster, Supply.DISK, 1000 * MIB, app=lambda _: 500 * MIB)
+    cluster.create(
+        service_spec("app", "serves:1", template={"RestartPolicy": {"Condition": "none"}})
+    )
+    cluster.sleep(10)
+    machine = cluster.machines["n1"]
+    container = machine.engine.running("app")[0]
+    if volume:
+        container["Mounts"] = [{"Name": volume, "Destination": "/data", "RW": True}]
+    machine.engine.end(container["Id"], 1)
+    supplies.of(machine).outside[Supply.DISK] = 490 * MIB
+    cluster.sleep(15)
+    assert (container["Id"] in machine.engine.containers) == bool(volume)
+
+
 def test_a_task_that_filled_its_volume_waits_until_the_disk_has_room(cluster):
     limit(cluster, Supply.DISK, 1000 * MIB, db=lambda _: 100 * MIB, up=lambda s: s * 20 * MIB)
     cluster.create(with_volume("db"))

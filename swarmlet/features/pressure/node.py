@@ -263,13 +263,12 @@ class PressureGuard(NodePart):
 
     async def _relieve(self, watch: SupplyWatch) -> bool:
         """Give up leftovers, or else end a task, if the rule says so; return whether it did."""
-        if not watch.is_short:
+        if not (watch.is_short and self._agent.may_end_tasks):
             return False
         has_acted = watch.level.supply.is_on_disk and await self._clear_leftovers(watch)
-        if not has_acted and self._agent.may_end_tasks:
-            chosen = watch.task_to_end(trio.current_time())
-            for task, container in self._agent.worker.running() if chosen else ():
-                if chosen is not None and task.task_id == chosen.task_id:
+        if not has_acted and (chosen := watch.task_to_end(trio.current_time())):
+            for task, container in self._agent.worker.running():
+                if task.task_id == chosen.task_id:
                     has_acted = await self._end(watch, task, container, chosen)
         if has_acted:
             watch.note_relief()
