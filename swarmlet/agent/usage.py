@@ -62,8 +62,6 @@ class KernelCounters:
         self._proc = f"{root}/proc"
         self._sys = f"{root}/sys"
         self._clock = clock
-        #: Only a client that watches needs the number of processes.
-        self.counts_processes = False
         self._cgroups_by_process: dict[ContainerProcess, CgroupFiles] = {}
 
     def read(
@@ -118,7 +116,7 @@ class KernelCounters:
             memory=max(0, int(memory) - page_cache),
             memory_kills=kills,
             memory_peak=self._optional_number(group.memory_peak),
-            processes=self._optional_number(group.processes) if self.counts_processes else 0,
+            processes=self._optional_number(group.processes),
             page_cache=page_cache,
             received=received,
             sent=sent,
@@ -264,8 +262,7 @@ class UsageCollector:
         self.running = running
         self._engine = engine
         self._clock = clock
-        self._kernel = KernelCounters()
-        self._read = reader or self._kernel.read_in_thread
+        self._read = reader or KernelCounters().read_in_thread
         #: When running tasks last lost a process for lack of memory. Podman has no event for it.
         self.memory_kills: dict[str, Instant] = {}
         #: Gets each step. The feature that records the peaks sets it.
@@ -343,7 +340,6 @@ class UsageCollector:
     async def _read_counters(self) -> tuple[dict[str, RunningTask], CounterSnapshot]:
         running = {task.task_id: (task, container) for task, container in self.running()}
         processes = {ident: ContainerProcess(c.id, c.pid) for ident, (_, c) in running.items()}
-        self._kernel.counts_processes = self._watchers > 0
         host, tasks = await self._read(processes)
         if unseen := {i: process for i, process in processes.items() if i not in tasks}:
             tasks |= await self._fetch_engine_stats(unseen, host.at)

@@ -209,7 +209,7 @@ class ResourceUsage(msgspec.Struct, frozen=True, array_like=True):
     sent: int = 0
     read: int = 0
     written: int = 0
-    #: The processes and threads of tasks, in current samples; 0 if not counted. Since 0.7.
+    #: The processes and threads of tasks; 0 if not counted. Since 0.7.
     processes: int = 0
 
     def __add__(self, other: "ResourceUsage") -> "ResourceUsage":
