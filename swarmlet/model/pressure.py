@@ -40,7 +40,7 @@ class Supply(enum.StrEnum):
         return f"{amount} {self}"
 
 
-class Holder(msgspec.Struct, frozen=True, kw_only=True):
+class SupplyHolder(msgspec.Struct, frozen=True, kw_only=True):
     """A task, by a name such as ``db.1``, and how much of a supply it held."""
 
     task_id: str
@@ -64,15 +64,15 @@ class Shortage(msgspec.Struct, frozen=True, kw_only=True):
     #: So little is left that tasks get no more.
     is_exhausted: bool = False
     #: The tasks that held most, the largest first, and what was held outside all tasks.
-    holders: tuple[Holder, ...] = ()
+    holders: tuple[SupplyHolder, ...] = ()
     outside: int = 0
     #: The task whose growth explains it, if there is one.
-    culprit: Holder | None = None
+    culprit: SupplyHolder | None = None
     #: The tasks that the node has ended, and those in which the kernel has killed a process.
-    ended: tuple[Holder, ...] = ()
-    killed: tuple[Holder, ...] = ()
+    ended: tuple[SupplyHolder, ...] = ()
+    killed: tuple[SupplyHolder, ...] = ()
     #: The ended tasks whose containers the node has deleted.
-    cleared: tuple[Holder, ...] = ()
+    cleared: tuple[SupplyHolder, ...] = ()
 
 
 def mounts_data(spec: TaskSpec) -> bool:

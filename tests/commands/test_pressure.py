@@ -9,7 +9,7 @@ from swarmlet.control.problems.pressure import shortage_problems
 from swarmlet.features.pressure.core.rule import SLOWEST_LOOK
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.model.pressure import Holder, Shortage, Supply
+from swarmlet.model.pressure import Shortage, Supply, SupplyHolder
 from swarmlet.runtime.clock import SECOND
 
 from tests.commands.outages import take_down
@@ -196,7 +196,7 @@ def test_a_service_on_the_only_node_can_be_updated_while_that_is_short(cluster):
 def test_a_client_of_one_stack_learns_no_names_from_a_shortage(cluster):
     cluster.create(service_spec("secret", "serves:1"))
     view = cluster.world.view
-    holder = Holder(task_id="t", name="secret.1", service="secret", amount=9)
+    holder = SupplyHolder(task_id="t", name="secret.1", service="secret", amount=9)
     shortages = [
         Shortage(supply=supply, size=9, free=0, holders=(holder,), culprit=holder)
         for supply in Supply

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.control.problems.subjects import node_problem
 from swarmlet.model.objects import Node
 from swarmlet.model.paths import name_some
-from swarmlet.model.pressure import Holder, Shortage, Supply
+from swarmlet.model.pressure import Shortage, Supply, SupplyHolder
 from swarmlet.model.problems import SHORTAGE_KINDS, ClusterProblem, ProblemKind, Severity
 from swarmlet.state.store import StoreView
 
@@ -20,7 +20,7 @@ def shortage_problems(
 ) -> dict[ProblemKind, ClusterProblem]:
     """The worst problem of each kind. A past shortage counts until its culprit is removed."""
 
-    def existing(tasks: Iterable[Holder]) -> tuple[Holder, ...]:
+    def existing(tasks: Iterable[SupplyHolder]) -> tuple[SupplyHolder, ...]:
         return tuple(task for task in tasks if view.service_by_name(task.service))
 
     problems = []
@@ -85,7 +85,7 @@ def _facts(shortage: Shortage) -> Iterator[str]:
         yield f"the kernel has killed a process of {_names(shortage.killed)}"
 
 
-def _names(tasks: Iterable[Holder]) -> str:
+def _names(tasks: Iterable[SupplyHolder]) -> str:
     return name_some([task.name for task in tasks])
 
 

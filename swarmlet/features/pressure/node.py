@@ -33,7 +33,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.model.objects import slot_number
-from swarmlet.model.pressure import Holder, Shortage, Supply, mounts_data
+from swarmlet.model.pressure import Shortage, Supply, SupplyHolder, mounts_data
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime import log
 from swarmlet.runtime.clock import SECOND, Seconds
@@ -63,7 +63,7 @@ class PressureGuard(NodePart):
         self._gauges = KernelGauges()
         self._watches: dict[tuple[Supply, str], SupplyWatch] = {}
         self._records = defaultdict[Supply, ShortageRecord](ShortageRecord)
-        self._names: dict[Supply, dict[str, Holder]] = {}
+        self._names: dict[Supply, dict[str, SupplyHolder]] = {}
         #: By supply, the ended tasks whose containers were found too small to be worth deleting.
         self._small_leftovers = defaultdict[Supply, set[str]](set)
         self._reported_short: tuple[Supply, ...] = ()
@@ -213,7 +213,7 @@ class PressureGuard(NodePart):
                     sizes[task.task_id] = max(sizes[task.task_id], by_engine.get(container.id, 0))
         return sizes
 
-    async def _clear(self, task: Holder, container: Container, shortage: Shortage) -> None:
+    async def _clear(self, task: SupplyHolder, container: Container, shortage: Shortage) -> None:
         log.warning("container-cleared", task=task.task_id, short_of=shortage.supply.value)
         self._records[shortage.supply].note_harm(Harm.CLEARED, task, shortage, trio.current_time())
         worker = self._agent.worker
@@ -318,10 +318,10 @@ def _ids(tasks: Iterable[RunningTask]) -> set[str]:
     return {container.id for _, container in tasks}
 
 
-def _holder(task: Assignment) -> Holder:
+def _holder(task: Assignment) -> SupplyHolder:
     number = slot_number(task.slot, job=task.job)
     name = f"{task.service_name}.{number}" if number else task.service_name
-    return Holder(task_id=task.task_id, name=name, service=task.service_name)
+    return SupplyHolder(task_id=task.task_id, name=name, service=task.service_name)
 
 
 def _has_data(task: Assignment, container: Container) -> bool:

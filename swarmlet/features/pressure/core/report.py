@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.features.pressure.core.rule import SupplyWatch
-from swarmlet.model.pressure import Holder, Shortage
+from swarmlet.model.pressure import Shortage, SupplyHolder
 
 #: Seconds for which a harm is reported. A task that is ended again and again stays listed.
 REPORTED_FOR: Final = 900.0
@@ -22,7 +22,7 @@ class Harm(enum.Enum):
     CLEARED = enum.auto()
 
 
-def describe(watch: SupplyWatch, names: Mapping[str, Holder], now: float) -> Shortage:
+def describe(watch: SupplyWatch, names: Mapping[str, SupplyHolder], now: float) -> Shortage:
     """A supply as it was last measured. ``names`` has the measured tasks by ID."""
     level = watch.level
     holders = {
@@ -51,7 +51,7 @@ class ShortageRecord:
         #: The supply when it was last short. A kill is noticed only after it has made room.
         self.last_seen: Shortage | None = None
         self._at_harm: Shortage | None = None
-        self._harms: dict[tuple[Harm, str], tuple[float, Holder]] = {}
+        self._harms: dict[tuple[Harm, str], tuple[float, SupplyHolder]] = {}
 
     def note_short(self, shortage: Shortage, *, goes_on: bool) -> None:
         """Keep the culprit while a shortage ``goes_on``: on a full disk, it grows no more."""
@@ -61,7 +61,7 @@ class ShortageRecord:
             shortage = replace(shortage, culprit=next(still_there, None))
         self.last_seen = shortage
 
-    def note_harm(self, harm: Harm, task: Holder, shortage: Shortage, now: float) -> None:
+    def note_harm(self, harm: Harm, task: SupplyHolder, shortage: Shortage, now: float) -> None:
         self._forget_old(now)
         self._harms[harm, task.name] = now, task
         if harm is Harm.CLEARED and self._at_harm is not None:
@@ -85,7 +85,7 @@ class ShortageRecord:
             cleared=self._tasks(Harm.CLEARED),
         )
 
-    def _tasks(self, harm: Harm) -> tuple[Holder, ...]:
+    def _tasks(self, harm: Harm) -> tuple[SupplyHolder, ...]:
         found = [task for (kind, _), (_, task) in self._harms.items() if kind is harm]
         return tuple(found[-NAMED:])
 
