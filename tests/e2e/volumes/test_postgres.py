@@ -240,12 +240,20 @@ def test_commits_stop_waiting_for_a_copy_once_the_label_or_the_service_is_remove
 
 
 @pytest.mark.release
-def test_a_setting_with_which_only_the_running_server_works_fails_the_trial(db):
-    db.create("--volume-copies=2")
+def test_a_setting_with_which_only_the_running_server_works_fails_the_trial(db, tmp_path):
+    settings = tmp_path / "settings"
+    settings.mkdir(mode=0o755)
+    (settings / "extra.conf").write_text("work_mem = 5MB\n")
+    db.create("--volume-copies=2", f"--mount=type=bind,src={settings},dst=/settings/")
+    db.wait_says("has passed")
+    # The first try lacks that folder.
+    db.run("sh", "-c", "echo \"include '/settings/extra.conf'\" >> $PGDATA/postgresql.conf")
+    first = re.search(r"has passed \(.*?\)", db.why())[0]
+    eventually(lambda: first not in db.why(), "a new trial", within=database.WITHIN)
     db.wait_says("has passed")
     assert "did not show" not in db.why()
     db.sql("alter system set ssl = on", "select pg_reload_conf()")
-    db.wait_says('could not load server certificate file "server.crt"')
+    db.wait_says("does not start on the replayed data: FATAL: could not load server certificate")
     db.sql("alter system reset ssl", "select pg_reload_conf()")
     db.wait_says("has passed")
     assert "swarmlet-verify" not in db.cluster.engine(db.other_host, "volume", "ls").stdout

@@ -41,11 +41,11 @@ def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
     return replace(spec, mounts=tuple(mounts), labels=spec.runtime_labels)
 
 
-def withheld_paths(spec: ContainerSpec, volumes: Mapping[str, str]) -> list[str]:
-    """The paths at which an :func:`isolated` container lacks the files that its task has."""
+def withheld_mounts(spec: ContainerSpec, volumes: Mapping[str, str]) -> list[Mount]:
+    """The mounts of a task whose files its :func:`isolated` container lacks."""
     kept = {mount.target for mount in isolated(spec, volumes).mounts if mount.source}
     kept.update(file.path for file in files_of(spec))
-    return [mount.target for mount in spec.mounts if mount.source and mount.target not in kept]
+    return [mount for mount in spec.mounts if mount.source and mount.target not in kept]
 
 
 class IsolatedContainers:

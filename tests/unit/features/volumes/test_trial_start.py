@@ -1,10 +1,9 @@
 """What follows when a database's service ends on the result of a trial replay."""
 
 import pytest
-from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node.isolation import withheld_paths
+from swarmlet.features.volumes.node.isolation import withheld_mounts
 from swarmlet.features.volumes.node.postgres.programs import ProgramEnd
-from swarmlet.features.volumes.node.postgres.trial_start import judge
+from swarmlet.features.volumes.node.postgres.trial_start import FailedStart
 from swarmlet.model.specs import ContainerSpec, Mount
 
 NO_CERTIFICATE = (
@@ -16,24 +15,18 @@ NO_CERTIFICATE = (
     "output",
     [
         NO_CERTIFICATE.format("server.crt"),
-        NO_CERTIFICATE.format("/var/lib/postgresql/certs/server.crt"),
         "postgres: superuser_reserved_connections (3) must be less than max_connections (2)",
     ],
 )
-def test_a_refusal_of_postgres_fails_the_trial_without_the_output_of_scripts(output):
-    with pytest.raises(FailedPrecondition, match="does not start on the replayed") as caught:
-        judge(ProgramEnd(1, f"error: hunter2\n{output}\nhunter2\n"), ["/certs"])
-    assert "hunter2" not in caught.value.message
-
-
-def test_a_server_that_misses_what_the_trial_has_withheld_proves_nothing():
-    end = ProgramEnd(1, NO_CERTIFICATE.format("/certs/server.crt"))
-    assert judge(end, ["/dumps", "/certs"]) == "it needs /certs, which a trial lacks"
+def test_a_refusal_of_postgres_is_quoted_without_the_output_of_scripts(output):
+    failure = FailedStart.of(ProgramEnd(1, f"error: hunter2\n{output}\nhunter2\n"))
+    assert failure.is_refusal
+    assert " ".join(output.split()).endswith(failure.reason)
 
 
 def test_a_script_that_gives_up_proves_nothing():
-    end = ProgramEnd(6, "curl: could not resolve host vault")
-    assert judge(end, []) == "without a network, it has ended with status 6"
+    failure = FailedStart.of(ProgramEnd(6, "curl: could not resolve host vault"))
+    assert failure == FailedStart("cut off from the network, it has ended with status 6")
 
 
 def test_other_volumes_and_writable_folders_of_the_node_are_withheld():
@@ -44,4 +37,4 @@ def test_other_volumes_and_writable_folders_of_the_node_are_withheld():
         Mount(type="bind", source="/etc/ssl", target="/etc/ssl", read_only=True),
         Mount(type="tmpfs", target="/run"),
     )
-    assert withheld_paths(ContainerSpec(mounts=mounts), {"data": "trial"}) == ["/certs", "/archive"]
+    assert withheld_mounts(ContainerSpec(mounts=mounts), {"data": "trial"}) == list(mounts[1:3])

@@ -1,15 +1,17 @@
 """Starts a database's service on the result of a trial replay, as a failover or a restore would.
 
 A server takes some settings only at its start, and goes on running with others that it could not
-take. And its container may have files that a new one lacks, such as an extension.
+take. And its container may have files that a new one lacks, such as a library that it preloads.
 """
 
+import errno
+import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -19,12 +21,13 @@ from swarmlet.engine.client import Engine
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import TryDatabase
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.isolation import IsolatedContainers, withheld_paths
+from swarmlet.features.volumes.node.isolation import IsolatedContainers, withheld_mounts
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.postgres.programs import ProgramEnd, RunningProgram
 from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.specs import ContainerSpec, Mount
 from swarmlet.model.volumes.databases import volume_of
-from swarmlet.model.volumes.requests import FetchVolumes
+from swarmlet.model.volumes.requests import VOLUME_NAME, FetchVolumes, TryCopy
 from swarmlet.rpc.core.messages import Assignment
 
 #: Seconds for the server to take connections, and between two looks.
@@ -34,23 +37,22 @@ _POLL: Final = 0.2
 #: The line with which PostgreSQL gives up, with or without the prefix of its log.
 _REFUSAL: Final = re.compile(r"\b(?:FATAL|PANIC): .*|^postgres: .*", re.MULTILINE)
 
-#: What a second server may lack beside the one that runs, as with huge pages.
+#: In its refusals: what a trial lacks by design. Huge pages may suffice for only one server.
+_READ_ONLY: Final = os.strerror(errno.EROFS)
 _MEMORY: Final = "shared memory"
 
 
-def judge(end: ProgramEnd, lacking: Collection[str]) -> str:
-    """Say why a service that has ended proves nothing; raise FailedPrecondition if it does.
+class FailedStart(NamedTuple):
+    reason: str
+    #: PostgreSQL itself has given up. A script may merely have missed the network.
+    is_refusal: bool = False
 
-    It had no network, and none of what is ``lacking``. So only PostgreSQL's own refusal counts, and
-    only if nothing of that was missed. A script's output is left out, since it may have secrets.
-    """
-    for name in lacking:
-        if re.search(rf"(?<![\w/]){re.escape(name)}(?!\w)", end.output):
-            return f"it needs {name}, which a trial lacks"
-    if refusal := _REFUSAL.search(end.output):
-        words = " ".join(refusal[0].split())[:300]
-        raise FailedPrecondition(f"the service does not start on the replayed data: {words}")
-    return f"without a network, it has ended with status {end.status}"
+    @classmethod
+    def of(cls, end: ProgramEnd) -> "FailedStart":
+        """A script's output is left out, since it may have secrets."""
+        if refusal := _REFUSAL.search(end.output):
+            return cls(" ".join(refusal[0].split())[:300], is_refusal=True)
+        return cls(f"cut off from the network, it has ended with status {end.status}")
 
 
 class TrialStarts:
@@ -66,24 +68,76 @@ class TrialStarts:
     async def run(self, request: TryDatabase, top: Path) -> str:
         """Start the service on a folder that stands for its volume, and remove both.
 
-        Returns "" if its server takes connections, else why the trial could not show that.
+        Returns "" if its server takes connections, or else why the trial could not show that.
+        Raises FailedPrecondition if it has shown the opposite.
         """
         volume = volume_of(request.path)
         attempt = request.trial.attempt
         await require_bind_sources(request.task)  # the container goes without some of them
-        name = f"swarmlet-verify-{attempt}-{volume}"
-        task = _for_trial(await self._containers.prepare(name, request.task))
+        task = await self._containers.prepare(f"swarmlet-verify-{attempt}-{volume}", request.task)
         async with self._storage.temporary_volumes({volume: top}, attempt) as volumes:
-            folder = DataFolder(await self._storage.folder(volumes[volume]), request.path)
-            with trio.move_on_after(START_TIME) as waiting:
-                async with self._containers.created(task, request.payloads, volumes) as container:
-                    end = await self._run_until_ready(container, folder)
-        if waiting.cancelled_caught:
-            return f"without a network, it took no connections within {START_TIME:g} s"
-        lacking = withheld_paths(task.spec.container, volumes)
-        if isinstance(request.trial, FetchVolumes):  # that trial runs on the database's own node
-            lacking.append(_MEMORY)
-        return judge(end, lacking) if end else ""
+            start = partial(self._start, request, task, volumes)
+            container = task.spec.container
+            failure = await start(container)
+            withheld = withheld_mounts(container, volumes)
+            if failure and withheld:  # they may have its certificate
+                container = await self._with_read_only(request, container, withheld)
+                failure = await start(container)
+        if failure is None:
+            return ""
+        if lacking := withheld_mounts(container, volumes):
+            return f"it may need {lacking[0].target}, which a trial lacks ({failure.reason})"
+        excuses = [_READ_ONLY] if withheld else []
+        if isinstance(request.trial, FetchVolumes):  # that trial runs beside the server
+            excuses.append(_MEMORY)
+        if failure.is_refusal and not any(excuse in failure.reason for excuse in excuses):
+            raise FailedPrecondition(
+                f"the service does not start on the replayed data: {failure.reason}"
+            )
+        return failure.reason
+
+    async def _with_read_only(
+        self, request: TryDatabase, container: ContainerSpec, withheld: Collection[Mount]
+    ) -> ContainerSpec:
+        """A container that can read the ``withheld`` mounts, if this node has their files."""
+        mounts = []
+        for mount in container.mounts:
+            source = await self._source_of(request, mount) if mount in withheld else None
+            lent = Mount(type="bind", source=str(source), target=mount.target, read_only=True)
+            mounts.append(lent if source else mount)
+        return replace(container, mounts=tuple(mounts))
+
+    async def _source_of(self, request: TryDatabase, mount: Mount) -> Path | None:
+        if mount.type != "volume":
+            return Path(mount.source) if await trio.Path(mount.source).exists() else None
+        has_subpath = mount.volume_options and mount.volume_options.subpath
+        if has_subpath or not re.fullmatch(VOLUME_NAME, mount.source):
+            return None  # such a path could lead to any file of the node
+        if isinstance(request.trial, TryCopy):
+            snapshot = await self._storage.data(mount.source, request.trial.snapshot)
+            return snapshot if await trio.Path(snapshot).exists() else None
+        with suppress(FailedPrecondition):  # it is on a server
+            return await self._storage.find(mount.source)
+        return None
+
+    async def _start(
+        self,
+        request: TryDatabase,
+        task: Assignment,
+        volumes: Mapping[str, str],
+        container: ContainerSpec,
+    ) -> FailedStart | None:
+        """Run the task with this container until its server takes connections, or it fails."""
+        # With plain output, and as the first to be killed if memory runs out.
+        container = replace(container, tty=False, oom_score_adj=1000)
+        task = replace(task, spec=replace(task.spec, container_spec=container))
+        top = await self._storage.folder(volumes[volume_of(request.path)])
+        await self._engine.remove(task.task_id)  # of the first try
+        async with self._containers.created(task, request.payloads, volumes) as container_id:
+            with trio.move_on_after(START_TIME):
+                end = await self._run_until_ready(container_id, DataFolder(top, request.path))
+                return FailedStart.of(end) if end else None
+        return FailedStart(f"cut off from the network, it took no connections in {START_TIME:g} s")
 
     async def _run_until_ready(self, container_id: str, folder: DataFolder) -> ProgramEnd | None:
         """Start a container. Returns its end, or None as soon as its server takes connections."""
@@ -100,9 +154,3 @@ class TrialStarts:
                 async with files.in_background(partial(watch, scope)):
                     return await RunningProgram(self._engine, container_id, stream).wait()
         return None
-
-
-def _for_trial(task: Assignment) -> Assignment:
-    """The task with plain output, and as the first to be killed if memory runs out."""
-    container = replace(task.spec.container, tty=False, oom_score_adj=1000)
-    return replace(task, spec=replace(task.spec, container_spec=container))
