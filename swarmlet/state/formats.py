@@ -197,7 +197,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     volumes.DatabaseRecord: dict.fromkeys(
         ("warning", "hang", "system", "setup", "setup_since", "trial"), V0_7
     )
-    | dict.fromkeys(("saved_until", "has_unlogged"), V0_7),
+    | dict.fromkeys(("saved_until", "has_unlogged", "outdated_backup"), V0_7),
     volumes.StaleData: {"is_superseded": V0_6},
     volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3, "has_all_commits": V0_6},
     volumes.VolumeGroup: dict.fromkeys(

@@ -329,10 +329,13 @@ def _with_setup(view: StoreView, group: VolumeGroup, new: ServerSetup | None) ->
     record = replace(record, setup=new, trial=_due_again(record.trial))
     if old:
         record = replace(record, setup_since=view.index)
+    backup = log_backups(view, group)
+    if old and old.digest != new.digest and backup:
+        latest = group.backup_record(backup.repository)
+        record = replace(record, outdated_backup=latest.backup_id if latest else "")
         # Settings are not in the log. A new server may write what needs them, such as more prepared
         # transactions than the backup allows; and a backup that has failed lacks their correction.
-        matters = old.started_at != new.started_at or bool(record.trial and record.trial.error)
-        if old.digest != new.digest and matters and log_backups(view, group):
+        if old.started_at != new.started_at or (record.trial and record.trial.error):
             group = replace(group, owed_since=group.owed_since or view.index)
     if group.background and group.background.kind is OperationKind.REPLAY:
         group = replace(group, background=None)

@@ -90,9 +90,14 @@ def _latest_backup(view: StoreView, group: VolumeGroup) -> BackupSpec | None:
 
 
 def _trial_of_backups(group: VolumeGroup, backup: BackupSpec) -> TrialReplay | None:
-    """The last trial in a repository. One in another place says nothing about this one."""
-    trial = group.database.trial if group.database else None
-    return trial if trial and trial.repository == repository_key(backup.repository) else None
+    """The last trial that counts for a repository's latest backup."""
+    record = group.database
+    trial = record and record.trial
+    if not (record and trial and trial.repository == repository_key(backup.repository)):
+        return None
+    # The first backup with changed settings may be the first on which the service does not start.
+    is_outdated = backup.backup_id != trial.backup_id == record.outdated_backup
+    return None if is_outdated and not trial.error else trial
 
 
 def needs_snapshot(group: VolumeGroup, copy: VolumeCopy) -> bool:

@@ -327,6 +327,8 @@ class DatabaseRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     #: That of the last server, and the index of the log at which it last changed.
     setup: ServerSetup | None = None
     setup_since: int = 0
+    #: The latest backup when its settings last changed. A trial of it says nothing of the next one.
+    outdated_backup: str = ""
     #: The trial replays onto its backups.
     trial: TrialReplay | None = None
     #: The time before which the saved log has all commits; 0 if it is unknown, and ``END_OF_LOG``

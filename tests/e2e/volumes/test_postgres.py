@@ -351,8 +351,8 @@ def test_a_database_is_restored_to_any_second_even_one_before_an_earlier_restore
 def test_the_list_of_backups_warns_while_the_service_does_not_start_on_the_latest(db):
     with_backups(db)
     db.sql("alter system set ssl = on", "select pg_reload_conf()")
+    db.wait_says("a trial replay onto a backup has passed")  # that backup lacks the setting
     db.cli("volume", "backup", "app_data")
-    db.sql("alter system set work_mem = '5MB'", "select pg_reload_conf()")  # so that a trial is due
     db.wait_says("a restore would not work")
     assert "server.crt" in db.cluster.swarmlet("m1", "volume", "backups", "app_data").stderr
     db.sql("alter system reset ssl", "select pg_reload_conf()")

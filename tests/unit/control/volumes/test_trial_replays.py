@@ -120,6 +120,15 @@ def test_settings_that_change_after_a_backup_has_failed_its_trial_get_into_a_new
     assert (len(world.backups), problems(world)) == (before + 1, "")
 
 
+def test_the_first_backup_after_a_change_of_settings_is_tried_at_once():
+    world = started(**BACKUPS)
+    examine(world, "second")
+    for _ in range(2):
+        change_group(world, owed_since=world.store.index)
+        world.rest()
+    assert [each.backup.backup_id for each in world.trials] == ["1", "1", "2"]
+
+
 def test_a_pass_says_so_if_it_could_not_start_the_service():
     world = started(rpc.VolumeReply(message="it needs /certs"))
     assert "but did not show that the service starts: it needs /certs" in said(world)
