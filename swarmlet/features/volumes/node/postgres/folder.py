@@ -247,7 +247,10 @@ class DataFolder:
             if stat.S_ISLNK(folder.status(LOG).st_mode):
                 return f"its folder {LOG} is a link, as after POSTGRES_INITDB_WALDIR"
             if any(stat.S_ISLNK(tablespaces.status(name).st_mode) for name in tablespaces.names()):
-                return "it has a tablespace with a LOCATION of its own"
+                return (
+                    "it has a tablespace with a LOCATION of its own; if that is in no volume, "
+                    "copies and backups lack its rows, and may not start"
+                )
         return ""
 
     def has_unlogged_tables(self) -> bool:

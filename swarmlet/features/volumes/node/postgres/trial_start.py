@@ -27,7 +27,8 @@ from swarmlet.features.volumes.node.postgres.programs import ProgramEnd, Running
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.specs import ContainerSpec, Mount
 from swarmlet.model.volumes.databases import volume_of
-from swarmlet.model.volumes.requests import VOLUME_NAME, FetchVolumes, TryCopy
+from swarmlet.model.volumes.labels import VOLUME_NAME
+from swarmlet.model.volumes.requests import FetchVolumes, TryCopy
 from swarmlet.rpc.core.messages import Assignment
 
 #: Seconds for the server to take connections, and between two looks.
