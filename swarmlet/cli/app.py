@@ -69,6 +69,8 @@ class App:
         self._printed_warnings: set[str] = set()
         #: What the user has been told. A daemon's warning that repeats one of these is skipped.
         self.explained: set[SpecNotice] = set()
+        #: The variables of the cluster's ``.env``, whose values no message may show.
+        self.private_variables: dict[str, str] = {}
         self._capture: CapturedOutput | None = None
         #: Whether lines of data are printed. Where Compose prints none, scripts expect none.
         self.prints_data = True

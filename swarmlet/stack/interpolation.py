@@ -242,6 +242,8 @@ class _Interpolator:
         except ValueError as exc:
             self._findings.report(old.mark, path, str(exc))
             return YamlNode(old.mark, text, text, bad=True)
+        emptied = self._findings.emptied
+        missing |= {name for name, operator, _ in references(text) if not operator} & emptied
         use = variable_use(text, self._variables, missing)
         self._findings.variable_uses[old.mark.sort_key] = use
         self._length += len(new)

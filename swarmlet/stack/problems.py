@@ -139,6 +139,8 @@ class Diagnostics:
     comparisons: int = 0
     #: By the ``sort_key`` of each text that has variables. Places outlast all merging.
     variable_uses: dict[tuple[str, int, int], VariableUse] = field(default_factory=dict)
+    #: The variables that a ``.env`` has set from one that is unset, as ``KEY=${CI_KEY}`` does.
+    emptied: set[str] = field(default_factory=set)
 
     def can_compare(self, count: int) -> bool:
         """Count ``count`` comparisons for "did you mean" hints; False once over the limit."""

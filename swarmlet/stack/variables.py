@@ -14,9 +14,11 @@ from swarmlet.stack.merge import merge_trees, pairs_to_mapping
 from swarmlet.stack.problems import (
     Diagnostic,
     Diagnostics,
+    Lack,
     SourceFile,
     SourceLocation,
     StackError,
+    VariableUse,
     lines_of,
 )
 
@@ -143,6 +145,12 @@ def load_environment(
     for file in files or ([default] if Path(locate(default)).is_file() else []):
         lines = parse_dotenv(*_text(file, locate), values | dict(outer), findings, defaults={})
         values |= {name: value for name, value, _ in lines if value is not None}
+        for name, value, mark in lines:
+            use = findings.variable_uses.get(mark.sort_key, VariableUse())
+            findings.emptied.discard(name)
+            is_empty = not outer.get(name, value)
+            if is_empty and Lack.REQUIRED in dict(use.lacking).values():
+                findings.emptied.add(name)
     return values | dict(outer)
 
 

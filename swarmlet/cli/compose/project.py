@@ -89,7 +89,7 @@ class ComposeProject:
             self.has_cluster = False
         if self.turns is not None and self.turns.dotenv is not None:
             folders = (self.found.folder, self.found.first_folder)
-            self._locate = dotenv_locator(self.name, self.turns, *folders)
+            self._locate = dotenv_locator(self._app, self.name, self.turns, *folders)
             self.found = find(click.get_current_context(), self.name, self._locate)
 
     def _read_services(self) -> dict[str, EditableService]:

@@ -1,6 +1,6 @@
 """Collects the sources of a deployment: its files, its variables and its Git commit."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -46,6 +46,11 @@ class Checkout(NamedTuple):
         """The files from which a service may get variables, as its origin names them."""
         own = self.services.get(service, ServiceInputs()).env_files
         return set(map(recorded_name, own.union(self.env_files)))
+
+
+def has_read_stored_dotenv(origins: Iterable[Origin | None]) -> bool:
+    """Whether any of these versions has values from the cluster's ``.env``, in whichever field."""
+    return any(origin and STORED_DOTENV in origin.variables for origin in origins)
 
 
 def read_checkout(project: Project, stack: str, *, stdin_copy: str) -> Checkout:

@@ -56,6 +56,7 @@ from swarmlet.stack.compose.nodes import map_entries, without_keys
 from swarmlet.stack.compose.paths import is_path_volume, mounted_paths
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.compose.signs import looks_like_compose
+from swarmlet.stack.concealing import conceal
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import Locator, YamlNode, folder_of
 from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
@@ -230,7 +231,7 @@ def load_stack(
     data = [each for file, each in zip(stack.files, data, strict=True) if file not in lacking]
     stack = stack._replace(files=[file for file in stack.files if file not in lacking])
     for warning in stack.warnings:
-        app.warn(warning.line)
+        app.warn(conceal(warning, app.private_variables).line)
         app.explained.add(SpecNotice(warning.message, warning.cause, warning.about))
     for line in decisions:
         app.note(line)
@@ -283,9 +284,11 @@ def read_project(sources: StackInputs, name: str) -> Project:
     )
 
 
-def with_stored_dotenv(sources: StackInputs, stack: str, turns: StackTurns | None) -> StackInputs:
+def with_stored_dotenv(
+    app: App, sources: StackInputs, stack: str, turns: StackTurns | None
+) -> StackInputs:
     folder = folder_of(_split_file_list(sources.files[0])[0])
-    return sources._replace(locate=dotenv_locator(stack, turns, folder))
+    return sources._replace(locate=dotenv_locator(app, stack, turns, folder))
 
 
 def load_builds(app: App, sources: StackInputs, name: str) -> dict[str, ImageBuild]:
@@ -320,7 +323,8 @@ def report_stack_errors(app: App, *, after: str) -> Generator[None]:
         yield
     except StackError as error:
         for problem in error.problems:
-            console.echo(_highlight(app, problem.render()), err=True)
+            text = conceal(problem, app.private_variables).render()
+            console.echo(_highlight(app, text), err=True)
         raise InvalidSpec(
             f"{error.message}, {after}", advice="correct the file; the lines above say where"
         ) from error
@@ -395,7 +399,7 @@ def config(
     if name and sources.as_compose:
         sources = sources._replace(existing=_existing_services(app, name))
     if sources.existing is not None:
-        sources = with_stored_dotenv(sources, name, read_turns(app, name))
+        sources = with_stored_dotenv(app, sources, name, read_turns(app, name))
     loaded = load_stack(app, sources, name or UNNAMED, after="nothing to show", has_name=bool(name))
     if app.style == "json":
         app.out_document(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))

@@ -161,7 +161,7 @@ def _deploy_files(app: App, sources: StackInputs, name: str, options: DeployOpti
     except SwarmletError:
         load(sources)  # the mistakes of a file are reported even without a cluster
         raise
-    loaded = load(config.with_stored_dotenv(sources._replace(existing=existing), name, turns))
+    loaded = load(config.with_stored_dotenv(app, sources._replace(existing=existing), name, turns))
     # Else nothing would say where the values come from, which may be those of a removed stack.
     if loaded.checkout and turns and turns.dotenv is not None:
         announce(app, name, loaded.checkout)

@@ -11,8 +11,9 @@ from swarmlet.cli.common.history import HistoryView, author_columns, describe_or
 from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.cli.errors import UnsupportedCommand
+from swarmlet.cli.stacks.checkout import has_read_stored_dotenv
 from swarmlet.client.api import RemoteError, if_route_is_unknown, is_unsupported
-from swarmlet.client.typed import ask_for_json, find
+from swarmlet.client.typed import ask_for_json, decode, find
 from swarmlet.display.changes import (
     deployment_result,
     rollback_note,
@@ -84,7 +85,19 @@ def show_history(app: App, stack: str | None, diff: str | None) -> None:
 
 def _fetch(app: App, stack: str) -> list[Json]:
     with if_route_is_unknown(no_history()):
-        return list(ask_for_json(app.client, STACK_HISTORY, Nothing(), name=stack))
+        entries = list(ask_for_json(app.client, STACK_HISTORY, Nothing(), name=stack))
+    origins = (entry.origin for entry in decode(entries, list[HistoryEntry]))
+    if app.style != "json" and has_read_stored_dotenv(origins):
+        for entry in entries:
+            _hide_values(entry)
+    return entries
+
+
+def _hide_values(entry: Json) -> None:
+    """Leave only the names of the changed fields. A pipeline's log has many readers."""
+    for change in entry.get("Changes") or ():
+        for difference in change.get("Differences") or ():
+            difference.update(Before=None, After=None)
 
 
 def _row(app: App, entry: HistoryEntry) -> TableRow:

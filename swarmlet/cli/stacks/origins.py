@@ -1,5 +1,6 @@
 """Compares the files, variables and commit of a deployment with those of the running version."""
 
+import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -91,6 +92,7 @@ class OriginCheck:
             for service in self._from_files()
             for gap in self._lost(service)
             if gap.lack is Lack.REQUIRED
+            if gap.variable not in os.environ  # ``NAME=`` also wins over a line of a ``.env``
         ]
         if not lost:
             return None

@@ -11,6 +11,7 @@ from swarmlet.cli.common import ago
 from swarmlet.cli.common.polling import ATTEMPTS, poll
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
+from swarmlet.cli.stacks.checkout import has_read_stored_dotenv
 from swarmlet.client.api import RemoteError
 from swarmlet.client.typed import ask, ask_if_supported
 from swarmlet.display.changes import author_cells
@@ -52,7 +53,10 @@ class Turn:
         self.kind = kind
         self.id = turns.next_id
         self.ahead = turns.ahead
-        self.has_stored_dotenv = turns.dotenv is not None
+        #: The wanted version or the running one has values from the cluster's ``.env``.
+        self.has_stored_dotenv = turns.dotenv is not None or has_read_stored_dotenv(
+            turns.origins.values()
+        )
         #: Whether the stack may have changed since the command has read it.
         self.has_waited = False
         #: The jobs that other deployments have run meanwhile.

@@ -326,6 +326,14 @@ def test_a_variable_stays_required_after_other_commands_and_a_rollback(compose, 
 
 
 @pytest.mark.usefixtures("with_password")
+def test_a_dotenv_that_passes_on_an_unset_variable_does_not_say_that_it_is_meant(compose, shop):
+    Path(".env").write_text("PASSWORD=${CI_PASSWORD}")
+    assert "would leave PASSWORD empty" in compose("up -d", 7).err
+    compose("up -d", env={"PASSWORD": ""})
+    assert shop.container("web")["Env"] == ["PASSWORD="]
+
+
+@pytest.mark.usefixtures("with_password")
 def test_a_renamed_service_needs_the_variable_too(compose, shop):
     shop.write(shop.file.read_text().replace("web", "app"))
     with shop.unchanged():

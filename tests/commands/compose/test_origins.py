@@ -79,7 +79,12 @@ def test_a_plan_shows_no_value_of_the_stored_dotenv(compose, shop):
         result = shop.run(line)
         assert "changed: Args, Env.KEY" in result.err
         told += result.out + result.err
-    assert "hunter" not in told
+    history = shop.run("compose history --diff").out
+    assert "ContainerSpec.Args" in history
+    shop.run("config rm shop.swarmlet.env")
+    Path(".env").write_text("KEY=local")
+    result = shop.run("stack deploy --diff -c compose.yml shop")
+    assert "hunter" not in told + history + result.out + result.err
 
 
 def test_stored_dotenv_also_replaces_one_that_names_files_in_another_folder(compose, shop):

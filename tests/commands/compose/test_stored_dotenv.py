@@ -56,6 +56,25 @@ def test_a_message_about_a_value_names_only_its_variable(shop, compose, value, s
     assert "hunter2" not in stored.err + deployed.out + deployed.err
 
 
+@pytest.mark.parametrize("value", ["hunter2", "Hunter2/x:y z", "hunter2" * 9])
+@pytest.mark.parametrize(
+    "setting",
+    [
+        *("ports: ['${KEY}:80']", "mem_limit: '$KEY'", "networks: ['${KEY}']"),
+        *("env_file: ['${KEY}']", "user: '${NONE:?needs ${KEY}}'"),
+    ],
+)
+def test_an_error_in_the_stack_file_names_the_variable_in_place_of_its_value(
+    shop, compose, setting, value
+):
+    store(shop, f"KEY={value}\nREPLICAS=1\n".encode())
+    shop.write(f"services: {{web: {{image: 'app:1', {setting}}}}}")
+    refusal = compose("up -d", 8, caller=PIPELINE).err
+    assert "services.web." in refusal
+    assert "hunter" not in refusal.lower()
+    assert "REPLICAS" not in refusal
+
+
 @pytest.mark.parametrize("caller", [DEPLOYER, PIPELINE])
 def test_a_deployer_of_the_stack_can_read_it_but_not_change_or_remove_it(cluster, shop, caller):
     store(shop, b"COLOUR=blue")
