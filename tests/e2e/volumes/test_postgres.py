@@ -240,12 +240,20 @@ def test_commits_stop_waiting_for_a_copy_once_the_label_or_the_service_is_remove
 
 
 @pytest.mark.release
-def test_a_setting_with_which_only_the_running_server_works_fails_the_trial(db):
-    db.create("--volume-copies=2")
+def test_a_setting_with_which_only_the_running_server_works_fails_the_trial(db, tmp_path):
+    settings = tmp_path / "settings"
+    settings.mkdir(mode=0o755)
+    (settings / "extra.conf").write_text("work_mem = 5MB\n")
+    db.create("--volume-copies=2", f"--mount=type=bind,src={settings},dst=/settings/")
+    db.wait_says("has passed")
+    # The first try lacks that folder.
+    db.run("sh", "-c", "echo \"include '/settings/extra.conf'\" >> $PGDATA/postgresql.conf")
+    first = re.search(r"has passed \(.*?\)", db.why())[0]
+    eventually(lambda: first not in db.why(), "a new trial", within=database.WITHIN)
     db.wait_says("has passed")
     assert "did not show" not in db.why()
     db.sql("alter system set ssl = on", "select pg_reload_conf()")
-    db.wait_says('could not load server certificate file "server.crt"')
+    db.wait_says("does not start on the replayed data: FATAL: could not load server certificate")
     db.sql("alter system reset ssl", "select pg_reload_conf()")
     db.wait_says("has passed")
     assert "swarmlet-verify" not in db.cluster.engine(db.other_host, "volume", "ls").stdout
@@ -343,8 +351,8 @@ def test_a_database_is_restored_to_any_second_even_one_before_an_earlier_restore
 def test_the_list_of_backups_warns_while_the_service_does_not_start_on_the_latest(db):
     with_backups(db)
     db.sql("alter system set ssl = on", "select pg_reload_conf()")
+    db.wait_says("a trial replay onto a backup has passed")  # that backup lacks the setting
     db.cli("volume", "backup", "app_data")
-    db.sql("alter system set work_mem = '5MB'", "select pg_reload_conf()")  # so that a trial is due
     db.wait_says("a restore would not work")
     assert "server.crt" in db.cluster.swarmlet("m1", "volume", "backups", "app_data").stderr
     db.sql("alter system reset ssl", "select pg_reload_conf()")
