@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.releases.status import awaits_promotion
 from swarmlet.control.sidecars.versions import release_owner
-from swarmlet.control.stacks import cleanup, conditions, pulls, turns
+from swarmlet.control.stacks import cleanup, conditions, giving_way, pulls, turns
 from swarmlet.control.stacks.executor import StepExecutor
 from swarmlet.control.stacks.files import unused_files
 from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
@@ -26,7 +26,6 @@ from swarmlet.model.stack_plans import (
     Goal,
     Plan,
     PlanFailure,
-    PlanKind,
     PlanStep,
     StepAction,
     StepEffect,
@@ -42,9 +41,6 @@ from swarmlet.state.store import StoreView
 STEADY: Final = 2 * SECOND
 PATIENCE: Final = 20 * SECOND
 
-#: A plan that has been stuck, or has waited for a task's health, this long gives way to the next
-#: one, which may bring the correction. If it were sooner, a good one would fail for being followed.
-GIVES_WAY_AFTER: Final = 30 * SECOND
 #: A plan without a timeout fails when it has been stuck this long.
 STUCK_LIMIT: Final = 120 * SECOND
 
@@ -251,36 +247,22 @@ class PlanRunner:
         self, awaited: Sequence[Verdict], worst: Verdict, stuck_for: int
     ) -> EndPlan | None:
         """End a plan that gets no further, so that its correction does not wait behind it."""
-        unhealthy = self._long_unhealthy(awaited)
+        names = (each.service for each in awaited)
+        unhealthy = giving_way.long_unhealthy(self._view, names, self._timers, self._now)
         waiting = open_plans(self._view, self._stack)[1:]
-        is_corrected = any(p.kind is PlanKind.DEPLOYMENT and not p.changes_nothing for p in waiting)
+        is_corrected = giving_way.is_corrected(self._view, self._stack)
         # For a mere restart, an atomic deployment must not be taken back before its time is up.
         is_pressed = is_corrected or (bool(waiting) and not self._judge.is_atomic)
-        if is_pressed and worst.is_stuck and stuck_for > GIVES_WAY_AFTER:
+        if is_pressed and worst.is_stuck and stuck_for > giving_way.GIVES_WAY_AFTER:
             return self._fail(worst.with_ending("; another command waits for the stack"))
         if not (is_corrected and unhealthy) or self._runs_job():
             return None
-        reason = f"it gave way to the next deployment, while {unhealthy} was not healthy yet"
-        failure = PlanFailure(FailureCause.OVERTAKEN, reason)
+        failure = PlanFailure(FailureCause.OVERTAKEN, giving_way.describe(unhealthy))
         if self._judge.is_atomic:
             # Else half of it would stay if the next command never sent its plan.
             return self._end(DeploymentState.FAILED, failure)
         # Its version is not to blame: it may only have been slow.
         return self._end(DeploymentState.SUPERSEDED if self._judge.pending else None, failure)
-
-    def _long_unhealthy(self, awaited: Sequence[Verdict]) -> str:
-        """An awaited service with a task that has long run without serving; "" if there is none.
-
-        The time is that of one task, so a rolling update that makes progress does not count.
-        """
-        services = filter(None, (self._view.service_by_name(each.service) for each in awaited))
-        names = [
-            service.spec.name
-            for service in services
-            for task in turns.tasks_awaiting_health(self._view, service)
-            if self._timers.lasted(f"health of {task.id}", self._now, holds=True) > GIVES_WAY_AFTER
-        ]
-        return min(names, default="")
 
     def _stuck_for(self, awaited: Sequence[Verdict]) -> int:
         """How long all awaited services have been stuck or running since the plan's last step."""

@@ -11,7 +11,9 @@ from swarmlet.control import restart
 from swarmlet.control.access.denials import describe
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.sidecars.versions import is_broken
-from swarmlet.control.stacks import rollback, verdict
+from swarmlet.control.stacks import giving_way, rollback, verdict
+from swarmlet.control.stacks.conditions import is_at_work
+from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.repetition import unproven_recovery
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_plan import REST_AFTER_WRITE
@@ -58,6 +60,7 @@ class _Timers:
     id: str
     started: Instant
     written: Instant
+    waits: PlanTimers
     version: int = 0
     running_since: Instant | None = None
 
@@ -126,7 +129,9 @@ class DeploymentSupervisor:
                 continue
             timers = self._timers.get(stack)
             if timers is None or timers.id != last.id or not steady_since <= timers.started <= now:
-                timers = self._timers[stack] = _Timers(last.id, started=now, written=now)
+                timers = self._timers[stack] = _Timers(
+                    last.id, started=now, written=now, waits=PlanTimers(last.id, now)
+                )
             if timers.version != history[-1].version:
                 timers.version = history[-1].version
                 timers.written = now
@@ -219,6 +224,8 @@ class _OpenDeployment:
         progress = worst.progress
         if progress is Readiness.FAILED:
             return self._fail(worst)
+        if ending := self._make_room(worst):
+            return ending
 
         # The timeout begins anew while time passes as intended. A release may wait for its
         # promotion, and a service for its start, for any time. And nobody has chosen the time limit
@@ -236,6 +243,30 @@ class _OpenDeployment:
         if timers.running_since is not None:
             return self._finish(is_monitored=now - timers.running_since >= self._monitor_period())
         return self._time_out(worst) or self._set_state(DeploymentState.CONVERGING)
+
+    def _make_room(self, worst: Verdict) -> list[AnyCommand]:
+        """End an atomic deployment or a rollback that only keeps its correction waiting.
+
+        They hold their stack also without a plan, or after its end.
+        """
+        view = self._view
+        version = self._deployment
+        if not (version.atomic or version.is_rollback):
+            return []
+        waits = self._timers.waits
+        unhealthy = giving_way.long_unhealthy(view, version.services, waits, self._now)
+        stuck_for = waits.lasted("stuck", self._now, holds=worst.is_stuck)
+        if running_plan(view, self._stack) or not giving_way.is_corrected(view, self._stack):
+            return []
+        services = filter(None, map(view.service_by_name, version.services))
+        if any(is_at_work(view, service) for service in services):
+            return []
+        if version.atomic and stuck_for > giving_way.GIVES_WAY_AFTER:
+            return self._fail(worst.with_ending("; another command waits for the stack"))
+        if not unhealthy:
+            return []
+        state = DeploymentState.FAILED if version.atomic else DeploymentState.SUPERSEDED
+        return self._set_state(state, giving_way.describe(unhealthy))
 
     def _unproven_recovery(self) -> Verdict | None:
         deployment = self._deployment

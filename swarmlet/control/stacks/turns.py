@@ -9,13 +9,12 @@ from msgspec.structs import replace
 from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
-from swarmlet.model.dependencies import DependencyCondition, dependencies_in
-from swarmlet.model.objects import THE_CLUSTER, Service, Task
+from swarmlet.model.dependencies import dependencies_in
+from swarmlet.model.objects import THE_CLUSTER, Service
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange
-from swarmlet.model.start_order import ends_wait
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.dependencies import with_all_needed
@@ -139,13 +138,6 @@ def _only_runs_again(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Whether a new spec differs from the old one only by ``force_update``."""
     template = replace(new.task_template, force_update=old.task_template.force_update)
     return replace(new, task_template=template) == old
-
-
-def tasks_awaiting_health(view: StoreView, service: Service) -> Iterator[Task]:
-    """The tasks of a service, not of a job, whose processes run and do not serve yet."""
-    for task in () if service.spec.is_job else view.active_tasks(service.id):
-        if ends_wait(DependencyCondition.STARTED, task.status) and not task.serves:
-            yield task
 
 
 def awaited_one_offs(view: StoreView, plan: Plan) -> list[str]:

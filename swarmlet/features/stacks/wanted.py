@@ -91,10 +91,11 @@ async def preview_stack(call: ApiCall, request: PreviewRequest) -> PlanPreview:
             else msgspec.msgpack.encode(planned.services[step.service].spec)
         )
         steps.append(PlanStep(service=step.service, action=step.action, spec=spec))
-    view = call.unfiltered.view()
-    require_addresses(view, steps, call.backend.now(), request.new_networks)
+    # The caller's view, or a deployer could ask how full the networks of others are.
+    require_addresses(call.backend.view(), steps, call.backend.now(), request.new_networks)
     report = replace(planned.report, steps=planned.with_differences())
-    changes_nothing = _changes_nothing(request, planned, running_plan(view, stack))
+    running = running_plan(call.unfiltered.view(), stack)  # only that has the specs of its steps
+    changes_nothing = _changes_nothing(request, planned, running)
     return PlanPreview(**asdict(report), changes_nothing=changes_nothing)
 
 

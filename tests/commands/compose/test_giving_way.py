@@ -31,6 +31,26 @@ def test_a_deployment_that_only_waits_for_health_gives_way_to_its_correction(sho
     assert shop.history()[-1]["State"] == state
 
 
+@pytest.mark.parametrize(
+    "fault",
+    [{"image": "deaf:1"}, {"deploy": {"placement": {"constraints": ["node.role==worker"]}}}],
+)
+def test_a_detached_atomic_deployment_gives_way_too_and_is_taken_back_first(shop, fault):
+    db = APP | {"healthcheck": CHECK}
+    shop.deploy({"services": {"db": db | fault}}, "--atomic", "--detach")
+    shop.deploy({"services": {"db": db}}, "--timeout=1m")
+    assert [each["State"] for each in shop.history()] == ["succeeded", "succeeded", "failed"]
+
+
+def test_a_rollback_that_only_waits_for_health_gives_way_to_a_deployment(shop):
+    shop.deploy(with_database("app:2"))
+    shop.deploy(with_database("app:3"))
+    shop.engine.programs["app:2"] = "deaf"
+    shop.run("stack rollback --detach shop")
+    shop.deploy(with_database("app:1"), "--timeout=1m")
+    assert shop.running_images("db") == ["app:1"]
+
+
 def test_a_deployment_does_not_give_way_while_its_job_runs(shop):
     job = APP | {"deploy": {"mode": "replicated-job"}}
     never_healthy(shop, job=job)
