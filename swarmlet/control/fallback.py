@@ -16,7 +16,7 @@ from swarmlet.control import restart
 from swarmlet.control.autoscaling.sleepers import may_group_sleep
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
-from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, is_same_version
+from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, makes_same_containers
 from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskCause, TaskState
 from swarmlet.model.serving import is_optional
@@ -61,7 +61,7 @@ def _usable_fallback(
     view: StoreView, working: Fallback, old: Service, new: Service
 ) -> Fallback | None:
     """Adapt the last working version to run during the update to ``new``; None if it cannot."""
-    if is_same_version(working.spec, new.spec):
+    if makes_same_containers(working.spec, new.spec):
         return None  # the update leads to that very version, so there is no other to keep
     if _is_too_large(working):
         return None  # the update would not fit into a log entry, and be refused
@@ -102,7 +102,7 @@ def with_working_predecessor(service: Service) -> Service:
     """Make the fallback the service's previous spec, so that a rollback skips a failed version."""
     old = service.fallback
     previous = service.previous_spec
-    if old is None or previous is None or is_same_version(old.spec, previous):
+    if old is None or previous is None or makes_same_containers(old.spec, previous):
         return service
     spec = replace(old.spec, mode=previous.mode)
     return replace(service, previous_spec=spec, previous_registry_auth=old.registry_auth)

@@ -97,7 +97,7 @@ class TaskTemplate:
         }
 
 
-def is_same_version(first: ServiceSpec, second: ServiceSpec) -> bool:
+def makes_same_containers(first: ServiceSpec, second: ServiceSpec) -> bool:
     """Whether two specs create the same containers, ignoring placement, networks and ports."""
     left, right = (_without_placement(replace(s.template, networks=())) for s in (first, second))
     return left == right
@@ -137,7 +137,7 @@ def is_sent_again(view: StoreView, old: ServiceSpec, new: ServiceSpec) -> bool:
     if not new.labels.items() <= old.labels.items():
         return False
     template = _with_equal_files(view, old.template, new.template)
-    if not is_same_version(replace(old, task_template=template), new):
+    if not makes_same_containers(replace(old, task_template=template), new):
         return False
     # The platforms only tell whether a client has asked the registry.
     before, after = (replace(s.template.effective_placement, platforms=()) for s in (old, new))

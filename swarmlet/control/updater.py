@@ -23,7 +23,7 @@ from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.loosening import neighbours
 from swarmlet.control.nodeset import load_of
 from swarmlet.control.releases import status as release
-from swarmlet.control.task_template import TaskTemplate, is_same_version
+from swarmlet.control.task_template import TaskTemplate, makes_same_containers
 from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import capabilities, causes, older_texts, serving
@@ -174,7 +174,7 @@ def _wakes_for_update(view: StoreView, service: Service, spec: ServiceSpec) -> b
         is_woken = is_asleep(main.spec)
     else:
         is_woken = is_asleep(service.spec) and spec.replicas > 0
-    return is_woken and not is_same_version(service.spec, spec)
+    return is_woken and not makes_same_containers(service.spec, spec)
 
 
 def status_of_new_sidecar(view: StoreView, service: Service, now: Instant) -> UpdateStatus | None:

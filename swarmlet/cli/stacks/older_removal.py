@@ -25,11 +25,11 @@ def remove(
     files = secrets.list_stack_files(app, stack) if cleanup.is_whole else []
     files = [file for file in files if file.name not in cleanup.kept_configs]
     for stage in stages:
-        remove_services(app, stage)
+        _remove_services(app, stage)
         if not waiting.detach:
-            wait_for_removal(app, [service.id for service in stage], stack, waiting.timeout)
+            _wait_for_removal(app, [service.id for service in stage], stack, waiting.timeout)
     if cleanup.is_whole:
-        remove_history(app, stack)
+        _remove_history(app, stack)
         secrets.remove_files(app, [file for file in files if not file.is_memory])
         networks.remove_networks(app, networks.list_stack_networks(app, stack))
     if cleanup.all_volumes:
@@ -40,17 +40,17 @@ def remove(
             _remove_volumes(app, stack, waiting.timeout, only=volume)
 
 
-def remove_services(app: App, members: Iterable[ApiObject | ApiService]) -> None:
+def _remove_services(app: App, members: Iterable[ApiObject | ApiService]) -> None:
     for service in members:
         if idempotent.remove_if_present(app.client, f"/services/{quote_segment(service.id)}"):
             app.note(f"Removing service {service.spec.name}")
 
 
-def remove_history(app: App, stack: str) -> None:
+def _remove_history(app: App, stack: str) -> None:
     idempotent.remove_if_present(app.client, DELETE_HISTORY.target(name=stack))
 
 
-def wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
+def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
     """Wait until the tasks of removed services have ended, except on nodes that are down."""
     polling.wait_until_gone(
         app,

@@ -2,11 +2,13 @@
 
 from contextlib import suppress
 
+from swarmlet.cli.common.polling import count_unended
 from swarmlet.cli.common.services import set_stopped
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.service.edit import image_of
-from swarmlet.cli.stacks import commands, networks, older_removal, secrets
+from swarmlet.cli.stacks import commands, removal
 from swarmlet.cli.stacks.idempotent import remove_if_present
+from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.swarm_import import ending
 from swarmlet.cli.swarm_import.copying import copy_all
 from swarmlet.cli.swarm_import.core.facts import ImportRecord
@@ -16,10 +18,12 @@ from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.client.objects import (
     find_object,
 )
+from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.sidecars import main_name_in
+from swarmlet.model.stack_plans import Cleanup
 
 
 class ProjectWayBack(ending.DataWayBack[ProjectSides]):
@@ -119,17 +123,14 @@ class ProjectWayBack(ending.DataWayBack[ProjectSides]):
     def _remove_stack(self) -> None:
         app, name = self._app, self._sides.name
         members = [service.details for service in commands.editable_services(app, name).values()]
-        older_removal.remove_services(app, members)
-        older_removal.wait_for_removal(
-            app, [member.id for member in members], name, self._sides.limit
-        )
-        older_removal.remove_history(app, name)
-        # What is left of these must not keep the project from starting.
+        asked = removal.Removal([members], Cleanup(is_whole=True))
         try:
-            files = secrets.list_stack_files(app, name)
-            secrets.remove_files(app, [file for file in files if not file.is_memory])
-            networks.remove_networks(app, networks.list_stack_networks(app, name))
-        except RemoteError as error:
+            removal.remove(app, name, asked, Waiting(timeout=self._sides.limit), lambda: asked)
+        except SwarmletError as error:
+            ids = [member.id for member in members]
+            if commands.editable_services(app, name) or count_unended(app.client, ids):
+                raise
+            # A network or a file that is left must not keep the project from starting.
             app.warn(f"{error.message}; swarmlet stack rm {name} removes the rest")
 
     def _tidy(self) -> None:

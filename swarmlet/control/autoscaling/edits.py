@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from swarmlet.control.task_template import is_same_version
+from swarmlet.control.task_template import makes_same_containers
 from swarmlet.errors import InvalidInput
 from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import (
@@ -53,7 +53,7 @@ def keep_replicas(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
         return new.with_replicas(_allowed_replicas(policy, max(old.replicas, new.replicas)))
     if not old.replicas:  # asleep or stopped
         # A new version must run once, or its first client would be the one to test it.
-        wakes = not policy.sleeps or not is_same_version(old, new)
+        wakes = not policy.sleeps or not makes_same_containers(old, new)
         return new.with_replicas(policy.clamp(0) if before.sleeps and wakes else 0)
     return new.with_replicas(_allowed_replicas(policy, old.replicas))
 

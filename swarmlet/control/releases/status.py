@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.autoscaling.edits import keep_range
-from swarmlet.control.task_template import has_same_endpoint, is_same_version
+from swarmlet.control.task_template import has_same_endpoint, makes_same_containers
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import scaling_policy
@@ -169,7 +169,7 @@ def follow_update(old: Service, new: Service, view: StoreView, now: Instant) -> 
         return new
     # If the label were stored, every later update would promote again.
     new = replace(new, spec=without_promotion(new.spec))
-    same_version = is_same_version(old.spec, new.spec)
+    same_version = makes_same_containers(old.spec, new.spec)
     if promotion == "next":
         _require_promotable(old, same_version=same_version)
     new = _with_stable_as_previous(old, new, same_version=same_version)
@@ -211,7 +211,7 @@ def _with_stable_as_previous(old: Service, new: Service, *, same_version: bool) 
 
 def _needs_release(old: Service, spec: ServiceSpec, view: StoreView) -> bool:
     """Whether an update is a canary release: it has steps, and an old version can serve."""
-    if not steps_of(spec) or is_same_version(old.stable.spec, spec):
+    if not steps_of(spec) or makes_same_containers(old.stable.spec, spec):
         return False
     if not spec.is_global and not (old.spec.replicas and spec.replicas):
         scaling = scaling_policy(old.spec)  # a sleeping version may start again, a stopped one not
