@@ -18,7 +18,7 @@ from swarmlet.cli.stacks.data import compose_command
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.stand_in import note_refusal, removed_by_script
 from swarmlet.model.system_paths import is_within
-from swarmlet.stack.compose.data_paths import DataPath, data_paths, former_names
+from swarmlet.stack.compose.data_paths import DataPath, Place, data_paths, former_places
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.local_mounts import plan_paths
 from swarmlet.stack.compose.paths import Keeping, volume_name
@@ -38,6 +38,7 @@ class LocalFiles:
         self._paths = list(data_paths(self._plan, facts))
         self._marks = DataMarks(app, project.folder)
         self._compose = compose_command(facts.stack, project.folder)
+        self._who = ", as an admin" if is_limited(app) else ""
 
     def compare(self) -> ComposeFacts:
         """Print the lines, and return the facts with the folders that must not be sent now.
@@ -101,7 +102,8 @@ class LocalFiles:
             return ""
         line = (
             f"{data.name} keeps its data in the cluster; "
-            f"to start anew: {self._compose} down && swarmlet volume rm {data.volume}"
+            f"to start anew{self._who}: "
+            f"{self._compose} down && swarmlet volume rm {data.volume} --yes"
         )
         real = os.path.realpath(data.path)
         if any(is_within(real, removed) for removed in removed_by_script()):
@@ -137,10 +139,10 @@ class LocalFiles:
             for spec in facts.deployed.values()
             for mount in spec.task_template.container.mounts
         }
-        for former in former_names(data.uses, facts):
-            volume = volume_name(facts.stack, former)
-            if former != data.name and volume not in mounted:
-                yield f"{data.name} replaces {former}, whose data is left behind in {volume}"
+        for former in former_places(data.uses, Place(data.name), facts):
+            volume = volume_name(facts.stack, former.holder)
+            if former.holder != data.name and volume not in mounted:
+                yield f"{data.name} replaces {former.name}, whose data is left behind in {volume}"
 
     def _other_spelling(self, data: DataPath) -> str:
         """Another mounted path that leads into the same folder by a link."""
@@ -180,9 +182,8 @@ class LocalFiles:
         )
 
     def _restore(self, name: str) -> str:
-        who = ", as an admin" if is_limited(self._app) else ""
         command = f"{self._compose} restore {shlex.quote(name)}"
-        return f"to replace all data with the files here{who}: {command}"
+        return f"to replace all data with the files here{self._who}: {command}"
 
 
 def _is_from_git(data: DataPath) -> bool:

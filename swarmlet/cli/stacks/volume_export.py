@@ -50,19 +50,20 @@ def files_if_all_here(app: App, volume: str, path: str) -> set[Path] | None:
     return files
 
 
-def has_files(app: App, volume: str) -> bool:
-    """Whether a volume has anything but folders. Raises SwarmletError."""
-    return any(Path(entry.name).name not in PLACEHOLDERS for entry, _ in _files(app, volume))
+def has_files(app: App, volume: str, subpath: str = "") -> bool:
+    """Whether a volume, or a part of it, has anything but folders. Raises SwarmletError."""
+    files = _files_below(app, volume, subpath)
+    return any(Path(entry.name).name not in PLACEHOLDERS for entry, _ in files)
 
 
-def has_data_of_services(app: App, volume: str, sent: PathRecord, path: str) -> bool:
-    """Whether services have created or filled a file in the volume of a sent path.
+def has_data_of_services(app: App, volume: str, subpath: str, sent: PathRecord, path: str) -> bool:
+    """Whether services have created or filled a file in the volume of a sent path, or in a part.
 
     A file that ``path`` has too, with the same content, does not count. Raises SwarmletError.
     """
     top = Path(path)
-    for entry, archive in _files(app, volume):
-        local = top if top.is_file() else top / entry.name
+    for entry, archive in _files_below(app, volume, subpath):
+        local = top if top.is_file() else top / Path(entry.name).relative_to(subpath)
         if sent.is_file or str(Path(entry.name)) in sent.files:
             # Guides have people touch a file such as acme.json, for the service to fill.
             if entry.size and local.is_file() and not local.stat().st_size:
@@ -70,6 +71,19 @@ def has_data_of_services(app: App, volume: str, sent: PathRecord, path: str) -> 
         elif local.name not in PLACEHOLDERS and not _is_same(archive, entry, local, top):
             return True
     return False
+
+
+def may_read(app: App, volume: str) -> bool:
+    """Whether the caller has the right to read a volume, which a client for pipelines may lack."""
+    try:
+        has_files(app, volume)
+    except SwarmletError as error:
+        return not is_forbidden(error)
+    return True
+
+
+def is_forbidden(error: SwarmletError) -> bool:
+    return isinstance(error, RemoteError) and error.status == 403
 
 
 def has_same_files(app: App, volume: str, path: str) -> bool | None:
@@ -106,6 +120,19 @@ def _files(
         for entry in archive:
             if not entry.isdir():
                 yield entry, archive
+
+
+def _files_below(
+    app: App, volume: str, subpath: str
+) -> Iterator[tuple[tarfile.TarInfo, tarfile.TarFile]]:
+    """The files of a part of a volume; none if the volume lacks that part."""
+    try:
+        for entry, archive in _files(app, volume, subpath.partition("/")[0]):
+            if Path(entry.name).is_relative_to(subpath):
+                yield entry, archive
+    except RemoteError as error:
+        if not (subpath and error.status == 404):
+            raise
 
 
 def _is_same(archive: tarfile.TarFile, entry: tarfile.TarInfo, local: Path, top: Path) -> bool:

@@ -45,7 +45,11 @@ def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[Spec
     """Yield a warning for each path that loses its volume or gets another host path."""
     old_mounts = _mounts_by_path(old)
     new_mounts = _mounts_by_path(new)
+    told: set[PurePosixPath] = set()
     for path in sorted(old_mounts.keys() | new_mounts.keys()):
+        former = next((each for each in (path, *path.parents) if each in old_mounts), path)
+        if former in told:
+            continue  # the line for the whole mount covers a new one inside it
         before = _storage_at(path, old_mounts)
         after = _storage_at(path, new_mounts)
         is_replaced_bind = before.type == "bind" and path in old_mounts and path in new_mounts
@@ -62,6 +66,7 @@ def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[Spec
                 f"service {new.name}: {path} changes from {before} to {after}; "
                 f"the data is not copied{way_back}"
             )
+        told.add(path)
         yield SpecNotice(text, NoticeCause.VOLUME_CHANGED, (new.name, str(path), before.source))
 
 

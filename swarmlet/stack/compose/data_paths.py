@@ -1,9 +1,12 @@
 """Finds the mounted paths that are kept in volumes, and the earlier paths they replace. Pure."""
 
+import posixpath
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
+from swarmlet.model.specs import Mount
 from swarmlet.stack.compose.facts import ComposeFacts
+from swarmlet.stack.compose.mount_items import clean_path
 from swarmlet.stack.compose.paths import Keeping, LocalPath, PathPlan, PathRecord, volume_name
 
 IN_VOLUME = (Keeping.DATA, Keeping.SENT)
@@ -22,12 +25,8 @@ class DataPath(NamedTuple):
     earlier: PathRecord | None
     #: Whether the volume exists, or may exist on a node that does not answer.
     has_volume: bool
-    #: Whether the command has :attr:`option` for it, by which the user takes its volume as it is.
+    #: Whether the command has ``--send`` or ``--no-send`` for it, and takes its volume as it is.
     is_confirmed: bool
-
-    @property
-    def option(self) -> str:
-        return "--send" if self.is_sent else "--no-send"
 
     @property
     def is_prepared(self) -> bool:
@@ -61,24 +60,54 @@ def may_exist(volume: str, facts: ComposeFacts) -> bool:
     return volume in facts.volumes or bool(facts.silent_nodes)
 
 
-def former_names(uses: Collection[str], facts: ComposeFacts) -> Iterator[str]:
-    """The names of the paths whose volumes these mounts had in the last deployment."""
-    records = facts.paths.remembered
-    # Release 0.5 has not recorded the mounts, so only its services tell them.
-    has_recorded_uses = any(record.uses for record in records.values())
-    for name, record in records.items():
-        volume = volume_name(facts.stack, name)
-        if record.keeping not in IN_VOLUME or not may_exist(volume, facts):
+class Place(NamedTuple):
+    """Where a mount has its files: the volume of the path ``holder``, or a part of it."""
+
+    holder: str
+    subpath: str = ""
+
+    @property
+    def name(self) -> str:
+        """The path as the user writes it."""
+        return posixpath.join(self.holder, self.subpath) if self.subpath else self.holder
+
+
+def former_places(uses: Collection[str], new: Place | None, facts: ComposeFacts) -> list[Place]:
+    """The places other than ``new`` in which these mounts have had their files until now."""
+    places: list[Place] = []
+    for use in uses:
+        # What a service has now counts first. The record of a path may be older, as after a
+        # change to a named volume or a rollback, and would lead to outdated data.
+        mount = _deployed_mount(use, facts)
+        places += _places_of(mount, facts) if mount else _recorded_places(use, new, facts)
+    return [
+        place
+        for place in dict.fromkeys(places)
+        if place != new and facts.paths.remembered[place.holder].keeping in IN_VOLUME
+        if may_exist(volume_name(facts.stack, place.holder), facts)
+    ]
+
+
+def _deployed_mount(use: str, facts: ComposeFacts) -> Mount | None:
+    service, _, target = use.partition(":")
+    spec = facts.deployed.get(service)
+    mounts = spec.task_template.container.mounts if spec else ()
+    return next((mount for mount in mounts if clean_path(mount.target) == target), None)
+
+
+def _places_of(mount: Mount, facts: ComposeFacts) -> Iterator[Place]:
+    if name := facts.paths_by_volume.get(mount.source):
+        options = mount.volume_options
+        is_file = facts.paths.remembered[name].is_file
+        yield Place(name, options.subpath if options and not is_file else "")
+
+
+def _recorded_places(use: str, new: Place | None, facts: ComposeFacts) -> Iterator[Place]:
+    for name, record in facts.paths.remembered.items():
+        if use not in record.uses:
             continue
-        before = set(record.uses) if has_recorded_uses else _deployed_uses(volume, facts)
-        if before.intersection(uses):
-            yield name
-
-
-def _deployed_uses(volume: str, facts: ComposeFacts) -> set[str]:
-    return {
-        f"{name}:{mount.target}"
-        for name, spec in facts.deployed.items()
-        for mount in spec.task_template.container.mounts
-        if mount.source == volume
-    }
+        if record.subpaths:
+            yield Place(name, record.subpaths_by_use[use])
+        # Release 0.6 has not recorded the part, so a mount of the same volume counts as unchanged.
+        elif new is None or new.holder != name:
+            yield Place(name)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.stack.compose.paths import Found, PathFacts
+from swarmlet.stack.compose.paths import Found, PathFacts, volume_name
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostics
 from swarmlet.stack.reader import FieldReader
@@ -51,6 +51,11 @@ class ComposeFacts:
                 name = secret.secret_name
                 versions.setdefault(name.rpartition(".")[0], set()).add(name)
         return versions
+
+    @cached_property
+    def paths_by_volume(self) -> Mapping[str, str]:
+        """The names of the remembered paths, by the names that their volumes have or would have."""
+        return {volume_name(self.stack, name): name for name in self.paths.remembered}
 
 
 @dataclass(frozen=True)

@@ -167,8 +167,12 @@ class _MountRewriter:
         holder = self._plan.holder(path)
         if holder is None:
             return []
-        subpath = path.removeprefix(holder.path).lstrip("/")
-        if subpath and (path in self._paths.send or path in self._paths.no_send):
+        subpath = holder.subpath_of(path)
+        # A part is kept like the whole. The option that says the same only confirms the mount.
+        is_contradicted = (
+            path in self._paths.send and holder.record.keeping is not Keeping.SENT
+        ) or (path in self._paths.no_send and holder.record.keeping is not Keeping.DATA)
+        if subpath and is_contradicted:
             raise ValueError(f"it is a part of {holder.name}; give that to --send or --no-send")
         if holder.record.keeping is Keeping.NODE:
             source = clean_path(posixpath.join(holder.record.source, subpath))

@@ -81,6 +81,13 @@ class PathRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     files: tuple[str, ...] = ()
     #: Who last had its volume, each as ``SERVICE:TARGET``.
     uses: tuple[str, ...] = ()
+    #: For each of the ``uses``, its part of the volume; "" for the whole. Since 0.7.
+    subpaths: tuple[str, ...] = ()
+
+    @property
+    def subpaths_by_use(self) -> dict[str, str]:
+        """Empty if a release before 0.7 has written the record."""
+        return dict(zip(self.uses, self.subpaths, strict=False))
 
 
 class LocalPath(NamedTuple):
@@ -256,6 +263,10 @@ class Decided(NamedTuple):
         """Whether the path is kept in a volume or in a folder of a node."""
         return self.record.keeping is not Keeping.READ
 
+    def subpath_of(self, path: str) -> str:
+        """Where a path lies within this one; "" for this one itself."""
+        return path.removeprefix(self.path).lstrip("/")
+
 
 class PathPlan:
     """The decisions about a stack's paths: those that it remembers, and the new ones.
@@ -296,11 +307,13 @@ class PathPlan:
                     below.setdefault(folder, []).append(decided)
         return below
 
-    def _index_uses(self) -> dict[str, set[str]]:
-        uses: dict[str, set[str]] = {}
+    def _index_uses(self) -> dict[str, dict[str, str]]:
+        """By the path of each holder, the subpath of each of its uses."""
+        uses: dict[str, dict[str, str]] = {}
         for path, local in self._facts.mounted.items():
             if holder := self.holder(path):
-                uses.setdefault(holder.path, set()).update(local.uses)
+                of_path = dict.fromkeys(local.uses, holder.subpath_of(path))
+                uses.setdefault(holder.path, {}).update(of_path)
         return uses
 
     @cached_property
@@ -317,9 +330,14 @@ class PathPlan:
         local = self._facts.mounted.get(decided.path)
         if local and local.is_absolute and record.keeping is not Keeping.NODE:
             record = replace(record, source=decided.path)
+        if uses := self.uses_of(decided):
+            subpaths = self._uses_by_holder[decided.path]
+            return replace(record, uses=uses, subpaths=tuple(subpaths[use] for use in uses))
         # A path that the file has ceased to name keeps each use until another path takes it.
         former = tuple(use for use in record.uses if use not in self._all_uses)
-        return replace(record, uses=self.uses_of(decided) or former)
+        known = record.subpaths_by_use
+        kept = tuple(known[use] for use in former) if known else ()
+        return replace(record, uses=former, subpaths=kept)
 
     def holder(self, path: str) -> Decided | None:
         """The nearest path at or above this one that is kept in a volume or a node's folder."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.cli.compose import as_docker, folders, node_folders
 from swarmlet.cli.compose.before_copy import fetch_sources
 from swarmlet.cli.compose.before_copy import main as before_copy_main
@@ -51,14 +52,15 @@ def seen(shop, service="shop_db"):
     """The files of the volume that a service mounts."""
     spec = shop.cluster.get(f"/services/{service}")["Spec"]
     [volume] = spec["TaskTemplate"]["ContainerSpec"]["Mounts"]
-    return files_of(shop.engine.folder(volume["Source"]))
+    folder = shop.engine.folder(volume["Source"]) / volume["VolumeOptions"].get("Subpath", "")
+    return files_of(folder if folder.is_dir() else folder.parent)
 
 
 def follow(shop, refusal, choice, line="compose up -d"):
     """Do what an error advises for a choice, and deploy again."""
     advice = re.search(rf"{choice}[^:]*: ([^;\n]*)", refusal.err)[1]
     for command in re.findall("swarmlet ([^&,]*)", advice):
-        shop.run(f"{command} --yes")
+        shop.run(f"{command} --yes" if choice == "to replace" else command)
     shop.run(f"{line} {advice.partition('deploy with')[2]}")
 
 
@@ -291,6 +293,96 @@ def test_the_revert_of_a_rename_returns_to_the_data_and_names_what_it_leaves(
     mount("./data:/d")
     assert len(lines_about(compose("up -d"), volume_name("shop", "./db"))) == 1
     assert seen(shop) == TUESDAY
+
+
+@pytest.mark.parametrize("before", ["ps", "down"])
+def test_a_part_of_a_data_folder_does_not_start_empty_in_place_of_the_whole(
+    shop, compose, install, before
+):
+    install(down=False)
+    compose(before)
+    mount("./data/pg:/d")
+    with shop.unchanged():
+        advice = compose("up -d", STOPPED).err.partition("to take the data along")[2]
+    down, fetch, restore = re.findall("swarmlet (.*?)(?: &&|,| and )", advice)
+    shop.run(down)
+    shop.run(fetch)
+    assert "move the data from NEW to NEW/pg" in advice
+    Path("NEW").rename("pg")
+    Path("NEW").mkdir()
+    Path("pg").rename("NEW/pg")
+    shop.run(restore)
+    compose("up -d")
+    assert seen(shop) == TUESDAY
+
+
+def test_a_part_may_start_empty_on_request_and_its_data_can_move_to_a_folder_of_its_own(
+    shop, compose, install
+):
+    install(down=False)
+    mount("./data/pg:/d")
+    follow(shop, compose("up -d", STOPPED), "to go on without")
+    assert seen(shop) == {}
+    compose("down")
+    compose("up -d")
+    put(shop.engine.folder(VOLUME) / "pg", MONDAY)
+    mount("./pg:/d")
+    refusal = compose("up -d", STOPPED)
+    assert "as ./data/pg" in refusal.err
+    follow(shop, refusal, "to take the data along")
+    assert seen(shop) == MONDAY
+
+
+@pytest.mark.parametrize("release", ["0.6", "0.7"])
+def test_a_pipeline_starts_the_parts_of_a_data_folder_again_after_down(
+    compose, pipeline, monkeypatch, release
+):
+    mount("./data:/d", "./data/logs:/logs")
+    with monkeypatch.context() as older:
+        if release == "0.6":
+            record_of = PathPlan._record_of
+            older.setattr(PathPlan, "_record_of", lambda *a: replace(record_of(*a), subpaths=()))
+        compose("up -d")
+    compose("down")
+    compose("up -d", caller=pipeline)
+
+
+@pytest.mark.parametrize("path", ["./db", "./data/pg"])
+def test_a_pipeline_is_not_told_to_take_its_site_down_for_a_copy_that_it_may_not_make(
+    compose, install, pipeline, path
+):
+    install(down=False)
+    mount(f"{path}:/d")
+    advice = compose("up -d", STOPPED, caller=pipeline).err
+    assert "let an admin" in advice
+    assert " down" not in advice
+
+
+def test_a_path_that_a_named_volume_has_replaced_is_not_taken_for_the_services_data(
+    compose, install
+):
+    install(down=False)
+    name_volume("rows")
+    compose("up -d")
+    mount("./new:/d")
+    result = compose("up -d")
+    assert (len(lines_about(result, "shop_rows")), lines_about(result, VOLUME)) == (1, [])
+
+
+def test_after_a_rollback_the_data_is_where_the_service_has_it_again(shop, compose, install):
+    install(down=False)
+    mount("./db:/d")
+    compose("up -d --no-send ./db")
+    compose("rollback")
+    mount("./other:/d")
+    assert f"its data is in {VOLUME}" in compose("up -d", STOPPED).err
+
+
+@pytest.mark.parametrize("target", ["/e", "/d/data"])
+def test_a_new_folder_at_another_target_starts_empty_with_one_line(compose, install, target):
+    install(down=False)
+    mount(f"./db:{target}")
+    assert len(lines_about(compose("up -d"), VOLUME)) == 1
 
 
 def test_a_folder_without_data_may_be_renamed_but_not_return_once_the_new_one_has_some(
