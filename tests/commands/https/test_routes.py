@@ -132,6 +132,7 @@ def test_unusable_passwords_are_refused_before_anything_is_deployed(shop):
 
 def test_routes_are_refused_before_a_deployment_to_older_managers(shop):
     shop.cluster.script("GET /swarmlet/stacks/shop/deployments", (501, {"message": "older"}))
+    shop.refuse_plans()
     with shop.unchanged():
         result = shop.deploy(stack_file(web="a.test"), status=8)
     assert "upgrade swarmlet on all managers" in result.err

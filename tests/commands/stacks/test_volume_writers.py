@@ -150,8 +150,10 @@ def test_another_stack_writes_to_a_volume_only_if_it_declares_it_as_external(sho
 def deploy_without_records(shop, content):
     parts = [{"Name": "swarmlet", "Version": "0.6.0"}]
     shop.cluster.script("GET /version", (200, {"Components": parts}))
+    shop.refuse_specs()
     shop.deploy(content)
     shop.cluster.script("GET /version", None)
+    shop.cluster.script("GET /swarmlet/stacks/shop/plans", None)
     assert not any("swarmlet.shares" in shop.spec(name)["Labels"] for name in shop.services())
 
 
