@@ -253,9 +253,14 @@ def test_a_setting_with_which_only_the_running_server_works_fails_the_trial(db, 
     db.wait_says("has passed")
     assert "did not show" not in db.why()
     db.sql("alter system set ssl = on", "select pg_reload_conf()")
-    db.wait_says("does not start on the replayed data: FATAL: could not load server certificate")
+    db.wait_says("does not work on the replayed data: FATAL: could not load server certificate")
     db.sql("alter system reset ssl", "select pg_reload_conf()")
     db.wait_says("has passed")
+    db.sql('create database "odd ""name"""')
+    fake = "insert into pg_extension select 90000, 'by_hand', 10, 11, false, '1'"
+    db.run("psql", '--dbname=odd "name"', f"--command={fake}")
+    db.sql("alter system set work_mem = '6MB'", "select pg_reload_conf()")  # so that a trial is due
+    db.wait_says('its image lacks the extension by_hand of database odd "name"')
     assert "swarmlet-verify" not in db.cluster.engine(db.other_host, "volume", "ls").stdout
 
 

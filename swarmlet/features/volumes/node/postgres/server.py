@@ -93,11 +93,11 @@ async def find_container(
     for listed in await engine.volume_users(names):
         is_own = (listed.get("Labels") or {}).get(convert.SERVICE_LABEL) == service_id
         if is_own and convert.task_id_of(listed) and not is_stopped(listed):
-            return _parse(await engine.inspect(listed["Id"]))
+            return running_container(await engine.inspect(listed["Id"]))
     return None
 
 
-def _parse(details: Json) -> DatabaseContainer | None:
+def running_container(details: Json) -> DatabaseContainer | None:
     container = convert.parse_container(details)
     if not container.running:
         return None

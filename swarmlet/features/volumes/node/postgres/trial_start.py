@@ -1,7 +1,7 @@
 """Starts a database's service on the result of a trial replay, as a failover or a restore would.
 
 A server takes some settings only at its start, and goes on running with others that it could not
-take. And its container may have files that a new one lacks, such as a library that it preloads.
+take. And its container may have files that a new one lacks, such as an extension.
 """
 
 import errno
@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
@@ -24,6 +25,7 @@ from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.isolation import IsolatedContainers, withheld_mounts
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.postgres.programs import ProgramEnd, RunningProgram
+from swarmlet.features.volumes.node.postgres.server import find_server, running_container
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.specs import ContainerSpec, Mount
 from swarmlet.model.volumes.databases import volume_of
@@ -42,10 +44,19 @@ _REFUSAL: Final = re.compile(r"\b(?:FATAL|PANIC): .*|^postgres: .*", re.MULTILIN
 _READ_ONLY: Final = os.strerror(errno.EROFS)
 _MEMORY: Final = "shared memory"
 
+_DATABASES: Final = "SELECT ARRAY(SELECT datname FROM pg_database WHERE datallowconn) AS names"
+_MISSING: Final = """\
+SELECT ARRAY(SELECT extname FROM pg_extension
+  EXCEPT SELECT name FROM pg_available_extensions ORDER BY 1) AS names"""
+
+
+class _Names(msgspec.Struct):
+    names: list[str]
+
 
 class FailedStart(NamedTuple):
     reason: str
-    #: PostgreSQL itself has given up. A script may merely have missed the network.
+    #: PostgreSQL itself has said so. A script may merely have missed the network.
     is_refusal: bool = False
 
     @classmethod
@@ -93,7 +104,7 @@ class TrialStarts:
             excuses.append(_MEMORY)
         if failure.is_refusal and not any(excuse in failure.reason for excuse in excuses):
             raise FailedPrecondition(
-                f"the service does not start on the replayed data: {failure.reason}"
+                f"the service does not work on the replayed data: {failure.reason}"
             )
         return failure.reason
 
@@ -136,9 +147,27 @@ class TrialStarts:
         await self._engine.remove(task.task_id)  # of the first try
         async with self._containers.created(task, request.payloads, volumes) as container_id:
             with trio.move_on_after(START_TIME):
-                end = await self._run_until_ready(container_id, DataFolder(top, request.path))
-                return FailedStart.of(end) if end else None
+                folder = DataFolder(top, request.path)
+                if end := await self._run_until_ready(container_id, folder):
+                    return FailedStart.of(end)
+                return await self._missing_extension(container_id, folder)
         return FailedStart(f"cut off from the network, it took no connections in {START_TIME:g} s")
+
+    async def _missing_extension(self, container_id: str, folder: DataFolder) -> FailedStart | None:
+        """Ask each database of a started server for the extensions that its image lacks."""
+        container = running_container(await self._engine.inspect(container_id))
+        server = container and await find_server(self._engine, container, folder)
+        if server is None:
+            return None
+        with suppress(FailedPrecondition):  # a backup may have an earlier password
+            async with server.session(is_quiet=True) as session:
+                for name in (await session.row(_DATABASES, _Names)).names:
+                    quoted = name.replace('"', '""')
+                    missing = await session.row(_MISSING, _Names, after=f'\\connect "{quoted}"\n')
+                    if missing.names:
+                        lack = f"the extension {missing.names[0]} of database {name}"
+                        return FailedStart(f"its image lacks {lack}", is_refusal=True)
+        return None
 
     async def _run_until_ready(self, container_id: str, folder: DataFolder) -> ProgramEnd | None:
         """Start a container. Returns its end, or None as soon as its server takes connections."""
