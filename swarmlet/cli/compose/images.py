@@ -18,6 +18,7 @@ from swarmlet.cli.stacks.build import build_images
 from swarmlet.cli.stacks.config import LoadedStack, load_stack
 from swarmlet.cli.stacks.selection import only_services
 from swarmlet.model.api.image_lookups import LookupQuery
+from swarmlet.model.basic_labels import NEVER
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack.compose.outline import with_dependencies
 
@@ -61,6 +62,9 @@ def pull(app: App, /, names: tuple[str, ...], **how: Unpack[_PullOptions]) -> No
         if not (how["ignore_buildable"] and pulled_images.tag_of(spec) in loaded.unbuilt)
         if not (how["policy"] == "missing" and pulled_images.tag_of(spec) in present)
     ]
+    for spec in loaded.specs():
+        if project.outline[project.short_name(spec.name)].pull_policy == NEVER:
+            app.note(f"service {spec.name}  skipped, since its pull_policy is never")
     found = {}
     failed = []
     for tag, answer in _look_up(app, project, specs, auth=how["auth"]).items():

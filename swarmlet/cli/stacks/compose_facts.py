@@ -21,6 +21,7 @@ from swarmlet.model.access import grants, stack_patterns
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.grants import LIST as LIST_GRANTS
 from swarmlet.model.api.grants import GrantsQuery
+from swarmlet.model.api.image_lookups import LookupQuery
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.basic_labels import NEVER, PULL
 from swarmlet.model.naming import AS_COMPOSE_LABEL
@@ -138,7 +139,14 @@ def with_volumes_of_tags(app: App, facts: ComposeFacts, project: Project) -> Com
     """Add the ``VOLUME`` paths of the file's images, for a stack that is only printed."""
     services = node_at(project.root, "services").fields
     images = {name: node_at(service, "image").text for name, service in services.items()}
-    declared = registry.declared_volumes(app, {image: {} for image in images.values() if image})
+    # A registry's image with the name of one that is never pulled may be a stranger's.
+    queries = {
+        images[name]: LookupQuery(local=True)
+        for name, service in services.items()
+        if (facts.pull or node_at(service, "pull_policy").text) == NEVER
+    }
+    logins: dict[str, Mapping[str, str]] = {image: {} for image in images.values() if image}
+    declared = registry.declared_volumes(app, logins, queries)
     known = {
         fit_service_name(facts.stack, name): declared[image]
         for name, image in images.items()

@@ -36,6 +36,7 @@ from swarmlet.cli.stacks.data import volumes_in_use
 from swarmlet.cli.stacks.data_check import require_own_data
 from swarmlet.cli.stacks.data_notes import leave_notes
 from swarmlet.cli.stacks.local_files import LocalFiles
+from swarmlet.cli.stacks.pull_policy import with_pull_labels
 from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.cli.stacks.stored_dotenv import dotenv_locator
 from swarmlet.cli.stacks.turn import read_turns
@@ -214,6 +215,8 @@ def load_stack(
             raise UsageError(
                 "--send and --no-send are for a Compose file", advice="add --as-compose"
             )
+        else:
+            project = with_pull_labels(app, project, asks_cluster=sources.existing is not None)
 
         def data_problems(converted: Stack) -> Sequence[Diagnostic]:
             payloads, problems = read_contents(converted, project)

@@ -116,7 +116,12 @@ NEVER_PULLED = "services: {web: {image: 'db:17', pull_policy: never, restart: al
 
 
 @pytest.mark.parametrize(
-    "line", ["compose up -d", "stack deploy --as-compose --timeout 2m -c compose.yml shop"]
+    "line",
+    [
+        "compose up -d",
+        "stack deploy --as-compose --timeout 2m -c compose.yml shop",
+        "stack deploy --timeout 2m -c compose.yml shop",
+    ],
 )
 def test_a_node_that_lacks_an_image_with_pull_policy_never_does_not_get_the_registrys(shop, line):
     shop.write(NEVER_PULLED)
@@ -125,6 +130,15 @@ def test_a_node_that_lacks_an_image_with_pull_policy_never_does_not_get_the_regi
     assert "its pull_policy is never" in result.err
     assert shop.running() == []
     assert not any(name.startswith("db:17") for name in shop.engine.images)
+
+
+def test_pull_skips_an_image_that_is_never_pulled_and_config_does_not_read_the_registrys(
+    compose, shop
+):
+    shop.move_tag("db:17", "strange", volumes=["/strange"])
+    shop.write(NEVER_PULLED)
+    assert "shop_web  skipped" in compose("pull").err
+    assert "/strange" not in shop.run("stack config --as-compose -c compose.yml shop").out
 
 
 def test_pull_policy_never_holds_on_the_node_that_takes_over(make_cluster):
