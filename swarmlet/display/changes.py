@@ -1,14 +1,18 @@
 """Summarizes the histories of services and stacks, as the API returns them. Pure."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from swarmlet.display.cells import short_image
 from swarmlet.model.api.service_history import AuthorReport, ServiceRevision
 from swarmlet.model.api.stacks import HistoryEntry, ServiceStep
+from swarmlet.model.basic_labels import PULL
+from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
+from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.json_types import Json
-from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.naming import IMAGE_LABEL, PATH_SUFFIX
 from swarmlet.model.spec_diff import FieldDiff
+from swarmlet.model.volumes.writers import SHARES
 
 #: The states of a deployment that has not ended.
 OPEN_STATES: Final = ("applying", "converging", "monitoring")
@@ -31,6 +35,14 @@ _SHOWN_WITH_VALUES: Final = {
 }
 #: A counter whose only effect is that a change replaces the tasks.
 FORCED: Final = "TaskTemplate.ForceUpdate"
+MOUNTS: Final = "TaskTemplate.ContainerSpec.Mounts"
+#: Labels that a deployment writes, with the user's words for what they record.
+_RECORDED: Final = {
+    f"Labels.{PULL.name}": "pull_policy",
+    f"Labels.{DEPENDS_ON.name}": "depends_on",
+    f"Labels.{CONTAINER_NAME_LABEL}": "container_name",
+    f"Labels.{SHARES.name}": "the services that share its volumes",
+}
 #: The lists of a container's files, each with the key of a file's name in the cluster.
 _FILE_LISTS: Final = {
     "TaskTemplate.ContainerSpec.Secrets": "SecretName",
@@ -43,23 +55,42 @@ def by_file(differences: Iterable[FieldDiff], names: Mapping[str, str]) -> Itera
 
     A file is called what ``names`` has for its name without a version, or else by its target.
     """
+    differences = list(differences)
+    mounts = changed_targets(differences)
     for difference in differences:
         key = _FILE_LISTS.get(difference.path)
         if key is None:
             yield difference
             continue
-        before = _files_by_name(difference.before, key, names)
-        after = _files_by_name(difference.after, key, names)
+        before = _files_by_name(difference.before, key, names, mounts)
+        after = _files_by_name(difference.after, key, names, mounts)
         for name in sorted(before.keys() | after.keys()):
             yield FieldDiff(name, before.get(name), after.get(name))
 
 
-def _files_by_name(references: Json, key: str, names: Mapping[str, str]) -> dict[str, Json]:
+def changed_targets(differences: Iterable[FieldDiff]) -> set[str]:
+    """The targets of the mounts that are added, removed or changed."""
+    return {
+        mount.get("Target", "")
+        for difference in differences
+        if difference.path == MOUNTS
+        for mount in (*(difference.before or ()), *(difference.after or ()))
+    }
+
+
+def _files_by_name(
+    references: Json, key: str, names: Mapping[str, str], mounts: Collection[str]
+) -> dict[str, Json]:
     files = {}
     for reference in references or ():
         version = reference.get(key, "")
+        name = version.rpartition(".")[0]
         target = (reference.get("File") or {}).get("Name") or version
-        files[names.get(version.rpartition(".")[0], f"file {target}")] = reference
+        if not name.endswith(PATH_SUFFIX):
+            files[names.get(name, f"file {target}")] = reference
+        # The archive that fills a mounted volume comes and goes with it. The user wrote one thing.
+        elif target not in mounts:
+            files[names.get(name, f"mount {target}")] = reference
     return files
 
 
@@ -89,7 +120,7 @@ def _short_field_names(paths: Iterable[str]) -> Iterator[str]:
     for path in paths:
         yield next(
             (path.removeprefix(prefix) for prefix in _OMITTED_PREFIXES if path.startswith(prefix)),
-            path,
+            _RECORDED.get(path, path),
         )
 
 

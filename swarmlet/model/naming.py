@@ -19,6 +19,9 @@ PATH_MEMORY: Final = "swarmlet-paths"
 #: The folder in which a user's machine notes that the data of mounted paths is in a cluster.
 DATA_MARKS: Final = ".swarmlet-data"
 
+#: Ends the name of a mounted path's volume, and that of the secret with its files.
+PATH_SUFFIX: Final = ".path"
+
 #: Label of a version of a stack's secret or config: the name that all its versions have in common.
 VERSION_LABEL: Final = "swarmlet.version-of"
 

@@ -185,6 +185,8 @@ def deploy_stack(
     if options.dry:
         change = planner.work_out(stores_needs=turn is not None)
         _print_plan(app, change, options, turn)
+        if not options.prune:
+            _name_obsolete(app, change, options)
         return change.asked
     if loaded.leave_notes:
         loaded.leave_notes()

@@ -9,17 +9,28 @@ from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
-from swarmlet.client.typed import find
-from swarmlet.display.changes import FORCED, author_cells, by_file, summarize_fields
+from swarmlet.client.typed import decode, find
+from swarmlet.display.changes import (
+    FORCED,
+    MOUNTS,
+    author_cells,
+    by_file,
+    changed_targets,
+    summarize_fields,
+)
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.service_history import SERVICE_HISTORY, ServiceRevision
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes.labels import POLICY
+from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.model.volumes.writers import SHARES
 from swarmlet.runtime.plain_text import one_line
 
 _VARIABLES: Final = "TaskTemplate.ContainerSpec.Env"
+_POLICY: Final = f"Labels.{POLICY.name}"
 
 
 class Wording(NamedTuple):
@@ -66,8 +77,28 @@ def find_effects(app: App, service: EditableService, desired: Json, wording: Wor
             losses.append(f"this undoes a change by hand ({who}, {when}): {_summarize(undone)}")
     told = {f"{_VARIABLES}.{name}" for name in wording.told_variables}
     told.update(wording.files[name] for name in wording.told_files)
+    told.update(_told_with_mounts(service, desired, changes))
+    # The record of a volume's sharers is renewed with any change. The user has not written it.
+    if len(changes) > 1:
+        told.add(f"Labels.{SHARES.name}")
     untold = [change for change in by_file(changes, wording.files) if change.path not in told]
     return Effects(_summarize(untold), losses)
+
+
+def _told_with_mounts(
+    service: EditableService, desired: Json, changes: Sequence[FieldDiff]
+) -> Iterator[str]:
+    """The fields whose change a line about a volume has told, or that only follow from mounts."""
+    targets = changed_targets(changes)
+    if not targets:
+        return
+    notices = changed_volume_warnings(service.details.spec, decode(desired, ServiceSpec))
+    if targets <= {notice.about[1] for notice in notices}:
+        yield MOUNTS
+    # A Compose project's service gets a policy with its first volume, and loses it with its last.
+    for change in changes:
+        if change.path == _POLICY and {change.before, change.after} == {None, "move"}:
+            yield _POLICY
 
 
 def _changes_by_hand(app: App, service_id: str) -> Iterator[ServiceRevision]:
@@ -113,9 +144,7 @@ def _values_by_name(variables: Sequence[str] | None) -> dict[str, str]:
 def _summarize(changes: Sequence[FieldDiff]) -> str:
     """Sum up differences in a line: ``changed: replicas 5 → 2, Env.MODE; removed: Env.DEBUG``."""
     groups: dict[str, list[FieldDiff]] = {"changed": [], "added": [], "removed": []}
-    # The record of a volume's sharers is renewed with any change. The user has not written it.
-    own = [change for change in changes if change.path != f"Labels.{SHARES.name}"]
-    for change in own or changes:
+    for change in changes:
         if change.before is None and change.path != FORCED:
             groups["added"].append(change)
         elif change.after is None:

@@ -4,7 +4,13 @@ from collections.abc import Iterator, Mapping
 
 from swarmlet.model.https.routes import declared_routes
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes.labels import COPIES, REPOSITORY, SCHEDULE, wants_no_backup
+from swarmlet.model.volumes.labels import (
+    COPIES,
+    REPOSITORY,
+    SCHEDULE,
+    is_opted_out,
+    wants_no_backup,
+)
 
 
 def describe_endings(
@@ -36,11 +42,16 @@ def _ending_copies(name: str, old: Mapping[str, str], new: Mapping[str, str]) ->
 
 
 def _ending_backups(name: str, old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[str]:
-    if wants_no_backup(old):
+    if _is_without_backups(old):
         return
-    if wants_no_backup(new):
+    if _is_without_backups(new):
         yield f"the data of {name} will not be backed up"
     elif REPOSITORY.name in old and REPOSITORY.name not in new:
         yield f"the backups of {name} to its own place end"
     elif SCHEDULE.name in old and SCHEDULE.name not in new:
         yield f"the backups of {name} by its own schedule end"
+
+
+def _is_without_backups(labels: Mapping[str, str]) -> bool:
+    # The cluster backs up only the volumes that it manages.
+    return wants_no_backup(labels) or is_opted_out(labels)

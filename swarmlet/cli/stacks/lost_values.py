@@ -1,13 +1,14 @@
 """Finds the variables that have a value in a running service, and none in a command. Pure."""
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.origins import Origin
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack.inputs import VariableGap
+from swarmlet.stack.problems import Lack
 
 
 class Running(NamedTuple):
@@ -48,19 +49,25 @@ def environment_of(spec: ServiceSpec) -> dict[str, str]:
 
 
 def lost_values(
-    gaps: Sequence[VariableGap], running: Running, new: ServiceSpec, history: Sequence[HistoryEntry]
+    gaps: Sequence[VariableGap],
+    running: Running,
+    new: ServiceSpec,
+    history: Callable[[], Sequence[HistoryEntry]],
 ) -> Iterator[VariableGap]:
     """The gaps in a service's ``new`` settings at which the running ones have a value."""
     before = environment_of(running.spec)
     after = environment_of(new)
     for gap in gaps:
         if gap.variable not in running.variables:
+            # The value may have come from a variable of another name, or from the file itself.
+            if gap.lack is Lack.REQUIRED and before.get(gap.key) and after.get(gap.key) == "":
+                yield gap
             continue
         # Docker's client keeps no record, and may have taken the value away already.
         if gap.key in before:
             has_value = before[gap.key] not in {"", after.get(gap.key)}
         else:
-            has_value = running.origin is not None and is_as_recorded(new.name, history)
+            has_value = running.origin is not None and is_as_recorded(new.name, history())
         if has_value:
             yield gap
 

@@ -132,8 +132,7 @@ class OriginCheck:
         is_built = registry.full_name(spec.image) in self._built
         gaps = [gap for gap in self._inputs(service).gaps if is_built or not gap.is_for_build]
         if running := self._running.get(service):
-            gaps = [gap for gap in gaps if gap.variable in running.variables]
-            return list(lost_values(gaps, running, spec, self._history())) if gaps else []
+            return list(lost_values(gaps, running, spec, self._history))
         # A new or renamed service needs the password that the others have.
         return [gap for gap in gaps if gap.lack is Lack.REQUIRED and self._has_value(gap.variable)]
 

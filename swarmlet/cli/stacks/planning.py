@@ -241,14 +241,10 @@ class Planner:
         return OriginCheck(self._loaded, running, self._options, self._history)
 
     def _require_values(self) -> None:
-        """Raise NotConfirmed if a required variable would lose its value. A dry run only warns."""
+        """Raise NotConfirmed if a required variable would lose its value."""
         check = self._origin_check()
-        refusal = check.refusal(self._name) if check else None
-        if refusal is None:
-            return
-        if not self._options.dry:
+        if check and (refusal := check.refusal(self._name)):
             raise refusal
-        self._warn([f"{refusal.message}, so the deployment would stop"])
 
     def _with_wording(
         self,

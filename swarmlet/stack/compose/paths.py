@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.model.naming import PATH_SUFFIX
 from swarmlet.model.system_paths import is_within
 from swarmlet.stack.compose.mount_items import (
     bound_device,
@@ -26,8 +27,6 @@ from swarmlet.stack.compose.mount_items import (
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.project import Project, absolute_path
-
-_SUFFIX: Final = ".path"
 
 #: The characters for a stack's name and the words of a path. With the hash, the suffix and the
 #: digest of a version, they make the 64 that the name of a secret can have.
@@ -156,7 +155,7 @@ def volume_name(stack: str, name: str) -> str:
 
 def volume_key(stack: str, name: str) -> str:
     """The key of a path's volume, and of the secret with its files."""
-    return stable_key(name, words_for(stack)) + _SUFFIX
+    return stable_key(name, words_for(stack)) + PATH_SUFFIX
 
 
 def words_for(stack: str) -> int:
@@ -165,7 +164,7 @@ def words_for(stack: str) -> int:
 
 
 def is_path_volume(volume: str) -> bool:
-    return volume.endswith(_SUFFIX)
+    return volume.endswith(PATH_SUFFIX)
 
 
 # --- the paths of a file ------------------------------------------------------------------------

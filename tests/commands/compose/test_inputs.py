@@ -155,7 +155,7 @@ def test_changed_and_renamed_files_of_a_mount_are_named_as_the_user_knows_them(s
     up()
     Path("site.conf").write_text("second")
     assert up() == ["service shop_web  updated", "  changed: site.conf"]
-    assert "file /etc/default.conf" in shop.run("stack history shop").out
+    assert "mount /etc/default.conf" in shop.run("stack history shop").out
     Path("dist/app.1.js").rename("dist/app.2.js")
     assert "  changed: dist" in up()
 
@@ -269,6 +269,42 @@ def test_a_volume_that_is_left_behind_is_one_line(shop, up):
     assert "the data is not copied" in line
 
 
+@pytest.mark.parametrize(
+    ("volumes", "summary"),
+    [([], []), (["rows:/d"], []), (["./db:/e"], ["  changed: Mounts"])],
+)
+def test_another_mount_is_told_without_the_files_and_labels_that_come_with_it(
+    shop, write, up, volumes, summary
+):
+    write(volumes=["./data:/d"])
+    up()
+    shop.write({"services": {"web": app(volumes=volumes)}, "volumes": {"rows": {}}})
+    lines = up()
+    assert len(naming("/d changes from", lines)) == 1
+    assert [line for line in lines if line.startswith("  ")] == summary
+
+
+def test_the_plan_names_the_files_key_and_not_the_label_that_records_it(shop, write, up):
+    write()
+    up()
+    write(container_name="site")
+    assert naming("added: container_name", up())
+
+
+def test_a_dry_run_names_the_service_that_is_no_longer_in_the_file(compose, shop, write, up):
+    write()
+    up()
+    shop.write({"services": {"site": app()}})
+    assert "shop_web  is not in the file" in compose("up --dry-run").err
+
+
+def test_the_policy_none_ends_backups_and_so_is_a_warning(compose, shop, write, up):
+    write(volumes=["./data:/d"])
+    up()
+    write(volumes=["./data:/d"], deploy={"x-swarmlet": {"volumes": {"policy": "none"}}})
+    assert "shop_web will not be backed up" in compose("up --dry-run").err
+
+
 # --- a required variable ---
 
 
@@ -294,10 +330,23 @@ def test_a_required_variable_is_emptied_only_if_the_command_says_so(compose, sho
         assert "put PASSWORD= before the command" in refusal
         assert "hunter2" not in refusal
         shop.run("stack deploy -c compose.yml shop", 7)
-        assert "the deployment would stop" in compose("up --dry-run").err
+        assert "would leave PASSWORD empty" in compose("up --dry-run", 7).err
     assert "variable PASSWORD  no longer has a value" in up(env={"PASSWORD": ""})
     assert shop.container("web") != before
     compose("up -d")
+
+
+@pytest.mark.parametrize("before", ["${PASSWORD}", "literal"])
+def test_a_password_is_not_emptied_by_a_new_name_for_its_variable(
+    compose, shop, write, up, seen, before
+):
+    write(environment={"PASSWORD": before})
+    up(env=SECRET)
+    write(environment={"PASSWORD": "${DB_PASSWORD}", "EXTRA": "${EXTRA}"})
+    with shop.unchanged():
+        assert "would leave DB_PASSWORD empty for" in compose("up -d", 7, env=SECRET).err
+    compose("up --wait", env={"DB_PASSWORD": ""})
+    assert seen()["PASSWORD"] == ""
 
 
 @pytest.fixture
