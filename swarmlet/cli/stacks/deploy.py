@@ -188,6 +188,7 @@ def deploy_stack(
         change = preparation.prepare(stores_needs=turn is not None)
         previewed = preview(app, name, change.wanted, change.existing, options)
         _print_plan(app, change, previewed, options, turn)
+        _name_orphans(app, previewed, options)
         return change.asked
     if loaded.leave_notes:
         loaded.leave_notes()
