@@ -30,8 +30,11 @@ _DIFFERENCES: Final = {
     "With `-f`, it goes on when a container ends.",
     "`ps`": "It shows only the file's command, health check and published ports, not the image's. "
     "It lists no one-off and no sleeping service, and heeds `psFormat` only under `as-docker`.",
-    "`run`": "It always removes its container, so `--name` has no effect, and it leaves no "
-    "orphan. It runs no hooks. If the service is running and `run` names no program, the "
+    "`run -d`": "It needs an admin. "
+    "[Its container](../one-offs.md#in-the-background-or-with-ports) is no orphan, cannot be "
+    "started again, and goes with `down`.",
+    "`run`": "Without `-d` it always removes its container, so `--name` has no effect. "
+    "It runs no hooks. If the service is running and `run` names no program, the "
     "service's data is mounted [read-only](../one-offs.md#volumes).",
     "`run -t`, `exec -t`": "On a pipe they run without a terminal, where Compose's `run` fails.",
     "`run -v`": "A local path is "

@@ -1,7 +1,8 @@
 """Runs one-offs: containers that live as long as the connection of their client.
 
 Only that connection starts a container, and nothing is stored from which it could start again.
-What a crash of the daemon leaves is removed by :mod:`.networks.attachments`.
+What a crash of the daemon leaves is removed by :mod:`.networks.attachments`. A detached one-off
+lives as long as its record instead, also while the daemon is away.
 """
 
 from collections.abc import Collection
@@ -43,6 +44,7 @@ from swarmlet.errors import (
     first_error,
 )
 from swarmlet.model.json_types import JsonObject
+from swarmlet.model.objects import ContainerReport
 from swarmlet.model.one_offs import (
     LentPath,
     OneOffEnded,
@@ -92,7 +94,12 @@ async def serve_one_off(
             await client.serve(partial(one_off.serve, client))
             await one_off.stop_without_client()
         finally:
-            await one_off.remove()  # noqa: ASYNC102 - it shields itself
+            if not one_off.is_detached:
+                await one_off.remove()  # noqa: ASYNC102 - it shields itself
+    if one_off.is_detached:
+        await trio.aclose_forcefully(stream)
+        await host.attachments.wait_unrecorded(start.task.task_id)
+        await one_off.remove()
 
 
 class _OneOff:
@@ -102,6 +109,8 @@ class _OneOff:
         self._start = start
         self._ident = start.task.task_id
         self._templates = TemplateContextProvider(host.engine)
+        #: Whether it has started, and needs its client no longer.
+        self.is_detached = False
         self._container = ""
         self._attached: trio.abc.HalfCloseableStream | None = None
         self._lent: list[tuple[LentPath, SharedStream]] = []
@@ -119,9 +128,10 @@ class _OneOff:
         if client.loss is not None:
             return  # it is stopped in order, not killed
         await streams_of_command.send_eof()
-        await self.remove()
-        with trio.move_on_after(_CLEANUP_TIMEOUT):
-            await self._host.attachments.on_disconnect(self._ident, "")
+        if not self.is_detached:
+            await self.remove()
+            with trio.move_on_after(_CLEANUP_TIMEOUT):
+                await self._host.attachments.on_disconnect(self._ident, "")
         with suppress(ConnectionLost):
             await control.send(ended)
 
@@ -136,7 +146,10 @@ class _OneOff:
             await self._create(task, control)
             for path, stream in self._lent:
                 await lent_paths.receive(self._engine, self._container, path, stream)
-            ended = await self._run(control, client)
+            if self._start.request.detach:
+                ended = await self._start_detached()
+            else:
+                ended = await self._run(control, client)
             for path, stream in self._lent:
                 if path.is_returned and not ended.error:
                     await lent_paths.give_back(self._engine, self._container, path, stream)
@@ -225,6 +238,19 @@ class _OneOff:
         # The engine would go on after a cancellation, and nobody would know of the container.
         with trio.CancelScope(shield=True):
             self._container = await self._engine.create(self._start.name, body)
+
+    async def _start_detached(self) -> OneOffEnded:
+        try:
+            # The client may use the container's ID as soon as it has it, on any manager.
+            report = ContainerReport(self._ident, self._container, self._start.name, running=True)
+            await self._host.attachments.report_one_offs([report])
+            # Cancelled in the middle, it could run although its client is told that it does not.
+            with trio.CancelScope(shield=True):
+                await self._engine.start(self._container)
+                self.is_detached = True
+        except (EngineError, NotFound) as exc:
+            return _failure(exc, bodies.status_of_bad_command(exc.message))
+        return OneOffEnded(0, container_id=self._container)
 
     async def _run(self, control: Channel[OneOffOrder], client: SharedStream) -> OneOffEnded:
         engine, request = self._engine, self._start.request

@@ -159,7 +159,11 @@ class Api:
         """Pass a request without a route to the engine of this node, or of its task's node."""
         exchange = call.exchange
         if call.caller.is_admin:
-            location = self._remote_containers.resolve(segments) or ProxyTarget("", path.decode())
+            location = (
+                self._remote_containers.resolve(segments)
+                or self._remote_containers.resolve_one_off(exchange.request.method, segments)
+                or ProxyTarget("", path.decode())
+            )
         else:
             permitted = await self._container_gate.permit(call, segments, query)
             location, query = permitted.target, permitted.query

@@ -15,6 +15,7 @@ from swarmlet.control.forwarding import cluster_encryption
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import Attachment
+from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.objects import (
     AttachedContainer,
     Node,
@@ -24,12 +25,13 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.specs import ContainerSpec, ServiceSpec
+from swarmlet.model.one_offs import OneOffRequest
+from swarmlet.model.specs import ContainerSpec, ServiceSpec, stack_of
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.records import task_volumes
 from swarmlet.model.volumes.uses import written_volumes
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import lookup, volumes
+from swarmlet.state import lookup, shared_ports, volumes
 from swarmlet.state.access import enforced_attachments
 from swarmlet.state.store import StoreView
 
@@ -125,7 +127,7 @@ def tools_draft(task: Task, ident: str, image: str) -> Task:
     return replace(task, id=ident, spec=spec, attachments=(), ports=(), group=None, main_task="")
 
 
-def record_of(view: StoreView, task: Task, name: str) -> AttachedContainer:
+def record_of(view: StoreView, task: Task, name: str, request: OneOffRequest) -> AttachedContainer:
     """The record that the cluster stores of a one-off.
 
     It has no aliases, so no client finds it by DNS.
@@ -141,8 +143,66 @@ def record_of(view: StoreView, task: Task, name: str) -> AttachedContainer:
             service_id=task.service_id,
             limits=task.spec.limits,
             volumes=tuple(name for name in written if name in followed),
+            detached_as=_detached_name(view, task, request),
+            takes_clients=request.service_ports,
         ),
     )
+
+
+def _detached_name(view: StoreView, task: Task, request: OneOffRequest) -> str:
+    if request.detach is None:
+        return ""
+    service = view.service(task.service_id)
+    stack = stack_of(service.spec) if service else ""
+    own_name = task.service_name.removeprefix(f"{stack}_")
+    as_in_compose = "-".join(filter(None, (stack, own_name, "run", task.id[:SHORT_ID])))
+    return request.detach.name or as_in_compose
+
+
+def require_free_ports(view: StoreView, service: Service) -> None:
+    """Raise FailedPrecondition unless a one-off can have all of a service's connections.
+
+    Beside a task, a shell with a debugger would get a share of the real clients.
+    """
+    name = service.spec.name
+    if any(port.publish_mode == "host" for port in service.ports):
+        raise FailedPrecondition(
+            f"{name} has a port in the mode host, which a one-off cannot get",
+            advice="start the service itself, or leave out --service-ports",
+        )
+    if not service.ports:
+        return
+    if view.active_tasks(service.id):
+        raise FailedPrecondition(
+            f"the ports of {name} are in use by its tasks", advice=f"first: swarmlet stop {name}"
+        )
+    if other := shared_ports.serving_one_off(view, service.id):
+        raise FailedPrecondition(f"the ports of {name} are in use by the one-off {other.name}")
+    for port in service.ports:
+        if rival := shared_ports.rival_for(view, service, port, is_resting=False):
+            raise FailedPrecondition(
+                f"port {port.published_port} of {name} is in use by {rival.spec.name}",
+                advice=f"first: swarmlet stop {rival.spec.name}",
+            )
+
+
+# --- detached one-offs --------------------------------------------------------------------------
+
+
+def detached_one_offs(view: StoreView) -> Iterator[tuple[AttachedContainer, OneOff]]:
+    for container in view.attached_containers():
+        if container.one_off and container.one_off.detached_as:
+            yield container, container.one_off
+
+
+def notes(view: StoreView, service: Service) -> Iterator[str]:
+    """A line for each detached one-off of a service, which no list of tasks shows."""
+    for container, one_off in detached_one_offs(view):
+        if one_off.service_id == service.id:
+            state = "runs" if container.live_one_off else "has ended"
+            node = lookup.node_name(view, container.node_id)
+            name = one_off.detached_as
+            yield f"{name} {state} on {node}; remove it: swarmlet as-docker docker rm -f {name}"
 
 
 # --- the node -----------------------------------------------------------------------------------

@@ -151,7 +151,7 @@ def one_off_lines(view: StoreView, node_id: str) -> list[str]:
     """
     if node_id in view.down_nodes():
         return []  # only the node itself removes their records, so a wait would never end
-    names = sorted(each.name for each in view.containers_on_node(node_id) if each.one_off)
+    names = sorted(each.name for each in view.containers_on_node(node_id) if each.live_one_off)
     return [
         f"the one-off {name} keeps the node until it ends; to stop it now, run docker stop there"
         for name in names

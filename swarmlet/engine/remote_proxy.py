@@ -19,6 +19,7 @@ import trio
 from swarmlet.engine.client import Engine
 from swarmlet.engine.connection import CHUNK, Connector
 from swarmlet.engine.core import convert
+from swarmlet.engine.core.attachments import is_detached
 from swarmlet.engine.core.versions import clamp, format_version, parse_version
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotAllowed, NotFound, SwarmletError
@@ -47,6 +48,13 @@ MAY_ASK: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
     "exec": {"json": frozenset({"GET"}), **dict.fromkeys(("start", "resize"), _WORK)},
 }
 
+#: The same for a detached one-off, which has no task to end it. Without an action: its removal.
+MAY_ASK_OF_ONE_OFFS: Final[Mapping[str, frozenset[str]]] = {
+    **MAY_ASK["containers"],
+    **dict.fromkeys(("stop", "kill"), _WORK),
+    "": frozenset({"DELETE"}),
+}
+
 #: The requests that are passed to this node's own API instead of the engine.
 OF_NODES: Final = frozenset(
     {
@@ -72,7 +80,7 @@ _VOLUME: Final = re.compile(r"GET /volumes|DELETE /volumes/([a-zA-Z0-9][a-zA-Z0-
 #: The inspection of an image. No part of its name begins with a dot, so it leads to no other route.
 _IMAGE: Final = re.compile(r"GET /images(/[a-zA-Z0-9][a-zA-Z0-9_.:@-]*)+/json")
 
-_PATH: Final = re.compile(f"/(containers|exec)/({ENGINE_ID.pattern})/([a-z]+)")
+_PATH: Final = re.compile(f"/(containers|exec)/({ENGINE_ID.pattern})(?:/([a-z]+))?")
 
 #: Requests that upgrade their connection to a raw stream.
 _RAW: Final = re.compile(r"/(?:attach|start)$")
@@ -146,14 +154,25 @@ class RemoteEngineProxy:
         if _IMAGE.fullmatch(f"{method} {path}"):
             return
         match = _PATH.fullmatch(path)
-        if match is None or method not in MAY_ASK[match[1]].get(match[3], ()):
-            raise NotAllowed(f"managers may not ask this of a node's engine: {method} {path}")
-        container = match[2]
-        if match[1] == "exec":
+        refusal = NotAllowed(f"managers may not ask this of a node's engine: {method} {path}")
+        if match is None:
+            raise refusal
+        kind, container, action = match.groups("")
+        is_for_tasks = method in MAY_ASK[kind].get(action, ())
+        is_for_one_offs = kind == "containers" and method in MAY_ASK_OF_ONE_OFFS.get(action, ())
+        if not is_for_tasks and not is_for_one_offs:
+            raise refusal
+        if kind == "exec":
             container = msgspec.convert(
                 await self._engine.inspect_exec(container), _ExecBody
             ).ContainerID
-        if not convert.parse_container(await self._engine.inspect(container)).task_id:
+        details = await self._engine.inspect(container)
+        labels = (details.get("Config") or {}).get("Labels")
+        if is_detached({"Names": [details.get("Name", "")], "Labels": labels}):
+            return
+        if not is_for_tasks:
+            raise refusal
+        if not convert.parse_container(details).task_id:
             raise NotFound(f"No such container: {container}")
 
     async def _check_volume(self, name: str | None) -> None:

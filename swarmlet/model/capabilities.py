@@ -123,3 +123,4 @@ LOG_ADDITIONS: Final = Capability("0.7", "would restore a database without its l
 SAVED_LOG_TIMES: Final = Capability("0.7", "cannot store up to when a database's log is saved")
 KEPT_CONTAINERS: Final = Capability("0.7", "gives each task a new container and host name")
 LARGE_PLANS: Final = Capability("0.7", "cannot store a plan of this size")
+LASTING_ONE_OFFS: Final = Capability("0.7", "cannot detach a one-off, or give it ports")

@@ -908,6 +908,10 @@ class OneOff(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     service_id: str
     limits: Resources = Resources()
     volumes: tuple[str, ...] = ()
+    #: If it runs without a client, its name for scripts. Its container then outlasts its end.
+    detached_as: str = ""
+    #: It gets the service's connections, in place of tasks.
+    takes_clients: bool = False
 
 
 class AttachedContainer(StoreObject, frozen=True, kw_only=True, gc=False):
@@ -925,17 +929,24 @@ class AttachedContainer(StoreObject, frozen=True, kw_only=True, gc=False):
     attachments: tuple[Attachment, ...] = ()
     one_off: OneOff | None = None
 
+    @property
+    def live_one_off(self) -> OneOff | None:
+        """``one_off``, unless that has ended. Nothing must wait for what is kept for its log."""
+        has_ended = bool(self.container_id) and not self.running
+        return None if has_ended else self.one_off
+
 
 def container_record_on(attached: AttachedContainer, number: int) -> TaskRecord:
     """The forwarding record of a plain container on the node with this number."""
     if attached.one_off is not None:
-        # To other nodes, older ones too, it is a task of the service that never serves.
+        # To other nodes, older ones too, it is a task of the service.
         return TaskRecord(
             id=attached.id,
             service_id=attached.one_off.service_id,
             name=attached.name,
             node=number,
             attachments=attached.attachments,
+            serving=attached.one_off.takes_clients and attached.live_one_off is not None,
             is_one_off=True,
         )
     return TaskRecord(

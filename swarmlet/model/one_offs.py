@@ -3,6 +3,7 @@
 import posixpath
 from collections.abc import Collection
 from pathlib import PurePosixPath
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
@@ -20,6 +21,13 @@ class LentPath(msgspec.Struct, frozen=True, rename="pascal"):
     target: str
     is_folder: bool = True
     is_returned: bool = True
+
+
+class Detachment(msgspec.Struct, frozen=True, rename="pascal"):
+    #: The container's name under ``as-docker``; "" for one as Compose would choose it.
+    name: Annotated[str, msgspec.Meta(pattern=r"^([a-zA-Z0-9][a-zA-Z0-9_.-]{1,127})?$")] = ""
+    #: The container is removed at its end.
+    auto_remove: bool = False
 
 
 class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", omit_defaults=True):
@@ -48,6 +56,10 @@ class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", 
     task_template: TaskSpec | None = None
     shares_volumes: bool = False
     lent_paths: tuple[LentPath, ...] = ()
+    #: It goes on without its client, and its container stays until somebody removes it.
+    detach: Detachment | None = None
+    #: It gets the connections to its service, which must have no task.
+    service_ports: bool = False
 
 
 class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -87,6 +99,8 @@ class OneOffEnded(msgspec.Struct, frozen=True, tag=True):
     error: str = ""
     code: str = ""
     advice: str = ""
+    #: The ID of a detached one-off's container, which is not gone, but has started.
+    container_id: str = ""
 
 
 OneOffOrder = ResizeOneOff | StopOneOff

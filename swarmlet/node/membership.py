@@ -42,7 +42,7 @@ from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import AnnounceAddressRequest, AnnounceAddressResponse
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer, SessionSettings
-from swarmlet.rpc.one_offs import ONE_OFF, ONE_OFF_WITH_PATHS, TASK_PORT
+from swarmlet.rpc.one_offs import DETACHED_ONE_OFF, ONE_OFF, ONE_OFF_WITH_PATHS, TASK_PORT
 from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.polling import coarse_deadline
@@ -140,7 +140,7 @@ class Membership:
         api = unix_connector(engine.api) if engine.api else None
         wait_thawed = self.agent.pauser.wait_thawed
         proxy = RemoteEngineProxy(engine, engine.http, api=api, wait_thawed=wait_thawed)
-        for method in (ONE_OFF, ONE_OFF_WITH_PATHS):
+        for method in (ONE_OFF, ONE_OFF_WITH_PATHS, DETACHED_ONE_OFF):
             self.nodes.handle_stream(method, partial(serve_one_off, self.agent.one_off_host))
         self.nodes.handle_stream(TASK_PORT, partial(serve_port, engine))
         self.nodes.handle_stream(legacy.ENGINE, lambda _, _caller, stream: proxy.serve(stream))

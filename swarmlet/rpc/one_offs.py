@@ -50,7 +50,15 @@ class ConnectToTask(msgspec.Struct, frozen=True):
 ONE_OFF: Final = NodeMethod[StartOneOff, None]("one-off", StartOneOff)
 #: A node of 0.5 lacks this method. By the one above, it would run a restore without its files.
 ONE_OFF_WITH_PATHS: Final = NodeMethod[StartOneOff, None]("one-off-paths", StartOneOff)
+#: A node of 0.6 lacks this one. By the others, it would stop the one-off when its client leaves.
+DETACHED_ONE_OFF: Final = NodeMethod[StartOneOff, None]("one-off-detached", StartOneOff)
 TASK_PORT: Final = NodeMethod[ConnectToTask, None]("task-port", ConnectToTask)
+
+
+def method_for(request: OneOffRequest) -> NodeMethod[StartOneOff, None]:
+    if request.detach:
+        return DETACHED_ONE_OFF
+    return ONE_OFF_WITH_PATHS if request.lent_paths else ONE_OFF
 
 
 async def offer(

@@ -29,7 +29,7 @@ from swarmlet.model.objects import Network, Service, Task, TaskCause, TaskState,
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import formats, ingress, shared_ports
+from swarmlet.state import formats, ingress, shared_ports, stopping
 from swarmlet.state.commands import Refusal
 from swarmlet.state.https.routes import MayDisplace, displaces_none, resolve_routes
 from swarmlet.state.ipam import first_free_subnet
@@ -431,7 +431,12 @@ def _host_port_owners(store: StoreView, service_id: str) -> dict[PortKey, Servic
 
 
 def start_refusal(view: StoreView, service: Service) -> Refusal | None:
-    """Refuse to start a service while another one of its stack runs with one of its ports."""
+    """Refuse to start a service while a one-off or another service runs with one of its ports."""
+    is_users_start = service.id in view.stopped and not stopping.is_held(view, service)
+    if is_users_start and service.id not in view.held_for_jobs:
+        if one_off := shared_ports.serving_one_off(view, service.id):
+            message = f"{service.spec.name} cannot start while {one_off.name} has its ports"
+            return Refusal(FailedPrecondition.code, message)
     for port in service.ports:
         if port.publish_mode == "host":
             continue

@@ -24,6 +24,7 @@ from swarmlet.model.objects import (
     Node,
     NodeDescription,
     NodeStatus,
+    OneOff,
     Release,
     Revision,
     ScalingStatus,
@@ -113,6 +114,7 @@ V0_6: Final = FORMATS["0.6"]
 #: A database knows its setup, the results of its trial replays, and whether it has unlogged tables.
 #: Two services of a stack may have one port, if only one of them runs.
 #: A plan has a hash of its request. One that waits may have parts, and may change nothing.
+#: A one-off may run without a client, and may take its service's connections.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -166,6 +168,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
     Plan: dict.fromkeys(("request_digest", "parts", "changes_nothing"), V0_7),
+    OneOff: {"detached_as": V0_7, "takes_clients": V0_7},
     JobRun: {"timed_out": V0_3, "only_exit_code": V0_5},
     ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},
     Task: {

@@ -796,6 +796,8 @@ def _attach_container(store: Store, command: commands.AttachContainer, now: Inst
         store.put_container(replace(old or new, attachments=attachments, **fields))
     if new.one_off is not None:
         volumes.bind_to_one_off(store, new.one_off, new.node_id)
+        if new.one_off.takes_clients:
+            shared_ports.mark_publishers(store, new.one_off.service_id)
     return None
 
 

@@ -393,12 +393,21 @@ class StoreView:
     def container(self, ident: str) -> AttachedContainer | None:
         return self._containers.get(ident)
 
+    def attached_containers(self) -> list[AttachedContainer]:
+        """All attached containers, sorted by identifier."""
+        return [self._containers[k] for k in sorted(self._containers)]
+
     def containers_on_node(self, node_id: str) -> Iterable[AttachedContainer]:
         return self._containers_by_node.get(node_id, {}).values()
 
     def publisher(self, key: PortKey) -> Service | None:
         """The service that publishes this port on all nodes; of several, the one that runs."""
-        return min(self.publishers(key), key=lambda each: each.id in self.stopped, default=None)
+        publishers = self.publishers(key)
+        if len(publishers) > 1:
+            one_offs = filter(None, (each.live_one_off for each in self._containers.values()))
+            served = {one_off.service_id for one_off in one_offs if one_off.takes_clients}
+            publishers.sort(key=lambda each: (each.id in self.stopped, each.id not in served))
+        return publishers[0] if publishers else None
 
     def publishers(self, key: PortKey) -> list[Service]:
         """All services that have this port (:mod:`.shared_ports`)."""
@@ -789,10 +798,6 @@ class Store(StoreView):
             self._steady.setdefault(service_id, {})[key] = living[0]
         elif tasks:
             self._unsteady.setdefault(service_id, {})[key] = None
-
-    def attached_containers(self) -> list[AttachedContainer]:
-        """All attached containers, sorted by identifier."""
-        return [self._containers[k] for k in sorted(self._containers)]
 
     def core_tables(self) -> tuple[list[Node], list[Service], list[Task], list[Network]]:
         """Copies of the nodes, services, tasks and networks. All but the many tasks are sorted."""

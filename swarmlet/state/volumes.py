@@ -441,7 +441,7 @@ def bind_to_one_off(store: Store, one_off: OneOff, node_id: str) -> None:
 
 def has_one_off(view: StoreView, group: VolumeGroup) -> bool:
     """Whether a one-off may write to a group's volumes, or may have when their node was lost."""
-    one_offs = filter(None, (each.one_off for each in view.containers_on_node(group.primary)))
+    one_offs = filter(None, (each.live_one_off for each in view.containers_on_node(group.primary)))
     return any(name in group.names for one_off in one_offs for name in one_off.volumes)
 
 

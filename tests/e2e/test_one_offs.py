@@ -16,6 +16,7 @@ from swarmlet.playground import images
 
 from tests.e2e.cluster import IMAGE, eventually
 from tests.e2e.terminal import exit_status_of_a_shell
+from tests.e2e.test_services import fetch
 
 HOSTS = (1, 1)
 
@@ -253,6 +254,77 @@ def test_a_one_off_is_removed_and_not_started_again_after_its_daemon_has_crashed
     eventually(lambda: not one_offs(shop) and not records(shop), "it is gone")
     shop.wait_connected()
     assert shop.swarmlet("m1", "run", "shop_web", "cat", "/uploads/runs").stdout == "ran\n"
+
+
+PROJECT = """
+services:
+  app:
+    image: busybox:lab
+    init: true
+    command: [sh, -c, "cp /run/secrets/key /tmp/index.html; exec httpd -f -p 80 -h /tmp"]
+    ports: ["8080:80"]
+    secrets: [key]
+    volumes: ["data:/data"]
+    deploy: {placement: {constraints: [node.role == worker]}}
+secrets: {key: {file: key}}
+volumes: {data: {}}
+"""
+
+
+@pytest.fixture
+def compose(shop, tmp_path):
+    """Runs a command for the project ``blog``, and removes the project afterwards."""
+    (tmp_path / "key").write_text("s3cret")
+    (tmp_path / "compose.yml").write_text(PROJECT)
+
+    def run(*words, check=True):
+        project = ("compose", "-p", "blog", "-f", str(tmp_path / "compose.yml"))
+        return shop.swarmlet("m1", *project, *words, check=check)
+
+    yield run
+    run("down", "-v", "--yes")
+    eventually(lambda: not one_offs(shop), "its one-offs are gone")
+
+
+def script(cluster, *words, check=True):
+    return cluster.swarmlet("m1", "as-docker", "docker", *words, check=check)
+
+
+def test_a_script_gets_the_log_and_the_status_of_a_detached_one_off_on_another_node(shop, compose):
+    start = ("run", "--pull=never", "-d", "--name=import", "app", "sh", "-c")
+    ident = compose(*start, "echo done | tee /data/log; exit 7").stdout.strip()
+    assert shop.docker("m1", "wait", ident).stdout == "7\n"
+    assert script(shop, "logs", "import").stdout == "done\n"
+    listed = script(shop, "ps", "-a", "--filter=label=com.docker.compose.oneoff=True")
+    assert "Exited (7)" in listed.stdout
+    assert "already in use" in compose(*start, "true", check=False).stderr
+    assert "runs once" in script(shop, "start", "import", check=False).stderr
+    # What has ended holds nothing up.
+    assert shop.client("m1").get("/swarmlet/nodes/w1/budgets")["OneOffs"] == 0
+    shop.swarmlet("m1", "volume", "restore", "--yes", "--from=/dev/null", "blog_data")
+    script(shop, "rm", "import")
+    compose(*start, "sleep 600")
+    script(shop, "rm", "-f", "import")
+    assert one_offs(shop) == []
+
+
+def test_a_detached_one_off_serves_its_services_port_and_outlasts_its_daemon(shop, compose):
+    compose("run", "--pull=never", "-d", "--rm", "--service-ports", "--name=debug", "app")
+
+    def page():
+        return fetch(shop.address("m1"), 8080)
+
+    eventually(lambda: page() == "s3cret", "it answers at the manager's port")
+    assert "has its ports" in compose("start", check=False).stderr
+    shop.bounce_daemon("w1", kill=True)
+    shop.wait_connected()
+    assert compose("exec", "-T", "app", "cat", "/run/secrets/key").stdout == "s3cret"
+    eventually(lambda: page() == "s3cret", "it still answers")
+    script(shop, "stop", "debug")
+    eventually(lambda: not one_offs(shop), "it is removed at its end")
+    eventually(lambda: compose("start", check=False).returncode == 0, "the service can start")
+    assert "in use by its tasks" in compose("run", "--pull=never", "-P", "app", check=False).stderr
+    compose("run", "--pull=never", "-d", "app", "sleep", "600")  # for down to remove
 
 
 @pytest.mark.spoils_cluster

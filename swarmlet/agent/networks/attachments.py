@@ -35,7 +35,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model.forwarding import Attachment, NetworkRecord, TaskRecord
 from swarmlet.model.json_types import Json
-from swarmlet.model.objects import AttachedContainer, container_record_on
+from swarmlet.model.objects import AttachedContainer, ContainerReport, container_record_on
 from swarmlet.rpc.calls import (
     AttachmentRpcRequest,
     AttachRequest,
@@ -97,6 +97,7 @@ class AttachmentManager:
         self._locks: dict[str, trio.Lock] = {}  # serialise the attaches of each container
         self._recently_busy: set[str] = set()  # busy at some time since the last comparison began
         self._last_records: dict[str, TaskRecord] = {}
+        self._detached: dict[str, ContainerReport] = {}  # the last report on each detached one-off
         self._stale: set[str] = set()  # containers with events since the last comparison
         self._dirty = Wakeup()
         self._reconciling = False
@@ -325,18 +326,42 @@ class AttachmentManager:
         while ident in self._last_records:
             await self._records_changed.wait()
 
-    async def _without_leftovers(self, entries: Sequence[Json]) -> list[Json]:
-        """Remove the one-offs that have no client, and return the entries of plain containers.
+    async def report_one_offs(self, reports: Sequence[ContainerReport]) -> None:
+        """Tell the managers of the detached one-offs that have started or ended."""
+        news = tuple(each for each in reports if self._detached.get(each.id) != each)
+        await self._report(AttachmentDiff(news=news))
+        self._detached |= {each.id: each for each in news}
 
-        Such one-offs are left by a crash of the daemon, or by a boot.
+    async def _settle_one_offs(self, entries: Sequence[Json], stale: set[str]) -> None:
+        """Remove the one-offs that have lost their client or their record, and report the others.
+
+        The first are left by a crash of the daemon, or by a boot.
         """
-        others = []
+        reports = []
         for entry in entries:
-            if not is_one_off(entry):
-                others.append(entry)
-            elif entry["Labels"][ATTACHED_LABEL] not in self._busy:
+            report = attachments.report_of_one_off(entry)
+            if report.id in self._recently_busy:
+                continue
+            has_detached = attachments.is_detached(entry) and entry["State"] != "created"
+            if has_detached and not self._leaving and await self._has_record(report.id):
+                if report.container_id in stale:
+                    report = replace(report, running=await self._is_running(report.container_id))
+                reports.append(report)
+            else:
                 await self._engine.remove(entry["Id"])
-        return others
+        present = {report.id for report in reports} | self._recently_busy
+        self._detached = {ident: each for ident, each in self._detached.items() if ident in present}
+        await self.report_one_offs(reports)
+
+    async def _has_record(self, ident: str) -> bool:
+        # This node's own records may be from before its daemon's restart.
+        return ident in self._last_records or ident in await self._fetch_records()
+
+    async def _is_running(self, container_id: str) -> bool:
+        try:
+            return bool((await self._engine.inspect(container_id))["State"]["Running"])
+        except NotFound:
+            return False
 
     # --- comparing ------------------------------------------------------------------------------
 
@@ -362,7 +387,7 @@ class AttachmentManager:
                 records,
                 containers,
                 copies,
-                busy=self._recently_busy | self._busy.keys(),
+                busy=self._recently_busy | self._busy.keys() | self._detached.keys(),
                 lists_idle_addresses=dialect.lists_idle_addresses,
             )
 
@@ -378,11 +403,13 @@ class AttachmentManager:
         """
         stale = self._stale
         self._stale = set()
-        entries = await self._without_leftovers(await self._engine.containers())
+        entries = await self._engine.containers()
+        await self._settle_one_offs([entry for entry in entries if is_one_off(entry)], stale)
         containers = [
             container
             for entry in entries
-            if (container := attachments.parse_listed_container(entry)) is not None
+            if not is_one_off(entry)
+            and (container := attachments.parse_listed_container(entry)) is not None
         ]
         return [
             await self._inspect(container) if container.container_id in stale else container

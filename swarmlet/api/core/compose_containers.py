@@ -1,7 +1,7 @@
 """The replicas of stacks as Compose's containers: their names, labels and lines in a list."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.api.core.filters import Filters, matches_engine_labels
@@ -9,7 +9,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL, container_name
 from swarmlet.model.compose_projects import ONE_OFF_LABEL, PROJECT_LABEL
 from swarmlet.model.json_types import Json
-from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.objects import AttachedContainer, OneOff, Service, Task, TaskState
 from swarmlet.model.publish_addresses import ANY_IPV4
 from swarmlet.model.specs import stack_of
 from swarmlet.runtime.clock import SECOND, Instant
@@ -129,7 +129,7 @@ def list_entries(view: StoreView, criteria: Filters, now: Instant) -> Iterator[J
         for replica in replicas_of(view, service):
             if replica.task and (has_name(replica.name) or has_name(f"/{replica.name}")):
                 entry = _entry(view, replica, replica.task, now)
-                if _matches(entry, criteria):
+                if matches_entry(entry, criteria):
                     yield entry
             yield None
 
@@ -163,7 +163,7 @@ _FILTERED_VALUES: Final[dict[str, Callable[[Json], list[str]]]] = {
 }
 
 
-def _matches(entry: Json, criteria: Filters) -> bool:
+def matches_entry(entry: Json, criteria: Filters) -> bool:
     for key, values_of in _FILTERED_VALUES.items():
         if criteria.get(key) and set(criteria[key]).isdisjoint(values_of(entry)):
             return False
@@ -206,6 +206,41 @@ def _entry(view: StoreView, replica: NamedReplica, task: Task, now: Instant) -> 
             for mount in container.mounts
         ],
         "NetworkSettings": {"Networks": {n.spec.name: {"NetworkID": n.id} for n in networks}},
+    }
+
+
+def one_off_labels(view: StoreView, one_off: OneOff) -> dict[str, str]:
+    service = view.service(one_off.service_id)
+    if service is None:
+        return {}
+    labels = NamedReplica(service, 1, None).labels
+    del labels["com.docker.compose.container-number"]
+    return labels | {ONE_OFF_LABEL: "True"}
+
+
+def may_match(criteria: Filters, name: str, labels: Mapping[str, str]) -> bool:
+    """Whether the filters for names and labels admit a container."""
+    has_name = name_filter(criteria)
+    return (has_name(name) or has_name(f"/{name}")) and matches_engine_labels(criteria, labels)
+
+
+def one_off_entry(container: AttachedContainer, details: Json, now: Instant) -> Json:
+    """A detached one-off's entry in a list, from its inspection. It lacks names and labels."""
+    state = details["State"]
+    # The record is written last when its container starts or ends.
+    age = _age(now - container.updated_at)
+    return {
+        "Id": details["Id"],
+        "Image": details["Config"]["Image"].partition("@")[0],
+        "Command": " ".join((details["Path"], *(details["Args"] or ()))),
+        "Created": container.created_at // SECOND,
+        "State": state["Status"],
+        "Status": f"Up {age}" if state["Running"] else f"Exited ({state['ExitCode']}) {age} ago",
+        "ExitCode": state["ExitCode"],
+        "Health": {"Status": "none"},
+        "Ports": [],
+        "Mounts": [{"Name": ""} | mount for mount in details["Mounts"] or ()],
+        "NetworkSettings": {"Networks": details["NetworkSettings"].get("Networks") or {}},
     }
 
 

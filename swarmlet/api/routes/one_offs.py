@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_upgrade, upgrade
-from swarmlet.api.routes import admission
+from swarmlet.api.routes import admission, detached_one_offs
 from swarmlet.api.routes.tasks import named_task
 from swarmlet.control import one_offs
 from swarmlet.control.access import confinement, quota, verdict
@@ -57,6 +57,7 @@ async def run_one_off(call: ApiCall) -> ApiResponse:
     request = await _read_request(call)
     if request.image or request.privileged:
         raise InvalidInput("a service's one-off has the image and the privileges of its service")
+    request = _admit_lasting(call, service, request)
     asked = service
     if request.task_template is not None:
         asked = await _with_template(call, service, request.task_template)
@@ -70,6 +71,27 @@ async def run_one_off(call: ApiCall) -> ApiResponse:
         return await _connect(call, service, tasks, request, beside=beside.container_id)
     nodes = await _nodes_for(call, service, task, request.slot)
     return await _connect(call, service, [replace(task, node_id=n) for n in nodes], request)
+
+
+def _admit_lasting(call: ApiCall, service: Service, request: OneOffRequest) -> OneOffRequest:
+    """Check the requests to detach a one-off, and to give it ports. Raises SwarmletError."""
+    view = call.unfiltered.view()
+    if request.detach or request.service_ports:
+        view.require(capabilities.LASTING_ONE_OFFS)
+    if request.detach and not call.caller.is_admin:
+        raise NotAllowed(
+            "only an admin can detach a one-off, since nobody else could reach or stop it",
+            advice="let the shell detach it with &, or give it a service with a profile",
+        )
+    if request.detach and any(path.is_returned for path in request.lent_paths):
+        raise InvalidInput(
+            "a detached one-off cannot give files back to this machine",
+            advice="add :ro to the path, or mount a volume",
+        )
+    if request.service_ports:
+        one_offs.require_free_ports(view, service)
+    # Without ports, it would only get a share of the connections to the service's name.
+    return replace(request, service_ports=request.service_ports and bool(service.ports))
 
 
 async def _with_template(call: ApiCall, service: Service, template: TaskSpec) -> Service:
@@ -88,6 +110,7 @@ async def run_tools(call: ApiCall) -> ApiResponse:
     request = await _read_request(call)
     if not request.image:
         raise InvalidInput("Image: the image of the tools is missing")
+    request = replace(request, detach=None, service_ports=False)
     await policy.require_enterable(call, target)
     if request.privileged and not call.caller.is_admin:
         raise NotAllowed("Privileged: only an admin can run a command with extended privileges")
@@ -209,7 +232,7 @@ async def _connect(
             beside=beside,
             has_tasks=one_offs.has_tasks(view, service),
         )
-        method = streams.ONE_OFF_WITH_PATHS if request.lent_paths else streams.ONE_OFF
+        method = streams.method_for(request)
         return await streams.offer(call.backend.nodes(), task.node_id, method, start)
 
     failures = []
@@ -221,9 +244,11 @@ async def _connect(
             continue
         async with stream:
             # Only now: a node takes a record for a leftover, unless it knows the one-off.
-            record = one_offs.record_of(call.unfiltered.view(), task, name)
+            record = one_offs.record_of(call.unfiltered.view(), task, name, request)
             await call.backend.propose(AttachContainer(container=record))
             _require_quota(call, service)
+            if request.detach and request.detach.name:
+                await detached_one_offs.require_own_name(call, record.id, request.detach.name)
             node = await streams.begin(stream)
             await splice(await upgrade(call), node)
         return ApiResponse(status=101)

@@ -11,10 +11,11 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from swarmlet.api.backend import Backend
-from swarmlet.engine.remote_proxy import MAY_ASK, OF_NODES
+from swarmlet.control.one_offs import detached_one_offs
+from swarmlet.engine.remote_proxy import MAY_ASK, MAY_ASK_OF_ONE_OFFS, OF_NODES
 from swarmlet.errors import Unavailable
 from swarmlet.model.ids import ENGINE_ID, SHORT_ID
-from swarmlet.model.objects import Task
+from swarmlet.model.objects import AttachedContainer, Task
 from swarmlet.state import lookup
 from swarmlet.state.store import StoreView
 
@@ -77,6 +78,23 @@ class ContainerRouter:
         path = f"/containers/{task.container_id}/{action}"
         return ProxyTarget("" if is_local else task.node_id, path)
 
+    def resolve_one_off(self, method: str, segments: tuple[str, ...]) -> ProxyTarget | None:
+        """The target of a request about a detached one-off's container; None for others."""
+        if segments[:1] != ("containers",) or len(segments) not in {2, 3}:
+            return None
+        reference, action = (*segments, "")[1:3]
+        if method not in MAY_ASK_OF_ONE_OFFS.get(action, ()):
+            return None
+        try:
+            container = find_detached(self._backend.view(), reference)
+        except Unavailable:
+            return None
+        if container is None:
+            return None
+        is_local = container.node_id == self._backend.local_state().node_id
+        path = f"/containers/{container.container_id}/{action}".removesuffix("/")
+        return ProxyTarget("" if is_local else container.node_id, path)
+
     def resolve_node_path(self, method: str, segments: tuple[str, ...]) -> ProxyTarget | None:
         """The target of a ``/swarmlet/nodes/{ref}/…`` request to a node's own API; else None.
 
@@ -109,3 +127,16 @@ def find_container_task(view: StoreView, ref: str) -> Task | None:
     if task_by_name is not None and ref in {task_by_name.id, task_by_name.name}:
         return task_by_name
     return view.task_by_container(ref) if len(ref) >= SHORT_ID else None
+
+
+def find_detached(view: StoreView, ref: str, *, by_name: bool = False) -> AttachedContainer | None:
+    """Find a detached one-off by its container's ID. That ID is then safe in a path.
+
+    Only scripts find it ``by_name``: elsewhere, a plain container of this node may have that name.
+    """
+    for container, one_off in detached_one_offs(view):
+        has_id = len(ref) >= SHORT_ID and container.container_id.startswith(ref)
+        has_name = by_name and ref.removeprefix("/") == one_off.detached_as
+        if (has_id or has_name) and ENGINE_ID.fullmatch(container.container_id):
+            return container
+    return None

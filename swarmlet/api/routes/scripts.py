@@ -16,11 +16,16 @@ from swarmlet.api.access.permissions import require_permission
 from swarmlet.api.core import compose_containers, filters
 from swarmlet.api.core.compose_containers import NamedReplica, has_process, health_of
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routes import containers, services
-from swarmlet.api.routes.remote_containers import COMMAND_SECONDS, find_container_task
+from swarmlet.api.routes import containers, detached_one_offs, services
+from swarmlet.api.routes.remote_containers import (
+    COMMAND_SECONDS,
+    find_container_task,
+    find_detached,
+)
+from swarmlet.engine.core.attachments import is_detached
 from swarmlet.engine.core.convert import task_id_of
 from swarmlet.engine.core.volumes import anonymous_volumes
-from swarmlet.engine.remote_proxy import MAY_ASK
+from swarmlet.engine.remote_proxy import MAY_ASK, MAY_ASK_OF_ONE_OFFS
 from swarmlet.errors import DataOutOfReach, EngineError, FailedPrecondition, NotFound, Unavailable
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.services import StartQuery
@@ -82,9 +87,10 @@ async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | s
     is_removal = request.method == "DELETE" and len(segments) == 2
     if segments[:1] != ("containers",) or not (is_removal or len(segments) == 3):
         return None
-    replica = find_replica(await fresh_view(call), segments[1])
+    view = await fresh_view(call)
+    replica = find_replica(view, segments[1])
     if replica is None:
-        return None
+        return _path_of_one_off(view, request.method, segments)
     action = "rm" if is_removal else segments[2]
     if (request.method, action) == ("PUT", "archive"):
         _require_lasting_copy(replica, posixpath.join("/", call.query.get("path", "")))
@@ -98,6 +104,20 @@ async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | s
         f"the cluster manages the container {replica.name}; "
         f"use docker compose -p {replica.project} {verb} {replica.service_name}"
     )
+
+
+def _path_of_one_off(view: StoreView, method: str, segments: tuple[str, ...]) -> str | None:
+    """The path for a request about a detached one-off; None if it is about another container."""
+    one_off = find_detached(view, segments[1], by_name=True)
+    if one_off is None:
+        return None
+    action = "".join(segments[2:])
+    if method not in MAY_ASK_OF_ONE_OFFS.get(action, ()):
+        # A second start would bypass the checks of who else writes to its volumes.
+        raise FailedPrecondition(
+            f"{segments[1]} is a one-off, which runs once; repeat docker compose run"
+        )
+    return "/".join(("/containers", one_off.container_id, *segments[2:]))
 
 
 def _require_lasting_copy(replica: NamedReplica, folder: str) -> None:
@@ -126,6 +146,9 @@ def with_compose_names(view: StoreView, details: Json) -> Json:
         has_passed = replica.task is not None and health_of(replica.task) == "healthy"
         if has_passed and health.get("Status") == "starting":
             health["Status"] = "healthy"
+    elif (found := find_detached(view, details["Id"])) and found.one_off:
+        details["Name"] = f"/{found.one_off.detached_as}"
+        details["Config"]["Labels"] |= compose_containers.one_off_labels(view, found.one_off)
     return details
 
 
@@ -136,11 +159,13 @@ async def _list_containers(call: ApiCall) -> ApiResponse:
     last = int(limit[:9]) if limit.isdecimal() else 0
     view = await fresh_view(call)
     listed = await run_steps(compose_containers.list_entries(view, criteria, call.backend.now()))
+    listed += await detached_one_offs.list_entries(call, criteria)
     if not (call.flag("all") or last or "status" in criteria):
         listed = [entry for entry in listed if entry["State"] == "running"]
     network_ids = await containers.cluster_network_ids(call)
     for local in await containers.local_containers(call, criteria, network_ids):
-        if not (task_id_of(local) and STACK_LABEL in local["Labels"]):
+        is_replica = task_id_of(local) and STACK_LABEL in local["Labels"]
+        if not is_replica and not is_detached(local):
             listed.append(local)
     listed.sort(key=lambda entry: entry.get("Created", 0), reverse=True)
     return ApiResponse(listed[: last or None])

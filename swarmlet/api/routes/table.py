@@ -6,6 +6,7 @@ from swarmlet.api.access import clients
 from swarmlet.api.routes import (
     compose_projects,
     containers,
+    detached_one_offs,
     events,
     networks,
     nodes,
@@ -29,7 +30,7 @@ from swarmlet.model.api import services as service_routes
 from swarmlet.model.api.cluster_state import RESTORE_STATE, SAVE_STATE
 from swarmlet.model.api.host_facts import HOST_FACTS
 from swarmlet.model.api.metrics import METRICS
-from swarmlet.model.api.one_offs import FORWARD_PORT, RUN_ONE_OFF, RUN_TOOLS
+from swarmlet.model.api.one_offs import FORWARD_PORT, LIST_DETACHED, RUN_ONE_OFF, RUN_TOOLS
 from swarmlet.model.api.scripts import BEGIN_SCRIPT
 from swarmlet.model.api.service_history import SERVICE_HISTORY
 
@@ -91,6 +92,7 @@ _ROWS: Final = routes(
     typed_route(service_routes.RESTART_TASK, tasks.restart_task),
     typed_reply(RUN_TOOLS, one_offs.run_tools),
     typed_reply(RUN_ONE_OFF, one_offs.run_one_off),
+    typed_route(LIST_DETACHED, detached_one_offs.list_detached),
     typed_reply(FORWARD_PORT, task_ports.forward_port),
     typed_reply(service_checks.CHECK_SERVICE, services.check_service),
     typed_route(service_checks.CHECK_COMPOSE, compose_projects.check_services),

@@ -16,6 +16,9 @@ from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.cli.task import cp, streams
 from swarmlet.cli.task.exec import run_inside, start_inside
 from swarmlet.cli.task.streams import CommandOptions, RemoteCommand
+from swarmlet.client.api import RemoteError
+from swarmlet.client.typed import ask
+from swarmlet.model.api.one_offs import LIST_DETACHED
 
 
 def command_options(function: F) -> F:
@@ -83,10 +86,28 @@ def execute(
     project = ComposeProject(app, [service], needs_settings=takes_variables)
     remote = parse_command(command, how, project.found.variables)
     task = _task(project, service, how["index"])
-    if how["detach"]:
-        start_inside(app, task, remote, privileged=how["privileged"])
-        return 0
-    return run_inside(app, task, remote, privileged=how["privileged"])
+
+    def run_in(target: str) -> int:
+        if how["detach"]:
+            start_inside(app, target, remote, privileged=how["privileged"])
+            return 0
+        return run_inside(app, target, remote, privileged=how["privileged"])
+
+    try:
+        return run_in(task)
+    except NoSuchObject:
+        if how["index"] or not (one_off := _running_one_off(app, task)):
+            raise
+    return run_in(one_off)
+
+
+def _running_one_off(app: App, service: str) -> str:
+    """The container of a detached one-off, which Compose enters if no replica runs; or ""."""
+    try:
+        listed = ask(app.client, LIST_DETACHED, id=service)
+    except RemoteError:  # only an admin has any, and only since 0.7
+        return ""
+    return next((each.container_id for each in listed if each.running), "")
 
 
 class _CopyOptions(TypedDict):

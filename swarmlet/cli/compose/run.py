@@ -7,21 +7,24 @@ import click
 from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.common.options import FILE, HUSH
 from swarmlet.cli.compose import deploying, run_mounts
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.inside import ComposeCommandOptions, command_options, parse_command
 from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.project import ComposeProject
-from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.errors import NoSuchObject, UnsupportedCommand
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack, report_stack_errors
 from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.task.run import ENTRYPOINT, WRITE_VOLUMES, parse_entrypoint, run_one_off
 from swarmlet.client.typed import decode
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model import capabilities
 from swarmlet.model.api.wanted_stacks import Treatment
-from swarmlet.model.one_offs import OneOffRequest
+from swarmlet.model.one_offs import Detachment, OneOffRequest
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import ContainerSpec, ServiceSpec
 from swarmlet.model.stack_planning.updates import preserve_unmanaged_fields
@@ -30,11 +33,8 @@ from swarmlet.stack.compose.outline import with_dependencies
 from swarmlet.stack.problems import Diagnostics, StackError
 from swarmlet.stack.variables import load_environment
 
-_NO_CLIENTS: Final = "a one-off gets no clients; start the service: swarmlet compose up -d SERVICE"
-_NO_TRACE: Final = (
-    "only this command gets a one-off's output and status; let the shell detach it with &, "
-    "or write a service with a profile, and run swarmlet compose up -d SERVICE"
-)
+_OTHER_PORTS: Final = "write the port below ports:, and add --service-ports"
+_NO_NAMES: Final = "start the service, which has these names: swarmlet compose up -d SERVICE"
 
 
 class _RunOptions(ComposeCommandOptions):
@@ -44,6 +44,10 @@ class _RunOptions(ComposeCommandOptions):
     cap_add: tuple[str, ...]
     cap_drop: tuple[str, ...]
     write_volumes: bool
+    detach: bool
+    name: str
+    rm: bool
+    service_ports: bool
     no_deps: bool
     build: bool
     pull: str
@@ -84,11 +88,18 @@ class _RunOptions(ComposeCommandOptions):
 @SEND
 @NO_SEND
 @HUSH
-@ignored("--rm", "--quiet-pull", "--quiet-build")
-@ignored("--name", "-l", "--label", takes_value=True)
-@refused("-P", "--use-aliases", "--service-ports", way=_NO_CLIENTS)
-@refused("-p", "--publish", way=_NO_CLIENTS, takes_value=True)
-@refused("-d", "--detach", way=_NO_TRACE)
+@click.option(
+    "-d", "--detach", is_flag=True, help="Start it, print its container's ID, and return."
+)
+@click.option("--name", default="", metavar="NAME", help="With -d: its name under as-docker.")
+@click.option("--rm", is_flag=True, help="With -d: remove the container at its end, as without -d.")
+@click.option(
+    "-P", "--service-ports", is_flag=True, help="Give it the ports of SERVICE, which must not run."
+)
+@ignored("--quiet-pull", "--quiet-build")
+@ignored("-l", "--label", takes_value=True)
+@refused("--use-aliases", way=_NO_NAMES)
+@refused("-p", "--publish", way=_OTHER_PORTS, takes_value=True)
 @click.argument("service", type=SHORT_NAME)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app
@@ -96,7 +107,8 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
     """Run COMMAND once, in a new container of SERVICE as the files describe it now.
 
     The services that it depends on are started first. SERVICE itself is neither started nor
-    changed. The container is removed at its end, and the exit status is that of COMMAND.
+    changed. Without -d, the container is removed at its end, and the exit status is that of
+    COMMAND.
 
     In a loop or a piped script, add </dev/null, or the container consumes the rest of the loop's
     input or of the script.
@@ -105,11 +117,17 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
         entrypoint=parse_entrypoint(how["entrypoint"]),
         write_volumes=how["write_volumes"],
         shares_volumes=True,
+        detach=Detachment(how["name"], auto_remove=how["rm"]) if how["detach"] else None,
+        service_ports=how["service_ports"],
     )
+    if settings.detach or settings.service_ports:
+        _require_newer_manager(app)
     project = ComposeProject(app, [service])
     [service] = project.named
     env = [*_variables_in(app, how["env_from_file"]), *how["env"]]
     remote = parse_command(command, how | {"env": tuple(env)}, project.found.variables)
+    if settings.detach:
+        remote = remote._replace(tty=False, ignores_stdin=True)
     mounts = run_mounts.parse_mounts(app, how["mounts"])
     selected = [service] if how["no_deps"] else with_dependencies(project.outline, [service])
     selected = [name for name in selected if name in project.enabled]
@@ -137,11 +155,31 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
         registry.renew_login(app, change.existing.details, change.headers)
         spec = preserve_unmanaged_fields(change.pinned_json, change.existing.spec_json)
     wanted = decode(spec, ServiceSpec)
+    if settings.service_ports:
+        _require_deployed_ports(project, service, wanted)
     container, loans = run_mounts.with_mounts(app, project, wanted, mounts)
     container = _with_capabilities(container, how["cap_add"], how["cap_drop"])
     template = replace(wanted.task_template, container_spec=container)
     settings = replace(settings, task_template=template)
     return run_one_off(app, name, remote, settings, loans)
+
+
+def _require_newer_manager(app: App) -> None:
+    """An older one would drop these options in silence."""
+    if manager_lacks(app, capabilities.LASTING_ONE_OFFS):
+        raise UnsupportedCommand(
+            "this manager runs an older release of swarmlet, which lacks -d and --service-ports",
+            advice="upgrade the cluster: swarmlet upgrade",
+        )
+
+
+def _require_deployed_ports(project: ComposeProject, service: str, wanted: ServiceSpec) -> None:
+    """A one-off gets the ports of the deployed service, which this command does not change."""
+    if set(project.deployed[service].details.spec.ports) != set(wanted.ports):
+        raise FailedPrecondition(
+            f"{service} is deployed with other ports than its file has now",
+            advice=f"remove it, which keeps its data: swarmlet compose rm -sf {service}",
+        )
 
 
 def _variables_in(app: App, files: Sequence[str]) -> list[str]:

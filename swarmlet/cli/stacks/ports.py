@@ -10,6 +10,8 @@ from swarmlet.model.api.docker.services import ApiService
 def describe_published_ports(deployed: Sequence[ApiService]) -> Iterator[str]:
     """Yield a line with ports and addresses for each service that publishes in ingress mode."""
     for service in deployed:
+        if service.stopped:
+            continue  # its port leads nowhere, or to another service
         groups = services.ports_by_address(service.spec.labels, service.endpoint.ports)
         for addresses, group in groups.items():
             runs = [run for run in port_ranges(group) if run.first and not run.is_host_mode]

@@ -59,20 +59,25 @@ def attend(
 ) -> int:
     """Start a one-off for the service or task ``target``, and return its exit status."""
     with shared_connection.connect(app.client, route, request, target) as connection:
-        session = _Session(app, connection, tty=request.tty, passes_input=passes_input)
+        session = _Session(app, connection, request, passes_input=passes_input)
         ended = shared_connection.run_async(partial(session.run, loans))
     if ended.error:
         error = RemoteError(500, ended.error, code=ended.code, advice=ended.advice)
         error.remote_exit_status = ended.exit_status
         raise error
+    if ended.container_id:
+        app.out(ended.container_id)
     return ended.exit_status
 
 
 class _Session:
-    def __init__(self, app: App, connection: Multiplexer, *, tty: bool, passes_input: bool) -> None:
+    def __init__(
+        self, app: App, connection: Multiplexer, request: OneOffRequest, *, passes_input: bool
+    ) -> None:
         self._app = app
         self._connection = connection
-        self._tty = tty
+        self._tty = request.tty
+        self._detaches = request.detach is not None
         self._passes_input = passes_input
         self._control = Channel[OneOffReport](connection.open(), OneOffReport, peer="the node")
         self._command = connection.open()
@@ -103,7 +108,10 @@ class _Session:
             return self._after_signal(ended)
         if ended is None:
             loss = self._connection.loss
-            raise OneOffLost(loss.message if loss else "")
+            error = OneOffLost(loss.message if loss else "")
+            if self._detaches:
+                error.outcome = "it may have started; see swarmlet service why"
+            raise error
         return ended
 
     async def _follow_reports(self, nursery: trio.Nursery) -> OneOffEnded | None:
@@ -179,6 +187,9 @@ class _Session:
                 await self._control.send(ResizeOneOff(*streams.terminal_size()))
 
     def _after_signal(self, ended: OneOffEnded | None) -> OneOffEnded:
+        if self._detaches:
+            self._app.warn("interrupted: the one-off may have started; see swarmlet service why")
+            return OneOffEnded(128 + self._signal)
         if self._signal != signal.SIGHUP:  # there is no terminal any more
             fate = "was stopped and removed" if ended else "is being stopped and removed"
             cause = "its output was closed" if self._signal == signal.SIGPIPE else "interrupted"

@@ -116,6 +116,8 @@ def run_one_off(
         shares_volumes=settings.shares_volumes,
         task_template=settings.task_template,
         lent_paths=tuple(loan.path for loan in loans),
+        detach=settings.detach,
+        service_ports=settings.service_ports,
     )
     try:
         return one_off.attend(

@@ -173,5 +173,5 @@ def _one_off_limits(view: StoreView, selector: str) -> Iterator[Resources]:
     services = {service.id for service in selected_services(view, selector)}
     for node in view.nodes():
         for container in () if node.id in view.down_nodes() else view.containers_on_node(node.id):
-            if container.one_off and container.one_off.service_id in services:
-                yield container.one_off.limits
+            if (one_off := container.live_one_off) and one_off.service_id in services:
+                yield one_off.limits

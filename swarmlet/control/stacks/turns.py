@@ -158,8 +158,8 @@ def services_with_one_offs(view: StoreView) -> Iterator[str]:
         if node.id in view.down_nodes():
             continue  # it reports no one-off's end, and would hold the plan up until it returns
         for container in view.containers_on_node(node.id):
-            if container.one_off:
-                yield container.one_off.service_id
+            if one_off := container.live_one_off:
+                yield one_off.service_id
 
 
 def awaited_restores(view: StoreView, plan: Plan) -> list[str]:

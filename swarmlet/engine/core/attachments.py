@@ -11,11 +11,12 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.engine.core import versions
-from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL, mount_too_new
+from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL, is_one_off, mount_too_new
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.core.versions import ApiFeature, ApiVersion
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.json_types import Json
+from swarmlet.model.objects import ContainerReport
 
 # --- attachments --------------------------------------------------------------------------------
 
@@ -37,6 +38,9 @@ _DEVICE_LIMITS: Final = (
     "BlkioDeviceReadIOps",
     "BlkioDeviceWriteIOps",
 )
+
+#: On a detached one-off. Its value is the one-off's ID, since an image can hand labels down.
+DETACHED_LABEL: Final = "swarmlet.one-off.detached"
 
 #: States in which a container has processes.
 _RUNS: Final = frozenset({"running", "paused"})
@@ -65,6 +69,18 @@ class EndpointRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 # --- engine responses ---------------------------------------------------------------------------
+
+
+def is_detached(summary: Mapping[str, Json]) -> bool:
+    """Whether an entry of ``GET /containers/json`` is a one-off that needs no client."""
+    labels = summary.get("Labels") or {}
+    return is_one_off(summary) and labels.get(DETACHED_LABEL) == labels.get(ATTACHED_LABEL)
+
+
+def report_of_one_off(summary: Mapping[str, Json]) -> ContainerReport:
+    name = summary["Names"][0].removeprefix("/")
+    is_running = summary.get("State") in _RUNS
+    return ContainerReport(summary["Labels"][ATTACHED_LABEL], summary["Id"], name, is_running)
 
 
 def parse_listed_container(summary: Mapping[str, Json]) -> PlainContainer | None:

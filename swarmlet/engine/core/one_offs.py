@@ -1,6 +1,7 @@
 """How a one-off's container differs from a task's, and what its failed start means. Pure."""
 
 from swarmlet.engine.core import convert
+from swarmlet.engine.core.attachments import DETACHED_LABEL
 from swarmlet.model.json_types import JsonObject
 from swarmlet.rpc.one_offs import StartOneOff
 
@@ -21,8 +22,13 @@ def one_off_body(body: JsonObject, start: StartOneOff, *, owns_data: bool) -> Js
         "AttachStdout": True,
         "AttachStderr": True,
     }
-    # Its output may be a dump of the database, which must neither fill the disk nor be shipped.
-    host = body["HostConfig"] | {"LogConfig": {"Type": "none"}}
+    if request.detach:
+        body["Labels"][DETACHED_LABEL] = start.task.task_id
+        body["StdinOnce"] = False
+        host = body["HostConfig"] | {"AutoRemove": request.detach.auto_remove}
+    else:
+        # Its output may be a dump of the database, which must neither fill the disk nor be shipped.
+        host = body["HostConfig"] | {"LogConfig": {"Type": "none"}}
     if request.tty and request.console_size:
         host["ConsoleSize"] = list(request.console_size)
     if request.image:

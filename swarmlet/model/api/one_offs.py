@@ -3,8 +3,16 @@
 from typing import Final
 
 from swarmlet.model.access.roles import Permission
-from swarmlet.model.api_routes import Audit, TypedRoute, Upgraded
+from swarmlet.model.api_routes import ApiBody, Audit, Nothing, TypedRoute, Upgraded
 from swarmlet.model.one_offs import ForwardRequest, OneOffRequest
+
+
+class DetachedOneOff(ApiBody, frozen=True, kw_only=True):
+    name: str
+    container_id: str
+    node: str
+    running: bool
+
 
 _OPERATE: Final = Permission.OPERATE
 
@@ -16,7 +24,7 @@ RUN_ONE_OFF: Final = TypedRoute(
     Upgraded,
     "0.5",
     101,
-    audit=Audit(shows=("User", "WriteVolumes")),
+    audit=Audit(shows=("User", "WriteVolumes", "ServicePorts")),
 )
 RUN_TOOLS: Final = TypedRoute(
     "POST",
@@ -27,7 +35,15 @@ RUN_TOOLS: Final = TypedRoute(
     "0.5",
     101,
     audit=Audit(shows=("Image", "User", "Privileged")),
-    ignores=("Slot", "WriteVolumes", "TaskTemplate", "SharesVolumes", "LentPaths"),
+    ignores=(
+        "Slot",
+        "WriteVolumes",
+        "TaskTemplate",
+        "SharesVolumes",
+        "LentPaths",
+        "Detach",
+        "ServicePorts",
+    ),
 )
 FORWARD_PORT: Final = TypedRoute(
     "POST",
@@ -38,4 +54,12 @@ FORWARD_PORT: Final = TypedRoute(
     "0.5",
     101,
     audit=Audit(shows=("Port",)),
+)
+LIST_DETACHED: Final = TypedRoute(
+    "GET",
+    "/swarmlet/services/{id}/one-offs",
+    Permission.ADMIN,
+    Nothing,
+    list[DetachedOneOff],
+    "0.7",
 )

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from swarmlet.model.one_offs import Detachment
 
 # -- run -------------------------------------------------------------------------------------------
 
@@ -16,6 +17,15 @@ def test_run_before_up_starts_the_dependencies_and_not_the_service(compose, shop
     assert (request.cmd, request.env) == (("migrate", "-v"), ("A=1",))
     assert "by hand" not in compose("up -d").err
     assert shop.take_events() == ["start web"]
+
+
+def test_run_detaches_only_with_a_manager_that_would_not_drop_the_option(compose, shop, one_offs):
+    compose("run -d --rm --name job web migrate", 7)
+    assert one_offs()[0].detach == Detachment("job", auto_remove=True)
+    shop.claim_version("0.6.0")
+    with shop.unchanged():
+        assert "older release" in compose("run -d web migrate", 16).err
+    assert len(one_offs()) == 1
 
 
 @pytest.mark.usefixtures("running")
@@ -307,7 +317,7 @@ def test_a_mistaken_or_unsupported_compose_command_gives_advice_and_changes_noth
         ("-f none.yml up", 8, "none.yml"),
         ("--project-directory / up", 2, "has a compose.yaml"),
         ("run -v .:x web", 2, "must be below /"),
-        ("run --service-ports web", 16, "has no --service-ports"),
+        ("run --publish 80:80 web", 16, "has no --publish"),
         ("cp web:/a b --backup", 16, "has no --backup"),
         ("up -d --exit-code-from web", 2, "contradict"),
         ("pause", 16, "swarmlet compose stop"),

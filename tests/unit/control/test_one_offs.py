@@ -5,9 +5,16 @@ from msgspec.structs import replace
 from swarmlet.control import forwarding, one_offs, planned_work, reboots
 from swarmlet.control.volumes import notes
 from swarmlet.errors import FailedPrecondition, NotFound
-from swarmlet.model.objects import NodeState
+from swarmlet.model.objects import ContainerReport, NodeState
+from swarmlet.model.one_offs import OneOffRequest
 from swarmlet.model.specs import Availability, Placement
-from swarmlet.state.commands import AttachContainer, DeleteService, DetachContainers
+from swarmlet.state import volumes
+from swarmlet.state.commands import (
+    AttachContainer,
+    DeleteService,
+    DetachContainers,
+    ReportContainers,
+)
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import a_network, a_service
@@ -29,7 +36,9 @@ def nodes_for(world, service="db", slot="", holders=()):
 
 def attach(world, node_id, service="db"):
     task = replace(one_offs.draft(world.store, world.found(service), IDENT, ""), node_id=node_id)
-    return AttachContainer(container=one_offs.record_of(world.store, task, f"a.run.{IDENT}"))
+    return AttachContainer(
+        container=one_offs.record_of(world.store, task, f"a.run.{IDENT}", OneOffRequest())
+    )
 
 
 def database(world, **settings):
@@ -148,3 +157,14 @@ def test_a_one_off_takes_no_clients_of_its_service_and_is_removed_with_the_servi
     assert world.store.container(IDENT) is None
     [refusal] = world.do(late)
     assert "was removed" in refusal.message
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_detached_one_off_holds_its_node_and_its_volumes_only_until_it_ends(world, is_running):
+    home = database(world, **COPIED)
+    scale_to_zero(world)
+    world.ok(attach(world, home))
+    report = ContainerReport(IDENT, "c" * 64, f"a.run.{IDENT}", is_running)
+    world.ok(ReportContainers(node_id=home, reports=(report,)))
+    assert bool(planned_work.one_off_lines(world.store, home)) == is_running
+    assert volumes.has_one_off(world.store, world.group()) == is_running

@@ -1,12 +1,15 @@
 """The requests that managers on other nodes may send to a node's engine."""
 
+from contextlib import nullcontext
+
 import h11
 import msgspec
 import pytest
 import trio
 from swarmlet.engine.client import Engine
 from swarmlet.engine.connection import unix_connector
-from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.core.attachments import DETACHED_LABEL
+from swarmlet.engine.core.convert import ATTACHED_LABEL, ONE_OFF_LABEL, TASK_LABEL
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.remote_proxy import HEAD_BYTES, LIST_COMPOSE_CONTAINERS, RemoteEngineProxy
 from swarmlet.errors import EngineError, NotFound
@@ -79,6 +82,28 @@ async def test_the_containers_of_compose_can_be_listed(proxied, engine):
     assert await send_request(proxied, LIST_COMPOSE_CONTAINERS) == b"what it said"
 
 
+@pytest.mark.parametrize(("method", "action"), [("POST", "/kill"), ("DELETE", "")])
+@pytest.mark.parametrize(
+    ("labels", "is_allowed"),
+    [
+        ({ATTACHED_LABEL: "o1", ONE_OFF_LABEL: "true", DETACHED_LABEL: "o1"}, True),
+        ({ATTACHED_LABEL: "o1", ONE_OFF_LABEL: "true", DETACHED_LABEL: "inherited"}, False),
+        ({TASK_LABEL: "t1"}, False),
+        (None, False),
+    ],
+)
+async def test_only_a_detached_one_off_can_be_ended(
+    proxied, engine, method, action, labels, is_allowed
+):
+    details = msgspec.json.encode({"Id": OURS, "Name": "/a.run.o1", "Config": {"Labels": labels}})
+    target = f"/v1.41/containers/{OURS}{action}"
+    engine.scripts[f"/v1.41/containers/{OURS}/json"] = lambda visit: visit.answer(200, details)
+    engine.scripts[target] = logs
+    with nullcontext() if is_allowed else pytest.raises(EngineError, match="may not ask this"):
+        await send_request(proxied, target, method)
+    assert (engine.visits[-1].target == target) == is_allowed
+
+
 async def test_container_that_is_no_task_is_reported_as_not_found(proxied):
     with pytest.raises(EngineError, match="No such container") as refusal:
         await send_request(proxied, f"/v1.41/containers/{THEIRS}/logs")
@@ -90,8 +115,6 @@ async def test_container_that_is_no_task_is_reported_as_not_found(proxied):
     [
         ("GET", "/v1.41/info"),
         ("GET", "/v1.41/containers/json?all=1"),
-        ("POST", f"/v1.41/containers/{OURS}/kill"),
-        ("DELETE", f"/v1.41/containers/{OURS}"),
         ("POST", f"/v1.41/containers/{OURS}/update"),
         ("GET", f"/v1.41/containers/{OURS}/../{OURS}/logs"),
         ("GET", f"/v1.41/v1.41/containers/{OURS}/logs"),

@@ -22,6 +22,7 @@ from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.stamps import read_stamp, remove_stamp, write_stamp, wrong_volume
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
+from swarmlet.engine.core.attachments import is_detached
 from swarmlet.engine.core.volumes import container_name, is_stopped, parse_volume
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VolumeOutdated
@@ -132,12 +133,15 @@ class VolumeStorage:
     ) -> bool:
         """Remove the containers of ended tasks from a volume. Returns whether no other is left."""
         containers = await self._engine.volume_users([name])
-        ended = [c for c in containers if is_stopped(c) and convert.task_id_of(c)]
+        # An ended one-off is kept only for its log, and must not hold up a restore or a move.
+        ours = (c for c in containers if convert.task_id_of(c) or is_detached(c))
+        ended = [c for c in ours if is_stopped(c)]
         for container in containers:
             if container not in ended and not (spare_readers and _only_reads(container, [name])):
                 raise _in_use(container)
         for container in ended:
-            await logs.archive_before_removal(convert.task_id_of(container))
+            if task_id := convert.task_id_of(container):
+                await logs.archive_before_removal(task_id)
             await self._engine.remove(container["Id"])
         return len(ended) == len(containers)
 

@@ -193,3 +193,10 @@ async def test_only_a_one_off_with_local_files_uses_the_rpc_method_that_older_no
         await post(api, RUN, body, LOCAL_ADMIN)
     methods = [call.args[2] for call in streams.offer.call_args_list]
     assert methods == [streams.ONE_OFF, streams.ONE_OFF_WITH_PATHS]
+
+
+async def test_only_an_admin_detaches_a_one_off(api, ids, offered):
+    reply = await post(api, RUN, {"Detach": {}})
+    assert (reply.status, "only an admin" in reply.message, offered()) == (403, True, [])
+    await post(api, RUN, {"Detach": {}}, LOCAL_ADMIN)
+    assert offered()[0].request.detach is not None
