@@ -6,6 +6,7 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmlet.model.api_parts import Part, always, documented_as
+from swarmlet.model.outcomes import OutcomeCause, OutcomeState
 
 #: An update that goes on after failures may end with only the old tasks.
 NOT_UPDATED: Final = "no task runs the new version"
@@ -115,12 +116,12 @@ class ServiceVerdict(msgspec.Struct, frozen=True, rename="pascal"):
     budget_wait: str = ""
 
 
-class OutcomeReport(msgspec.Struct, frozen=True, rename="pascal"):
-    """The outcome of the present version, in the words of :mod:`.outcomes` or a newer manager's."""
+class OutcomeReport(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
+    """Whether the present version of a service is pending, serves, is proven or has failed."""
 
-    state: str
-    #: Why it is pending or has failed; "" if it serves.
-    cause: str = ""
+    state: Annotated[str, documented_as(OutcomeState)]
+    #: Why it is pending or has failed; left out if it serves.
+    cause: Annotated[str, documented_as(OutcomeCause)] = ""
     reason: str = ""
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from swarmlet.control import trial
 from swarmlet.control.outcomes import incidents
 from swarmlet.control.stacks.verdict import Readiness, Verdict, is_new_version
+from swarmlet.model.defaults import MONITOR
 from swarmlet.model.objects import Service
 from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import Instant
@@ -29,6 +30,8 @@ def unproven_recovery(
             incident = incidents.before(view, service, task)
             if incident is None or incident.last.ended_at < failing_since:
                 continue
+            if incident.longest_run < MONITOR:
+                continue  # every deployment watches its tasks for longer
             if abs(now - task.up_since) < min(2 * incident.longest_run, trial.FIRST_MINUTE):
                 crash = incident.last
                 waiting = Verdict(

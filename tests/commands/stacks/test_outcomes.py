@@ -92,6 +92,8 @@ def test_a_command_that_is_repeated_after_the_cause_was_mended_succeeds(shop, li
     shop.write({"services": {"web": {"image": "app:1", "restart": "always"}}})
     shop.run(line, 9)
     del shop.engine.programs["app:1"]
+    for container in shop.engine.containers.values():  # the next task may take one over
+        container["Program"] = None
     shop.run(line)
 
 

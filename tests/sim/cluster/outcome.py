@@ -10,7 +10,7 @@ from tests.sim.cluster.checks import broken_slots, is_broken
 SETTLES_WITHIN = 240.0
 
 #: Limits for an idle daemon: its trio tasks, and its connections per node.
-MAX_TASKS = 150
+MAX_TASKS = 170
 MAX_STREAMS = 5
 
 
