@@ -72,8 +72,11 @@ def _running(service: ApiService) -> RunningService:
 def _with_health(
     app: App, existing: Mapping[str, EditableService], wanted: Collection[ServiceSpec]
 ) -> dict[str, EditableService]:
-    """The services with the health of those that may run again, as under Compose."""
+    """The services with the health of those that may run again, or may have left a volume."""
     names = [s.name for s in wanted if AS_COMPOSE_LABEL in s.labels and s.name in existing]
+    for name in sorted(existing.keys() - {spec.name for spec in wanted}):
+        if writers.written_mounts(writers.Writer.of(existing[name].details.spec)):
+            names.append(name)
     result = dict(existing)
     fetched = fetch_all_progress(app.client, [existing[name].details.id for name in names])
     for name, (service, _) in zip(names, fetched, strict=True):

@@ -23,7 +23,7 @@ from swarmlet.model.dependencies import Dependency, dependencies_in
 from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.model.stack_planning.migrations import migrations_of, reason_to_serve
 from swarmlet.model.stack_planning.planner import compute_plan
-from swarmlet.model.stack_planning.reruns import with_reruns
+from swarmlet.model.stack_planning.reruns import has_final_exit, with_reruns
 from swarmlet.model.stack_planning.running import Claim, RunningStack, ServiceTarget, WantedState
 from swarmlet.model.stack_planning.sharers import SharedVolumes
 from swarmlet.model.stack_planning.updates import ServiceUpdate, typed
@@ -100,7 +100,7 @@ def plan_deployment(
     ]
     dropped = sorted(running.services.keys() - asked.keys() - set(wanted.spared))
     state = WantedState(targets, dropped, prunes=wanted.prune, prunes_after_success=wanted.atomic)
-    plan = compute_plan(running, state)
+    plan = compute_plan(_with_exits(running, existing, asked), state)
     _refuse(plan.unmet)
 
     ordered = {step.service: step.after for step in plan.steps}
@@ -115,6 +115,18 @@ def plan_deployment(
     orphans = () if wanted.prune else tuple(dropped)
     whole = StackPlan(steps=tuple(reported), obsolete=plan.obsolete, orphans=orphans)
     return PlannedDeployment(tuple(steps), whole, services)
+
+
+def _with_exits(
+    running: RunningStack, existing: Mapping[str, EditableService], deployed: Collection[str]
+) -> RunningStack:
+    """Mark the services outside the deployment that have exited for good. They hold no volume."""
+    services = dict(running.services)
+    for name, service in existing.items():
+        health = service.details.health
+        if name not in deployed and has_final_exit(health) and not health.running_tasks:
+            services[name] = services[name]._replace(has_exited=True)
+    return running._replace(services=services)
 
 
 def _update_of(wanted: WantedService, existing: EditableService | None) -> ServiceUpdate:

@@ -101,6 +101,9 @@ class _Order:
         """Let a claim's taker come after its holder."""
         taker = claim.taker
         holder = claim.holder
+        if claim.is_hopeless:
+            self.unmet.append(claim)
+            return
         if not self.is_given_up(claim):
             return
         if self._wanted.must_go_through and holder in self.after:

@@ -14,6 +14,8 @@ class RunningService(NamedTuple):
     ports: Sequence[PortConfig] = ()
     routes: Sequence[RouteRecord] = ()
     is_stopped: bool = False
+    #: Its tasks have ended for good, and the plan does not run it again.
+    has_exited: bool = False
 
 
 class RunningStack(NamedTuple):
@@ -66,3 +68,5 @@ class Claim(NamedTuple):
     volume: str = ""
     #: If not, the holder only should go first, and both may have it for a while.
     is_binding: bool = True
+    #: No order can meet it, whatever the plan does with the holder.
+    is_hopeless: bool = False

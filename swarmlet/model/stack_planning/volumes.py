@@ -5,6 +5,7 @@ Two databases on the same files destroy them. :mod:`swarmlet.model.volumes.write
 
 from collections.abc import Iterator, Mapping
 
+from swarmlet.model.defaults import update_policy
 from swarmlet.model.dependencies import reachable
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
@@ -29,6 +30,7 @@ def volume_claims(running: RunningStack, wanted: WantedState) -> Iterator[Claim]
         name: service.spec
         for name, service in running.services.items()
         if not service.is_stopped or name in started_as_is
+        if not service.has_exited
     }
     staying = {name: spec for name, spec in holders.items() if name not in updated}
     yield from _beside_staying(updated, staying, wanted)
@@ -53,11 +55,15 @@ def _beside_staying(
                 conflict += ", which is not in the file, but still exists"
                 advice = (
                     "if you have renamed it, deploy with --prune (compose: --remove-orphans); "
-                    f"if both shall run, put {other.name} back into the file"
+                    f"if both shall run, put {other.name} back into the file, "
+                    "or give both files at once"
                 )
             else:
                 conflict += f", since this command does not update {other.name}"
-                advice = f"let it update {other.name} too, without --no-recreate"
+                advice = (
+                    f"let it update {other.name} too: name that service, "
+                    "and leave out any --no-recreate"
+                )
             yield Claim(own.name, other.name, conflict, advice, volume)
 
 
@@ -68,14 +74,30 @@ def _passed(before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec])
     def givers(name: str) -> Iterator[str]:
         return (each.giver for each in passed if each.taker == name)
 
+    def gradual_givers(name: str) -> Iterator[str]:
+        return (each for each in givers(name) if _is_gradual(before[each], after.get(each)))
+
     for giver, taker, volume in passed:
-        # In a swap neither can go first. Both stop, and then their node starts them.
-        if taker in reachable([giver], givers):
-            continue
         is_forbidden = writers.forbidden_volume(Writer.of(after[taker]), Writer.of(before[giver]))
         advice = f"first run swarmlet service stop {giver}"
         conflict = _conflict(taker, giver, volume)
-        yield Claim(taker, giver, conflict, advice, volume, is_binding=bool(is_forbidden))
+        if taker not in reachable([giver], givers):
+            yield Claim(taker, giver, conflict, advice, volume, is_binding=bool(is_forbidden))
+            continue
+        # In a swap neither can go first. Both stop, and then their node starts them. But in steps,
+        # each would keep a task on its old volume until its first new task runs.
+        is_stuck = giver in gradual_givers(taker) and taker in reachable([giver], gradual_givers)
+        if is_stuck and is_forbidden:
+            conflict += ", since the two swap their volumes, but replace their tasks in steps"
+            yield Claim(taker, giver, conflict, f"{advice} {taker}", volume, is_hopeless=True)
+
+
+def _is_gradual(old: ServiceSpec, new: ServiceSpec | None) -> bool:
+    """Whether an update stops only some of a service's tasks before it starts the first new one."""
+    if new is None:
+        return False
+    at_once = update_policy(new.update_config).parallelism
+    return 0 < at_once < min(old.replicas, new.replicas)
 
 
 def _conflict(taker: str, holder: str, volume: str) -> str:
