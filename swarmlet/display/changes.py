@@ -36,12 +36,13 @@ _SHOWN_WITH_VALUES: Final = {
 #: A counter whose only effect is that a change replaces the tasks.
 FORCED: Final = "TaskTemplate.ForceUpdate"
 MOUNTS: Final = "TaskTemplate.ContainerSpec.Mounts"
+SHARERS: Final = f"Labels.{SHARES.name}"
 #: Labels that a deployment writes, with the user's words for what they record.
 _RECORDED: Final = {
     f"Labels.{PULL.name}": "pull_policy",
     f"Labels.{DEPENDS_ON.name}": "depends_on",
     f"Labels.{CONTAINER_NAME_LABEL}": "container_name",
-    f"Labels.{SHARES.name}": "the services that share its volumes",
+    SHARERS: "the services that share its volumes",
 }
 #: The lists of a container's files, each with the key of a file's name in the cluster.
 _FILE_LISTS: Final = {
@@ -101,6 +102,9 @@ def summarize_fields(changed: Iterable[FieldDiff]) -> str:
         for difference in by_file(changed, {})
         if difference.path != f"Labels.{IMAGE_LABEL}"
     }
+    # The record of a volume's sharers is renewed with any change. The user has not written it.
+    if len(by_path) > 1:
+        by_path.pop(SHARERS, None)
     with_values = [
         f"{word} {_before_and_after(by_path.pop(path))}"
         for path, word in _SHOWN_WITH_VALUES.items()

@@ -46,6 +46,7 @@ from swarmlet.model.validate.specs import (
     service_warnings,
 )
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
+from swarmlet.model.volumes.writers import SHARES
 from swarmlet.state.plans import running_plan
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.stopping import is_held, is_stopped, waits_for_job
@@ -107,7 +108,9 @@ async def admit(
         spec, notices = await images.resolve_image(call, spec, old)
         warnings += notices
         await compose_projects.check_service(call, spec, old)
-        other_writers.require_one_owner(call.unfiltered.view(), spec, old.spec if old else None)
+        if SHARES.name in spec.labels:  # Docker's client gets what Swarm gives it
+            before = old.spec if old else None
+            other_writers.require_one_owner(call.unfiltered.view(), call.caller, spec, before)
         spec = docker_deploys.with_record(call, spec, old)
         spec = other_writers.as_storable(call.backend.view(), spec)
     moved, conflicts = await port_conflicts.resolve_port_conflicts(call.unfiltered, spec, old)
@@ -125,6 +128,12 @@ def admit_start(call: ApiCall, service: Service) -> None:
     require_data(call.unfiltered.view(), service)
 
 
+def require_free_volumes(call: ApiCall, service: Service, spec: ServiceSpec) -> None:
+    """Check the spec with which a stopped service starts. Raises FailedPrecondition."""
+    if SHARES.name in spec.labels:
+        other_writers.require_free_for_start(call.unfiltered.view(), call.caller, service, spec)
+
+
 def follows_main(sidecar: Service, main: Service, verb: str) -> FailedPrecondition:
     """The refusal to stop or start a sidecar alone."""
     return FailedPrecondition(
@@ -140,6 +149,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
     return [
         *await request_warnings(call, admitted, old),
         *state_warnings(call.backend.view(), admitted.requested, before, in_stack=in_stack),
+        *_writers_in_stack(call, admitted, before),
         *_loosened_guards(call, admitted, before),
         *_stays_stopped(call, old),
         *_may_be_undone(call, admitted.spec),
@@ -179,6 +189,15 @@ def state_warnings(
         *map(SpecNotice, serving.warnings(view, spec, before)),
         *map(SpecNotice, planned_work.update_warnings(view, updated)),
     ]
+
+
+def _writers_in_stack(
+    call: ApiCall, admitted: Admitted, old: ServiceSpec | None
+) -> list[SpecNotice]:
+    spec = admitted.requested
+    if call.query.get("deployment") or docker_deploys.is_deploying(call, spec):
+        return []  # a file has given the volume to both
+    return [*map(SpecNotice, other_writers.warnings_in_stack(call.backend.view(), spec, old))]
 
 
 def _loosened_guards(

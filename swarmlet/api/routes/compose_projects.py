@@ -14,6 +14,7 @@ import trio
 
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routes import port_conflicts
+from swarmlet.control.volumes import other_writers
 from swarmlet.engine.core.volumes import is_stopped, parse_volume
 from swarmlet.engine.remote_proxy import LIST_COMPOSE_CONTAINERS
 from swarmlet.errors import FailedPrecondition, SwarmletError
@@ -59,6 +60,10 @@ class _NodeProjects(NamedTuple):
 async def check_services(call: ApiCall, body: ComposeCheck) -> Nothing:
     """``POST /swarmlet/services/check-compose``: refuse a stack that harms a Compose project."""
     view = await fresh_view(call)
+    # The write of each service is checked too. But a dry run writes none.
+    for spec in body.services:
+        old = view.service_by_name(spec.name)
+        other_writers.require_one_owner(view, call.caller, spec, old.spec if old else None)
     claims = [_claim(spec, view.service_by_name(spec.name)) for spec in body.services]
     await _require_harmless(call, claims, imported=body.imported)
     return Nothing()

@@ -31,13 +31,19 @@ def note_listing(call: ApiCall, criteria: Filters) -> None:
             _LISTED[call.exchange.connection] = (label, call.unfiltered.view().index)
 
 
+def is_deploying(call: ApiCall, spec: ServiceSpec) -> bool:
+    """Whether Docker's client writes this spec as a part of its stack's deployment."""
+    label, _ = _LISTED.get(call.exchange.connection, ("", 0))
+    return label == f"{STACK_LABEL}={stack_of(spec)}"
+
+
 def with_record(call: ApiCall, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
     """A spec with the record of its sharers, if Docker's client deploys it and it needs one."""
-    label, listed_at = _LISTED.get(call.exchange.connection, ("", 0))
-    if label != f"{STACK_LABEL}={stack_of(spec)}":
+    if not is_deploying(call, spec):
         return spec
     if SHARES.name in spec.labels or not writers.written_mounts(Writer.of(spec)):
         return spec
+    _, listed_at = _LISTED[call.exchange.connection]
     return _with_record(call.unfiltered.view(), spec, old, listed_at)
 
 

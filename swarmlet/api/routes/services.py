@@ -310,6 +310,8 @@ async def _set_stopped(call: ApiCall, *, stops: bool, force: bool = False) -> No
         raise admission.follows_main(service, main, "stop" if stops else "start")
     if not (stops or force):
         admission.admit_start(call, service)
+    if not stops:
+        admission.require_free_volumes(call, service, service.spec)
     await call.backend.propose(SetStopped(id=service.id, is_stopped=stops))
     return Nothing()
 

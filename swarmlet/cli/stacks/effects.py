@@ -13,6 +13,7 @@ from swarmlet.client.typed import decode, find
 from swarmlet.display.changes import (
     FORCED,
     MOUNTS,
+    SHARERS,
     author_cells,
     by_file,
     changed_targets,
@@ -26,7 +27,6 @@ from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import POLICY
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
-from swarmlet.model.volumes.writers import SHARES
 from swarmlet.runtime.plain_text import one_line
 
 _VARIABLES: Final = "TaskTemplate.ContainerSpec.Env"
@@ -78,9 +78,8 @@ def find_effects(app: App, service: EditableService, desired: Json, wording: Wor
     told = {f"{_VARIABLES}.{name}" for name in wording.told_variables}
     told.update(wording.files[name] for name in wording.told_files)
     told.update(_told_with_mounts(service, desired, changes))
-    # The record of a volume's sharers is renewed with any change. The user has not written it.
     if len(changes) > 1:
-        told.add(f"Labels.{SHARES.name}")
+        told.add(SHARERS)  # it is renewed with any change
     untold = [change for change in by_file(changes, wording.files) if change.path not in told]
     return Effects(_summarize(untold), losses)
 

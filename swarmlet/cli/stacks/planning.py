@@ -34,7 +34,7 @@ from swarmlet.cli.stacks.lost_values import Running
 from swarmlet.cli.stacks.origins import OriginCheck
 from swarmlet.cli.stacks.ports import port_holders, with_port_dependencies
 from swarmlet.cli.stacks.privileges import drop_forbidden_privileges
-from swarmlet.cli.stacks.reruns import with_reruns
+from swarmlet.cli.stacks.reruns import ended_writers, with_reruns
 from swarmlet.cli.stacks.steps import StackChange
 from swarmlet.cli.stacks.treatments import (
     Treatment,
@@ -227,7 +227,7 @@ class Planner:
             {spec.name: spec for spec in loaded.left_out} | in_hand,
             {name: service.details.spec for name, service in existing.items()},
             updated=updated,
-            idle=stopped - started_as_is,
+            idle=(stopped - started_as_is) | ended_writers(self._app, existing, in_hand),
         )
 
     def _origin_check(self) -> OriginCheck | None:

@@ -6,10 +6,12 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_all_progress
 from swarmlet.cli.stacks.changes import DesiredService, replaces_tasks
+from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.spec_diff import comparable
+from swarmlet.model.volumes.writers import Writer, written_mounts
 
 _FINAL: Final = (SlotProblemCause.ENDED, SlotProblemCause.FAILED)
 
@@ -48,6 +50,23 @@ def with_reruns(
     for name in result.keys() & jobs_run:
         result[name] = result[name]._replace(reruns=False)
     return result
+
+
+def ended_writers(
+    app: App, existing: Mapping[str, EditableService], in_hand: Collection[str]
+) -> set[str]:
+    """The writers of volumes that have exited for good, and that this command does not rerun."""
+    ids = {
+        name: service.details.id
+        for name, service in existing.items()
+        if name not in in_hand and written_mounts(Writer.of(service.details.spec))
+    }
+    fetched = fetch_all_progress(app.client, list(ids.values())) if ids else []
+    return {
+        name
+        for name, (_, status) in zip(ids, fetched, strict=True)
+        if has_final_exit(status) and not status.running
+    }
 
 
 def gets_new_tasks(service: DesiredService) -> bool:

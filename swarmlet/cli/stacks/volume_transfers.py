@@ -9,6 +9,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.model.defaults import update_policy
 from swarmlet.model.dependencies import Dependency, reachable
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
@@ -21,8 +22,8 @@ _Needs = Mapping[str, Sequence[Dependency]]
 class StackWriters:
     """The services of a stack's file beside those that the stack has now, by their names.
 
-    ``updated`` get their spec from the file. ``idle`` are stopped, and get no task with their
-    present spec.
+    ``updated`` get their spec from the file. ``idle`` are stopped or have exited, and get no
+    task with their present spec.
     """
 
     def __init__(
@@ -94,12 +95,14 @@ class StackWriters:
     def _second_writer(self, name: str, other: str, volume: str) -> InvalidSpec:
         if other in self._file:
             reason = f"since this command does not update {other}"
-            advice = f"let it update {other} too, without --no-recreate"
+            advice = (
+                f"let it update {other} too: name that service, and leave out any --no-recreate"
+            )
         else:
             reason = "which is not in the file, but still exists"
             advice = (
                 "if you have renamed it, deploy with --prune (compose: --remove-orphans); "
-                f"if both shall run, put {other} back into the file"
+                f"if both shall run, put {other} back into the file, or give both files at once"
             )
         return _refusal(name, other, volume, reason, advice)
 
@@ -117,6 +120,9 @@ class StackWriters:
         def givers(name: str) -> Iterator[str]:
             return (each.giver for each in passed if each.taker == name)
 
+        def gradual_givers(name: str) -> Iterator[str]:
+            return (giver for giver in givers(name) if _is_gradual(running[giver], changed[giver]))
+
         def needed(name: str) -> Iterator[str]:
             yield from (need.service for need in needs.get(name, ()))
             yield from port_holders.get(name, ())
@@ -128,11 +134,27 @@ class StackWriters:
                 reason = f"since {giver} waits for {taker}, because of depends_on or a port"
                 advice = f"first run swarmlet service stop {giver}"
                 raise _refusal(taker, giver, volume, reason, advice)
+            # Each would keep a task on its old volume until its first new task runs.
+            is_stuck = giver in gradual_givers(taker) and taker in reachable(
+                [giver], gradual_givers
+            )
+            if is_stuck and writers.forbidden_volume(
+                self._recorded(taker), Writer.of(running[giver])
+            ):
+                reason = "since the two swap their volumes, but replace their tasks in steps"
+                advice = f"first run swarmlet service stop {giver} {taker}"
+                raise _refusal(taker, giver, volume, reason, advice)
             # In a swap neither can go first. Both stop, and then their node starts them.
             if taker not in reachable([giver], givers):
                 # The giver is not awaited, since it may get healthy only when the taker runs.
                 needs.setdefault(taker, []).append(Dependency(giver, awaited=False))
         return needs
+
+
+def _is_gradual(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether an update stops only some of a service's tasks before it starts the first new one."""
+    at_once = update_policy(new.update_config).parallelism
+    return 0 < at_once < min(old.replicas, new.replicas)
 
 
 def _refusal(name: str, other: str, volume: str, reason: str, advice: str) -> InvalidSpec:

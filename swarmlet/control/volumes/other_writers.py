@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.access.roles import Caller
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, stack_of
@@ -130,28 +131,72 @@ def as_storable(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, labels={k: v for k, v in spec.labels.items() if k != writers.SHARES.name})
 
 
-def require_one_owner(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+def require_one_owner(
+    view: StoreView, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None
+) -> None:
     """Raise FailedPrecondition if a second stack's file would take a volume as its own.
 
     That happens when a file with a fixed ``name`` for its volume is deployed under another name.
     """
-    if writers.SHARES.name not in spec.labels:
-        return  # Docker's client gets what Swarm gives it
+    for holder in _other_owners(view, spec, before):
+        raise _second_owner(caller, spec, holder)
+
+
+def require_free_for_start(
+    view: StoreView, caller: Caller, service: Service, spec: ServiceSpec
+) -> None:
+    """Raise FailedPrecondition if another stack has taken the volume of a stopped service.
+
+    ``spec`` is the one with which it is to start.
+    """
+    for holder in _other_owners(view, spec, None):
+        # Stacks that have shared a volume since an earlier release must be able to start again.
+        if not _have_run_together(view, service, holder):
+            raise _second_owner(caller, spec, holder)
+
+
+def _other_owners(
+    view: StoreView, spec: ServiceSpec, before: ServiceSpec | None
+) -> Iterator[Holder]:
     for holder in _holders_with_tasks(view, writers.joined(before, spec)):
         other = holder.service.spec
         volume = holder.clash.volume
         if stack_of(other) != stack_of(spec) and _owns(spec, volume) and _owns(other, volume):
-            raise FailedPrecondition(
-                f"{spec.name} would write to volume {volume}, which the file of another stack "
-                "has given to one of its services",
-                advice="give the volume another name, or stop that service; if both shall write "
-                "to it, declare it with external: true",
-            )
+            yield holder
+
+
+def _second_owner(caller: Caller, spec: ServiceSpec, holder: Holder) -> FailedPrecondition:
+    other = holder.service.spec
+    name = other.name if caller.sees(other.labels) else "one of its services"
+    return FailedPrecondition(
+        f"{spec.name} would write to volume {holder.clash.volume}, which the file of another stack "
+        f"has given to {name}",
+        advice="give the volume another name, or stop that service; if both shall write "
+        "to it, declare it with external: true",
+    )
 
 
 def _owns(spec: ServiceSpec, volume: str) -> bool:
     mounts = spec.task_template.container.mounts
     return any(mount.source == volume and writers.is_declared(mount) for mount in mounts)
+
+
+def warnings_in_stack(
+    view: StoreView, spec: ServiceSpec, before: ServiceSpec | None
+) -> Iterator[str]:
+    """Warn if a change by hand gives a volume a second writer in a stack without records.
+
+    With records, the task waits and says why.
+    """
+    for holder in _holders_with_tasks(view, writers.joined(before, spec)):
+        other = holder.service.spec
+        if stack_of(spec) and stack_of(other) == stack_of(spec) and not holder.clash.is_forbidden:
+            yield _also_writes(holder)
+
+
+def _also_writes(holder: Holder) -> str:
+    name = holder.service.spec.name
+    return f"service {name} also writes to volume {holder.clash.volume}; {_HARM}"
 
 
 def warnings(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[str]:
@@ -162,7 +207,7 @@ def warnings(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> 
         is_one_group = bool(main_name(spec)) and main_name(other) == main_name(spec)
         # Within a stack, the two either come from one file, or one of them waits and says why.
         if not (is_one_stack or is_one_group):
-            yield f"service {other.name} also writes to volume {holder.clash.volume}; {_HARM}"
+            yield _also_writes(holder)
     if before and is_single(before) and most_replicas(spec) > 1 and not is_opted_out(spec.labels):
         lost = set(exclusive_sources(before)) - set(exclusive_sources(spec))
         mounted = {mount.source for mount in writers.written_mounts(Writer.of(spec))}

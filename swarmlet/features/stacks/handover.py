@@ -63,6 +63,8 @@ async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
             admitted = replace(admitted, writes=True, spec=msgspec.msgpack.encode(spec))
             warnings += notices
             written[asked.service] = spec
+        if admitted.starts and (stopped := _member(call, asked.service)):
+            admission.require_free_volumes(call, stopped, spec or stopped.spec)
         steps.append(admitted)
     for name in request.obsolete:
         policy.require_changeable(call, _member(call, name))

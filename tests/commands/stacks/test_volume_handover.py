@@ -54,6 +54,17 @@ def test_services_swap_their_volumes_without_an_overlap(shop):
     assert mounted(shop) == {"a": ["shop_data"], "b": ["shop_other"]}
 
 
+def test_services_that_update_in_steps_swap_their_volumes_only_once_they_are_stopped(
+    shop, one_writer
+):
+    shop.deploy(file(a=database(replicas=2), b=database("other", replicas=2)))
+    swapped = file(a=database("other", replicas=2), b=database(replicas=2))
+    shop.run(shop.deploy(swapped, status=8).err.partition("run swarmlet ")[2].splitlines()[0])
+    shop.deploy(swapped)
+    assert mounted(shop) == {"a": ["shop_other"], "b": ["shop_data"]}
+    one_writer.clear()  # the replicas of one service share
+
+
 @pytest.mark.parametrize("away", [{"volume": "other"}, {"replicas": 0}], ids=["moved", "scaled"])
 def test_a_rollback_first_takes_the_volume_from_a_service_that_stays(shop, away):
     shop.deploy(file(db=database(), pg=database(**away, depends_on=["db"])))

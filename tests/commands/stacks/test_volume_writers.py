@@ -5,6 +5,7 @@ import json
 from urllib.parse import urlencode
 
 import pytest
+from swarmlet.control.volumes import other_writers
 
 from tests.commands.stacks.test_volume_handover import (
     UNDOES,
@@ -144,6 +145,28 @@ def test_another_stack_writes_to_a_volume_only_if_it_declares_it_as_external(sho
     assert mounted(shop) == {"db": DATA, "trial_db": DATA}
 
 
+def test_a_stack_does_not_start_beside_another_that_has_taken_its_volume(shop, sharing):
+    named = {"services": {"db": database()}, "volumes": {"data": {"name": "shop_data"}}}
+    up(shop, named)
+    assert "given to shop_db" in shop.run("compose -p trial up -d --dry-run", status=1).err
+    shop.run("compose -p shop stop")
+    shop.run("compose -p trial up -d")
+    for line in (UP, "compose -p shop start", "service start shop_db"):
+        assert "given to trial_db" in shop.run(line, status=1).err
+    assert mounted(shop) == {"trial_db": DATA}
+    named["volumes"]["data"]["external"] = True
+    up(shop, named)
+    assert mounted(shop) == {"db": DATA, "trial_db": DATA}
+
+
+def test_an_orphan_that_has_exited_is_no_writer(shop):
+    up(shop, file(init=database(image="completes:2")))
+    shop.cluster.until(lambda: not shop.running())
+    shop.cluster.sleep(5)
+    assert "shop_init  is not in the file" in up(shop, file(app=database())).err
+    assert mounted(shop) == {"app": DATA}
+
+
 # --- stacks of earlier releases -----------------------------------------------------------------
 
 
@@ -163,7 +186,25 @@ def test_a_stack_without_records_is_left_as_it_is_and_its_orphan_goes_on_sharing
     for version in "12":
         assert "shares" not in shop.deploy(file(app=database(environment={"V": version}))).err
     shop.run("service update --force shop_worker")
+    assert "share" not in shop.run("stack history shop").out
     assert mounted(shop) == {"app": DATA, "worker": DATA}
+
+
+def test_an_update_by_hand_in_a_stack_without_records_is_warned_of(shop, sharing):
+    deploy_without_records(shop, file(db=database(), web=database("other")))
+    said = shop.run("service update --mount-add source=shop_data,target=/db shop_web").err
+    assert "shop_db also writes to volume shop_data" in said
+
+
+def test_stacks_that_have_long_shared_a_volume_start_again(shop, sharing, monkeypatch):
+    named = {"services": {"db": database()}, "volumes": {"data": {"name": "shop_data"}}}
+    up(shop, named)
+    with monkeypatch.context() as as_in_0_6:
+        as_in_0_6.setattr(other_writers, "require_one_owner", lambda *_: None)
+        shop.run("compose -p trial up -d")
+    shop.run("compose -p shop stop")
+    shop.run("compose -p shop start")
+    assert mounted(shop) == {"db": DATA, "trial_db": DATA}
 
 
 def test_a_service_without_a_record_is_not_joined_by_its_renamed_self(shop):
@@ -217,7 +258,9 @@ def docker_stack_deploy(shop, *names):
             # On the same connection, which the simulation's own method would open anew.
             http.client.HTTPConnection.request(connection, "POST", path, json.dumps(spec))
             response = connection.getresponse()
-            assert "message" not in json.load(response)
+            answer = json.load(response)
+            assert "message" not in answer
+            assert "also writes" not in str(answer)
             shop.cluster.sleep(2)
         connection.close()
     shop.cluster.sleep(15)
