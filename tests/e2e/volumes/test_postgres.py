@@ -244,7 +244,10 @@ def test_a_setting_with_which_only_the_running_server_works_fails_the_trial(db, 
     settings = tmp_path / "settings"
     settings.mkdir(mode=0o755)
     (settings / "extra.conf").write_text("work_mem = 5MB\n")
-    db.create("--volume-copies=2", f"--mount=type=bind,src={settings},dst=/settings/")
+    (sockets := tmp_path / "sockets").mkdir()
+    sockets.chmod(0o777)
+    mounts = (f"src={settings},dst=/settings/", f"src={sockets},dst=/var/run/postgresql")
+    db.create("--volume-copies=2", *(f"--mount=type=bind,{mount}" for mount in mounts))
     db.wait_says("has passed")
     # The first try lacks that folder.
     db.run("sh", "-c", "echo \"include '/settings/extra.conf'\" >> $PGDATA/postgresql.conf")

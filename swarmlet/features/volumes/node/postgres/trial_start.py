@@ -28,6 +28,7 @@ from swarmlet.features.volumes.node.postgres.programs import ProgramEnd, Running
 from swarmlet.features.volumes.node.postgres.server import find_server, running_container
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.specs import ContainerSpec, Mount
+from swarmlet.model.volumes import postgres_settings
 from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.labels import VOLUME_NAME
 from swarmlet.model.volumes.requests import FetchVolumes, TryCopy
@@ -88,12 +89,14 @@ class TrialStarts:
         await require_bind_sources(request.task)  # the container goes without some of them
         task = await self._containers.prepare(f"swarmlet-verify-{attempt}-{volume}", request.task)
         async with self._storage.temporary_volumes({volume: top}, attempt) as volumes:
-            start = partial(self._start, request, task, volumes)
+            folder = DataFolder(await self._storage.folder(volumes[volume]), request.path)
+            start = partial(self._start, request, task, volumes, folder)
             container = task.spec.container
             failure = await start(container)
             withheld = withheld_mounts(container, volumes)
             if failure and withheld:  # they may have its certificate
                 container = await self._with_read_only(request, container, withheld)
+                await files.in_own_thread(partial(_turn_sockets_off, folder))
                 failure = await start(container)
         if failure is None:
             return ""
@@ -137,17 +140,16 @@ class TrialStarts:
         request: TryDatabase,
         task: Assignment,
         volumes: Mapping[str, str],
+        folder: DataFolder,
         container: ContainerSpec,
     ) -> FailedStart | None:
         """Run the task with this container until its server takes connections, or it fails."""
         # With plain output, and as the first to be killed if memory runs out.
         container = replace(container, tty=False, oom_score_adj=1000)
         task = replace(task, spec=replace(task.spec, container_spec=container))
-        top = await self._storage.folder(volumes[volume_of(request.path)])
         await self._engine.remove(task.task_id)  # of the first try
         async with self._containers.created(task, request.payloads, volumes) as container_id:
             with trio.move_on_after(START_TIME):
-                folder = DataFolder(top, request.path)
                 if end := await self._run_until_ready(container_id, folder):
                     return FailedStart.of(end)
                 return await self._missing_extension(container_id, folder)
@@ -184,3 +186,10 @@ class TrialStarts:
                 async with files.in_background(partial(watch, scope)):
                     return await RunningProgram(self._engine, container_id, stream).wait()
         return None
+
+
+def _turn_sockets_off(folder: DataFolder) -> None:
+    """A server could not make its socket in a folder that it may only read."""
+    text = f"{folder.read_settings()}\nunix_socket_directories = ''\n"
+    with folder.opened() as data:
+        data.write(postgres_settings.FILE, text.encode(errors="surrogateescape"))
