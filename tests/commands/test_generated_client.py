@@ -157,3 +157,30 @@ def test_the_client_reads_the_answer_to_each_plain_question(program):
         if get and "application/json" in get["responses"]["200"].get("content", ()):
             segments = [names.get(path.split("/")[2], "x")] * path.count("{")
             assert program.answer_to(get["operationId"], *segments).parsed is not None
+
+
+@pytest.mark.parametrize(
+    ("operation", "body"),
+    [
+        ("deploy", {"Kind": "restart", "Services": [{"Spec": web()}]}),
+        ("deploy", {"Services": [{"Spec": web("serves:2")}], "DryRun": True}),
+        ("plan", {"Kind": "stop", "Steps": [{"Service": "shop_web"}]}),
+        ("plan", {"Kind": "start", "Steps": [], "Obsolete": ["shop_web"]}),
+        (
+            "plan",
+            {"Kind": "stop", "Steps": [{"Service": "shop_web", "Action": "stop", "Spec": {}}]},
+        ),
+    ],
+)
+def test_a_request_that_would_be_carried_out_in_part_changes_nothing(
+    program, cluster, operation, body
+):
+    program.follow(program.deploy(web()))
+    before = cluster.world.view.plans["shop"]
+    if operation == "deploy":
+        request = program.models.DeployRequest.from_dict(body)
+        answer = program.answer_to("post_stack_deploy", "shop", body=request)
+    else:
+        request = program.models.PlanRequest.from_dict(body)
+        answer = program.answer_to("post_stack_plan", "shop", "next", body=request)
+    assert (answer.status_code, cluster.world.view.plans["shop"]) == (400, before)

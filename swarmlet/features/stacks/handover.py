@@ -18,6 +18,7 @@ from swarmlet.control.stacks.addresses import require_addresses
 from swarmlet.control.stacks.conditions import abandoned_migrations
 from swarmlet.control.stacks.turns import brings_version
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
+from swarmlet.features.stacks.contradictions import require_fitting_steps
 from swarmlet.model.api.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.dependencies import deployment_stages
 from swarmlet.model.notices import SpecNotice
@@ -41,6 +42,7 @@ class AdmittedPlan(NamedTuple):
 async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
     """Check each step as a request for it alone would be checked. Raises SwarmletError."""
     _require_order(request)
+    require_fitting_steps(request)
     if request.service_origins.keys() - {step.service for step in request.steps}:
         raise InvalidInput("ServiceOrigins: a service has no step")
     left_out = _jobs_to_leave_out(call, request)

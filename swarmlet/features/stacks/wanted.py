@@ -18,6 +18,7 @@ from swarmlet.control.stacks.rollback import with_present_files
 from swarmlet.control.stacks.running import running_stack
 from swarmlet.errors import InvalidInput
 from swarmlet.features.stacks import plans
+from swarmlet.features.stacks.contradictions import require_fitting_treatments
 from swarmlet.model.api.docker.base import Editable
 from swarmlet.model.api.docker.services import ApiService, EditableService
 from swarmlet.model.api.plan_routes import PlanProgress
@@ -127,6 +128,7 @@ async def _resolved(call: ApiCall, wanted: _Wanted) -> _Wanted:
     """The request with specs in the form in which they are stored. Raises InvalidInput."""
     if wanted.kind not in _KINDS:
         raise InvalidInput(f"Kind: one of {', '.join(_KINDS)} is wanted, not {wanted.kind}")
+    require_fitting_treatments(wanted)
     resolve = partial(_resolved_spec, call.backend.view(), call.params["name"])
     resolved = [replace(each, spec=await call.step(resolve, each.spec)) for each in wanted.services]
     if len({each.spec["Name"] for each in resolved}) < len(resolved):

@@ -57,7 +57,8 @@ class WantedService(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     spec: _Spec
     registry_auth: str = ""
     treatment: Treatment = Treatment.UPDATE
-    #: The services that it waits for. Default: those in its label ``swarmlet.depends-on``.
+    #: The services of this request that it waits for; it waits for no others. Default: those in its
+    #: label ``swarmlet.depends-on``.
     after: tuple[Dependency, ...] | None = None
     #: Only for a preview: its image has yet to be built, and counts as a new one.
     is_unbuilt: bool = False
