@@ -80,3 +80,10 @@ def test_a_reply_that_violates_the_openapi_document_is_detected(line, status, bo
 @pytest.mark.parametrize(("status", "body"), [(204, b""), (200, b'{"KeptFor":["web"]}\n')])
 def test_both_answers_to_the_removal_of_an_image_are_documented(status, body):
     require_documented("DELETE", b"/swarmlet/images/app", status, body)
+
+
+def test_each_state_in_the_document_is_an_enumeration():
+    schemas = document()["components"]["schemas"]
+    states = {name: each.get("properties", {}).get("State", {}) for name, each in schemas.items()}
+    words = {name for name, state in states.items() if "contentEncoding" not in state}
+    assert [name for name in words if states[name].get("type") == "string"] == []
