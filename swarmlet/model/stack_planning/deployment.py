@@ -159,8 +159,7 @@ def _step(
 def _refuse(unmet: Sequence[Claim]) -> None:
     if unmet:
         conflicts = "; ".join(dict.fromkeys(claim.conflict for claim in unmet))
-        advice = "; ".join(dict.fromkeys(claim.advice for claim in unmet))
-        raise InvalidInput(f"{conflicts}; nothing was deployed", advice=advice)
+        raise InvalidInput(f"{conflicts}; nothing was deployed", advice=unmet[0].advice)
 
 
 def _report(step: StepRequest, service: ServiceUpdate | None) -> PlannedStep:
