@@ -18,7 +18,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.compose.data_paths import (
     IN_VOLUME,
-    DataPlace,
+    MountPlace,
     data_paths,
     former_places,
     may_exist,
@@ -36,8 +36,8 @@ class _Move(NamedTuple):
     """The mounts of the local ``path``, whose files would be in another place than before."""
 
     path: str
-    former: DataPlace
-    new: DataPlace
+    former: MountPlace
+    new: MountPlace
     is_sent: bool
 
 
@@ -65,12 +65,12 @@ def _unconfirmed_moves(plan: PathPlan, facts: ComposeFacts) -> Iterator[_Move]:
             continue
         if path in confirmed or holder.path in confirmed or holder.path in prepared:
             continue
-        new = DataPlace(holder.name, holder.subpath_of(path))
+        new = MountPlace(holder.name, holder.subpath_of(path))
         for former in former_places(local.uses, new, facts):
             yield _Move(path, former, new, is_sent=holder.record.keeping is Keeping.SENT)
 
 
-def _has_own_files(app: App, facts: ComposeFacts, place: DataPlace) -> bool:
+def _has_own_files(app: App, facts: ComposeFacts, place: MountPlace) -> bool:
     """Whether a mount goes to a place with data, as after a git revert."""
     volume = volume_name(facts.stack, place.holder)
     record = facts.paths.remembered.get(place.holder)

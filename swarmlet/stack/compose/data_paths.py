@@ -60,7 +60,7 @@ def may_exist(volume: str, facts: ComposeFacts) -> bool:
     return volume in facts.volumes or bool(facts.silent_nodes)
 
 
-class DataPlace(NamedTuple):
+class MountPlace(NamedTuple):
     """Where a mount has its files: the volume of the path ``holder``, or a part of it."""
 
     holder: str
@@ -73,10 +73,10 @@ class DataPlace(NamedTuple):
 
 
 def former_places(
-    uses: Collection[str], new: DataPlace | None, facts: ComposeFacts
-) -> list[DataPlace]:
+    uses: Collection[str], new: MountPlace | None, facts: ComposeFacts
+) -> list[MountPlace]:
     """The places other than ``new`` in which these mounts have had their files until now."""
-    places: list[DataPlace] = []
+    places: list[MountPlace] = []
     for use in uses:
         # What a service has now counts first. The record of a path may be older, as after a
         # change to a named volume or a rollback, and would lead to outdated data.
@@ -97,19 +97,19 @@ def _deployed_mount(use: str, facts: ComposeFacts) -> Mount | None:
     return next((mount for mount in mounts if clean_path(mount.target) == target), None)
 
 
-def _places_of(mount: Mount, facts: ComposeFacts) -> Iterator[DataPlace]:
+def _places_of(mount: Mount, facts: ComposeFacts) -> Iterator[MountPlace]:
     if name := facts.paths_by_volume.get(mount.source):
         options = mount.volume_options
         is_file = facts.paths.remembered[name].is_file
-        yield DataPlace(name, options.subpath if options and not is_file else "")
+        yield MountPlace(name, options.subpath if options and not is_file else "")
 
 
-def _recorded_places(use: str, new: DataPlace | None, facts: ComposeFacts) -> Iterator[DataPlace]:
+def _recorded_places(use: str, new: MountPlace | None, facts: ComposeFacts) -> Iterator[MountPlace]:
     for name, record in facts.paths.remembered.items():
         if use not in record.uses:
             continue
         if record.subpaths:
-            yield DataPlace(name, record.subpaths_by_use[use])
+            yield MountPlace(name, record.subpaths_by_use[use])
         # Release 0.6 has not recorded the part, so a mount of the same volume counts as unchanged.
         elif new is None or new.holder != name:
-            yield DataPlace(name)
+            yield MountPlace(name)
