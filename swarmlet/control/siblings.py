@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from swarmlet.control import restart, trial
+from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.serving import readiness_check
 from swarmlet.model.specs import stack_of
@@ -36,7 +37,19 @@ def may_have_lacked_one(view: StoreView, service: Service, started_at: Instant) 
         for task in view.active_tasks(other.id):
             if _was_on_its_way(view, other, task, started_at):
                 return True
+        if any(_was_at_work(other, task, started_at) for task in view.tasks_of_service(other.id)):
+            return True
     return False
+
+
+def _was_at_work(owner: Service, task: Task, at: Instant) -> bool:
+    """Whether a completed task, such as a migration, was running or had just ended at this time.
+
+    Otherwise its end would fail the services that have only been crashing for lack of it.
+    """
+    if task.status.state is not TaskState.COMPLETE or task.ended_at + PATIENCE <= at:
+        return False
+    return owner.spec.is_job or not restart.should_restart(restart_policy(task.spec), task)
 
 
 def _was_on_its_way(view: StoreView, owner: Service, task: Task, at: Instant) -> bool:
@@ -46,14 +59,27 @@ def _was_on_its_way(view: StoreView, owner: Service, task: Task, at: Instant) ->
     if task.status.cause is TaskCause.UNHEALTHY:
         return False  # its check has used up its retries
     # Services that keep crashing would otherwise excuse each other for ever.
-    earlier = (other for other in view.tasks_in_slot(task.slot_key) if not other.is_active)
-    last = restart.newest_attempt(earlier)
-    is_retry = last is not None and last.spec_version == task.spec_version
-    if last is not None and is_retry and restart.ended_by_itself(last) and start_of(task) >= at:
+    if start_of(task) >= at and _follows_crashes(view, task):
         return False
     if owner.spec.is_job or not task.serves:
         return True
     return task.up_since + _time_to_settle(owner) > at
+
+
+def _follows_crashes(view: StoreView, task: Task) -> bool:
+    """Whether a task is a further attempt after more than one crash of its version."""
+    earlier = [other for other in view.tasks_in_slot(task.slot_key) if not other.is_active]
+    crashed = [
+        other
+        for other in earlier
+        if other.spec_version == task.spec_version and restart.ended_by_itself(other)
+    ]
+    if restart.newest_attempt(earlier) not in crashed:
+        return False
+    # The history may keep only the last one.
+    outcome = view.outcomes.get(task.service_id)
+    incident = outcome.incident_in(task.slot_key) if outcome else None
+    return len(crashed) > 1 or (incident is not None and incident.count > 1)
 
 
 def _time_to_settle(service: Service) -> int:

@@ -75,6 +75,34 @@ def test_an_application_that_crashes_until_its_database_is_up_is_deployed_and_it
     assert states(shop) == ["succeeded"]
 
 
+@pytest.mark.parametrize(
+    "deploy", [{"mode": "replicated-job"}, {"restart_policy": {"condition": "on-failure"}}]
+)
+def test_an_application_that_crashes_until_its_migration_has_ended_is_not_rolled_back(shop, deploy):
+    crash_for(shop.cluster, "app:1", 55)
+    file = {
+        "services": {"migrate": {"image": "app:2", "deploy": deploy}, "web": {"image": "app:1"}}
+    }
+    command = shop.start_deploying(file, "--atomic")
+    shop.cluster.sleep(55)
+    shop.engine.end(shop.containers("migrate")[0]["Id"], 0)
+    assert shop.cluster.finish(command).status == 0
+    shop.cluster.sleep(120)
+    assert states(shop) == ["succeeded"]
+
+
+def test_an_application_still_waits_for_a_database_that_has_crashed_once(shop, monkeypatch):
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 60)
+    crash_for(shop.cluster, "app:1", 125)
+    file = {
+        "services": {"db": {"image": "slow:1", "healthcheck": CHECK}, "web": {"image": "app:1"}}
+    }
+    command = shop.start_deploying(file, "--atomic")
+    shop.cluster.sleep(50)
+    shop.engine.end(shop.containers("db")[0]["Id"], 1)
+    assert shop.cluster.finish(command).status == 0
+
+
 def test_a_database_without_a_check_gets_its_first_minute_to_come_up(shop):
     crash_for(shop.cluster, "app:1", 55)
     shop.deploy({"services": {"db": {"image": "app:2"}, "web": {"image": "app:1"}}})
