@@ -414,12 +414,11 @@ class Engine:
             return int(details["ExitCode"])
         return None
 
-    async def remove(self, container: str) -> None:
-        """Remove a container and its anonymous volumes by force, if it exists."""
+    async def remove(self, container: str, *, keep_volumes: bool = False) -> None:
+        """Remove a container by force, if it exists; by default with its anonymous volumes."""
+        query = {"force": "1", "v": "0" if keep_volumes else "1"}
         with contextlib.suppress(NotFound):
-            await self.http.call(
-                _change("DELETE", f"/containers/{container}", query={"force": "1", "v": "1"})
-            )
+            await self.http.call(_change("DELETE", f"/containers/{container}", query=query))
 
     # --- networks -------------------------------------------------------------------------------
 

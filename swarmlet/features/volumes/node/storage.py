@@ -149,11 +149,12 @@ class VolumeStorage:
         """Remove the containers of ended tasks that wrote to volumes whose data is replaced.
 
         A later task could take one over, and apply a journal that lies in it to the new data.
+        Their anonymous volumes stay: those are in no backup, and are not set aside.
         """
         for container in await self.writers(names, running=False):
             if is_stopped(container) and (task_id := convert.task_id_of(container)):
                 await logs.archive_before_removal(task_id)
-                await self._engine.remove(container["Id"])
+                await self._engine.remove(container["Id"], keep_volumes=True)
 
     async def set_aside(self, name: str, at: Instant, *, is_superseded: bool = False) -> str:
         """Move the files of a volume into a new one; returns its name, or "" if there are none.

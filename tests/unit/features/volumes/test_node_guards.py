@@ -44,11 +44,13 @@ class ContainerEngine(FolderEngine):
     def __init__(self, root):
         super().__init__(root)
         self.exit_code, self.options = 0, None
+        self.has_lost_anonymous_volumes = False
 
     async def volume(self, name):
         return await super().volume(name) | {"Options": self.options}
 
-    async def remove(self, container_id):
+    async def remove(self, container_id, *, keep_volumes=False):
+        self.has_lost_anonymous_volumes |= not keep_volumes
         self.users = [user for user in self.users if user["Id"] != container_id]
 
     async def execute(self, _container, _argv):
@@ -139,6 +141,14 @@ async def test_a_snapshot_is_installed_only_when_no_container_runs_on_the_volume
     node.engine.mount(ended, is_task=True)
     await node.install(5)
     assert node.file.read_text() == "snapshot"
+
+
+async def test_a_restore_removes_a_stopped_writer_but_not_its_anonymous_volumes(node):
+    node.add_snapshots(5)
+    node.engine.mount("exited", is_task=True)
+    await node.install(5)
+    assert node.engine.users == []
+    assert not node.engine.has_lost_anonymous_volumes
 
 
 @pytest.mark.parametrize("is_task", [True, False])
