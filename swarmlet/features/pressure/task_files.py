@@ -36,6 +36,7 @@ class TaskOnDisk(NamedTuple):
 
 
 class _Counted(NamedTuple):
+    path: str
     size: FolderSize
     is_data: bool
     #: Nobody else writes there.
@@ -79,10 +80,10 @@ def measure_tasks(level: SupplyLevel, tasks: Sequence[TaskOnDisk], now: Instant)
     def parts_of(task: TaskOnDisk) -> Iterator[_Counted]:
         for path in _own_files(task.details):
             if size := size_of(path):
-                yield _Counted(size, is_data=False, is_own=True)
+                yield _Counted(path, size, is_data=False, is_own=True)
         for path, is_volume in _writable_mounts(task.details).items():
             if size := size_of(path):
-                yield _Counted(size, is_data=True, is_own=is_volume and writers[path] == 1)
+                yield _Counted(path, size, is_data=True, is_own=is_volume and writers[path] == 1)
 
     parts = [(task, list(parts_of(task))) for task in tasks]
     counter.count(filter(None, sizes.values()))
@@ -92,13 +93,15 @@ def measure_tasks(level: SupplyLevel, tasks: Sequence[TaskOnDisk], now: Instant)
 def _holding(supply: Supply, task: TaskOnDisk, parts: Iterable[_Counted]) -> Holding:
     amount = doubtful = lasting = fresh = 0
     writes_data = False
-    for size, is_data, is_own in parts:
+    counted = set[str]()
+    for path, size, is_data, is_own in parts:
         held = size.files if supply is Supply.INODES else size.size
         writes_data |= is_data and size.fresh_files > 0
         if size.is_partial or not is_own:
             doubtful += held
             continue
         amount += held
+        counted.add(path)
         if is_data or task.keeps_files:
             lasting += held  # a database changes its files in place, so their dates prove nothing
         else:
@@ -111,6 +114,7 @@ def _holding(supply: Supply, task: TaskOnDisk, parts: Iterable[_Counted]) -> Hol
         lasting=lasting,
         fresh=fresh,
         writes_data=writes_data,
+        counted=frozenset(counted),
     )
 
 

@@ -41,6 +41,9 @@ SLOWEST_LOOK: Final = 30.0
 #: The growth of a task with data counts this much, so that it is ended last.
 DATA_WEIGHT: Final = 1 / 8
 
+#: A task with data must have taken this share of what its node has lost since it had room.
+DATA_SHARE: Final = 1 / 4
+
 #: Seconds after which the tasks of a short node are measured again, although its level rests.
 MEASURE_AGAIN: Final = 60.0
 
@@ -82,6 +85,8 @@ class Holding(NamedTuple):
     fresh: int = 0
     #: It has lately written data, which it could no longer do on a full disk.
     writes_data: bool = False
+    #: The files and folders that make up ``amount``.
+    counted: frozenset[str] = frozenset()
 
 
 class _Mark(NamedTuple):
@@ -114,6 +119,10 @@ class SupplyWatch:
         #: What was free when the node became short, or last ended a task; None if it is not short.
         self._short_from: int | None = None
         self._marks: dict[str, list[_Mark]] = {}
+        #: What was free, and what each task held, at the last measurement before a shortage, or
+        #: else at the first one in it.
+        self._free_before = level.free
+        self._held_before: dict[str, int] = {}
         self._measured_free = level.free
         self._measured_at = -math.inf
         self._moved_at = -math.inf
@@ -166,6 +175,15 @@ class SupplyWatch:
 
     def record(self, holdings: Sequence[Holding], now: float) -> None:
         """Take in what the running tasks hold at the level that was last observed."""
+        counted_before = {holding.task_id: holding.counted for holding in self.holdings}
+        for holding in holdings:
+            # A volume that was shared, or too slow to read, would seem to have grown from nothing.
+            if not holding.counted <= counted_before.get(holding.task_id, frozenset()):
+                self._marks.pop(holding.task_id, None)
+                self._held_before.pop(holding.task_id, None)
+        if not (self.is_short and counted_before):
+            self._free_before = self.level.free
+            self._held_before = {holding.task_id: holding.amount for holding in holdings}
         self.holdings = holdings
         in_use = self.level.size - self.level.free
         self.outside = in_use - sum(holding.amount for holding in holdings)
@@ -226,8 +244,18 @@ class SupplyWatch:
             is_main_cause = growth >= self.outside - start.outside
             if growth >= self.level.margin / 2 and is_main_cause:
                 lately = holding.amount - _mark_at(marks, now - span / 4).amount
-                found.append(_Growth(holding, growth, goes_on=lately >= growth / 16))
+                goes_on = lately >= growth / 16 and not self._is_data_at_rest(holding)
+                found.append(_Growth(holding, growth, goes_on=goes_on))
         return found
+
+    def _is_data_at_rest(self, holding: Holding) -> bool:
+        """Whether a task with data has taken little of the room that its node has last lost.
+
+        After a long life, a cache that was filled hours ago would still outweigh a leak.
+        """
+        first = self._marks[holding.task_id][0].amount
+        taken = holding.amount - self._held_before.get(holding.task_id, first)
+        return holding.has_data and taken < (self._free_before - self.level.free) * DATA_SHARE
 
     def _helps_to_end(self, growth: _Growth) -> bool:
         holding = growth.holding

@@ -99,6 +99,7 @@ def test_only_what_no_other_can_write_counts_against_a_task(tmp_path):
     a, b = holdings_of(tmp_path)
     assert (a.amount, a.lasting, a.doubtful, a.fresh) == (8, 4, 4, 3)
     assert (b.amount, b.lasting, b.doubtful) == (4, 0, 8)
+    assert a.counted == {str(tmp_path / "a"), str(tmp_path / "own")}
 
 
 def test_the_end_of_a_task_that_keeps_its_container_frees_nothing(tmp_path):

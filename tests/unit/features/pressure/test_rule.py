@@ -130,3 +130,21 @@ def test_the_history_of_a_task_stays_short():
     for now in range(5_000):
         watch.record([Holding("web", now)], now)
     assert len(watch._marks["web"]) < 30
+
+
+def test_a_database_whose_cache_has_been_full_for_an_hour_is_spared_for_a_small_leak():
+    db = task(ramp(DAY - 5_400, 1_800, 880), has_data=True)
+    leak = task(ramp(DAY, 600, 120))
+    assert ended(until=DAY + 600, look=10, db=db, leak=leak) == "leak"
+
+
+def test_a_volume_that_can_suddenly_be_counted_has_not_grown():
+    watch = SupplyWatch(SupplyLevel(Supply.DISK, "", 1000 * MIB, 100 * MIB))
+    for now in range(95):
+        # Until then, reading the volume took too long, or a second task had mounted it.
+        size, counted = (900 * MIB, frozenset({"data"})) if now >= 90 else (0, frozenset())
+        db = Holding("db", size, has_data=True, lasting=size, counted=counted)
+        site = Holding("site", 0, has_data=True, writes_data=True)
+        watch.observe(watch.level._replace(free=(100 - now) * MIB), now)
+        watch.record([db, site], now)
+        assert watch.task_to_end(now) is None
