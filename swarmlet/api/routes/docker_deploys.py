@@ -17,6 +17,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.model.volumes import writers
 from swarmlet.model.volumes.writers import SHARES, Writer
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 #: By connection: the label by which it has last listed a stack, and the log's index at that time.
@@ -54,7 +55,8 @@ def _with_record(
     members = [each for each in others if stack_of(each.spec) == stack_of(spec)]
     in_file = [each.spec for each in members if each.written > listed_at]
     present = {each.spec.name: each.spec for each in (*members, old) if each}
-    record = writers.recorded(spec, in_file, present)
+    stopped = {each.spec.name for each in members if is_stopped(view, each)}
+    record = writers.recorded(spec, in_file, present, stopped)
 
     def kept_apart(writer: Writer) -> list[str]:
         return [writers.forbidden_volume(writer, Writer.of(each.spec)) for each in members]

@@ -16,7 +16,13 @@ from swarmlet.cli.stacks.absolute_paths import missing_on_nodes
 from swarmlet.cli.stacks.data import compose_command
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime.plain_text import one_line
-from swarmlet.stack.compose.data_paths import IN_VOLUME, Place, data_paths, former_places, may_exist
+from swarmlet.stack.compose.data_paths import (
+    IN_VOLUME,
+    MountPlace,
+    data_paths,
+    former_places,
+    may_exist,
+)
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.host_folders import is_node_folder
 from swarmlet.stack.compose.local_mounts import plan_paths
@@ -30,8 +36,8 @@ class _Move(NamedTuple):
     """The mounts of the local ``path``, whose files would be in another place than before."""
 
     path: str
-    former: Place
-    new: Place
+    former: MountPlace
+    new: MountPlace
     is_sent: bool
 
 
@@ -59,12 +65,12 @@ def _unconfirmed_moves(plan: PathPlan, facts: ComposeFacts) -> Iterator[_Move]:
             continue
         if path in confirmed or holder.path in confirmed or holder.path in prepared:
             continue
-        new = Place(holder.name, holder.subpath_of(path))
+        new = MountPlace(holder.name, holder.subpath_of(path))
         for former in former_places(local.uses, new, facts):
             yield _Move(path, former, new, is_sent=holder.record.keeping is Keeping.SENT)
 
 
-def _has_own_files(app: App, facts: ComposeFacts, place: Place) -> bool:
+def _has_own_files(app: App, facts: ComposeFacts, place: MountPlace) -> bool:
     """Whether a mount goes to a place with data, as after a git revert."""
     volume = volume_name(facts.stack, place.holder)
     record = facts.paths.remembered.get(place.holder)

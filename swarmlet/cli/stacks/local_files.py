@@ -18,7 +18,7 @@ from swarmlet.cli.stacks.data import compose_command
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.stand_in import note_refusal, removed_by_script
 from swarmlet.model.system_paths import is_within
-from swarmlet.stack.compose.data_paths import DataPath, Place, data_paths, former_places
+from swarmlet.stack.compose.data_paths import DataPath, MountPlace, data_paths, former_places
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.local_mounts import plan_paths
 from swarmlet.stack.compose.paths import Keeping, volume_name
@@ -139,7 +139,7 @@ class LocalFiles:
             for spec in facts.deployed.values()
             for mount in spec.task_template.container.mounts
         }
-        for former in former_places(data.uses, Place(data.name), facts):
+        for former in former_places(data.uses, MountPlace(data.name), facts):
             volume = volume_name(facts.stack, former.holder)
             if former.holder != data.name and volume not in mounted:
                 yield f"{data.name} replaces {former.name}, whose data is left behind in {volume}"

@@ -36,11 +36,12 @@ class StackWriters:
     ) -> None:
         self._file = whole_file
         self._present = present
+        self._idle = idle
         self._updated = {name: spec for name, spec in whole_file.items() if name in updated}
         self._running = {name: spec for name, spec in present.items() if name not in idle}
 
     def _recorded(self, name: str) -> Writer:
-        return writers.recorded(self._file[name], self._file.values(), self._present)
+        return writers.recorded(self._file[name], self._file.values(), self._present, self._idle)
 
     def with_records(
         self, app: App, desired: Mapping[str, DesiredService]

@@ -6,13 +6,16 @@ node, so without this wait a working task would be stopped for one that cannot s
 
 from collections.abc import Iterator
 
+from swarmlet.control.restart import next_start
 from swarmlet.control.volumes.other_writers import have_overlapped, task_writer, writes
+from swarmlet.model.defaults import restart_policy
 from swarmlet.model.dependencies import reachable
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.volumes import writers
 from swarmlet.model.volumes.default_policy import written_sources
 from swarmlet.model.volumes.records import task_volumes
 from swarmlet.model.volumes.writers import Writer
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
@@ -39,9 +42,34 @@ def reason_to_wait(view: StoreView, task: Task, *, sleeps: bool) -> str:
                     return f"waiting for the task of {holder.spec.name} to give up volume {name}"
                 continue
             theirs = Writer.of(holder.spec)
-            if writers.forbidden_volume(own, theirs) == name and _writing_tasks(view, holder, name):
+            if writers.forbidden_volume(own, theirs) != name:
+                continue
+            if _writing_tasks(view, holder, name) or _comes_back(view, holder, service, name):
                 return writers.wait_message(own, theirs, name)
     return ""
+
+
+def _comes_back(view: StoreView, holder: Service, waiting: Service, name: str) -> bool:
+    """Whether a service has had a volume last, and is between two of its tasks.
+
+    Else each crash or drain could give the files to the other program.
+    """
+    last = _last_started(view, holder, name)
+    own = _last_started(view, waiting, name)
+    if last is None or (own is not None and own.running_at >= last.running_at):
+        return False
+    if view.active_tasks(holder.id):
+        return True
+    # A task has just ended, and its successor may not have been made yet.
+    policy = restart_policy(holder.spec.task_template)
+    slot = view.tasks_in_slot(last.slot_key)
+    return next_start(policy, slot, spec_version=holder.spec_version, now=Instant(0)) is not None
+
+
+def _last_started(view: StoreView, service: Service, name: str) -> Task | None:
+    tasks = view.tasks_of_service(service.id)
+    started = (task for task in tasks if task.running_at and writes(task, name))
+    return max(started, key=lambda task: task.running_at, default=None)
 
 
 def _must_outwait(

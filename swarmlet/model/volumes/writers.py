@@ -193,7 +193,10 @@ def transfers(
 
 
 def recorded(
-    spec: ServiceSpec, in_file: Iterable[ServiceSpec], present: Mapping[str, ServiceSpec]
+    spec: ServiceSpec,
+    in_file: Iterable[ServiceSpec],
+    present: Mapping[str, ServiceSpec],
+    stopped: Collection[str] = (),
 ) -> Writer:
     """A service with the record that a deployment gives it.
 
@@ -207,7 +210,9 @@ def recorded(
         own = active(old)
         for other in map(active, present.values()):
             shared = common_volumes(own, other)
-            if shared and not forbidden_volume(own, other):
+            # Without a record, a stopped service may be the one that this one has replaced.
+            is_apart = clash(own, other) if other.name in stopped else forbidden_volume(own, other)
+            if shared and not is_apart:
                 mounts = [mount for mount in other.mounts if mount.source in shared]
                 sharers.append(other._replace(mounts=mounts))
     return Writer.of(spec).sharing_with(sharers)

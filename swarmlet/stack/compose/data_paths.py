@@ -60,7 +60,7 @@ def may_exist(volume: str, facts: ComposeFacts) -> bool:
     return volume in facts.volumes or bool(facts.silent_nodes)
 
 
-class Place(NamedTuple):
+class MountPlace(NamedTuple):
     """Where a mount has its files: the volume of the path ``holder``, or a part of it."""
 
     holder: str
@@ -72,9 +72,11 @@ class Place(NamedTuple):
         return posixpath.join(self.holder, self.subpath) if self.subpath else self.holder
 
 
-def former_places(uses: Collection[str], new: Place | None, facts: ComposeFacts) -> list[Place]:
+def former_places(
+    uses: Collection[str], new: MountPlace | None, facts: ComposeFacts
+) -> list[MountPlace]:
     """The places other than ``new`` in which these mounts have had their files until now."""
-    places: list[Place] = []
+    places: list[MountPlace] = []
     for use in uses:
         # What a service has now counts first. The record of a path may be older, as after a
         # change to a named volume or a rollback, and would lead to outdated data.
@@ -95,19 +97,19 @@ def _deployed_mount(use: str, facts: ComposeFacts) -> Mount | None:
     return next((mount for mount in mounts if clean_path(mount.target) == target), None)
 
 
-def _places_of(mount: Mount, facts: ComposeFacts) -> Iterator[Place]:
+def _places_of(mount: Mount, facts: ComposeFacts) -> Iterator[MountPlace]:
     if name := facts.paths_by_volume.get(mount.source):
         options = mount.volume_options
         is_file = facts.paths.remembered[name].is_file
-        yield Place(name, options.subpath if options and not is_file else "")
+        yield MountPlace(name, options.subpath if options and not is_file else "")
 
 
-def _recorded_places(use: str, new: Place | None, facts: ComposeFacts) -> Iterator[Place]:
+def _recorded_places(use: str, new: MountPlace | None, facts: ComposeFacts) -> Iterator[MountPlace]:
     for name, record in facts.paths.remembered.items():
         if use not in record.uses:
             continue
         if record.subpaths:
-            yield Place(name, record.subpaths_by_use[use])
+            yield MountPlace(name, record.subpaths_by_use[use])
         # Release 0.6 has not recorded the part, so a mount of the same volume counts as unchanged.
         elif new is None or new.holder != name:
-            yield Place(name)
+            yield MountPlace(name)

@@ -67,6 +67,19 @@ def test_a_stopped_service_gives_way_and_then_waits_until_a_file_lets_it_share(s
     assert running < ids(shop)
 
 
+def test_a_waiting_orphan_does_not_get_the_volume_between_two_tasks_of_its_holder(shop):
+    shop.deploy(file(db=database()))
+    shop.run("service stop shop_db")
+    shop.deploy(file(valkey=other_program()))
+    shop.run("service start --detach shop_db")
+    shop.cluster.sleep(20)
+    shop.engine.end(*ids(shop), 137)
+    shop.cluster.sleep(60)
+    assert mounted(shop) == {"valkey": DATA}
+    shop.run("service stop shop_valkey")
+    shop.cluster.until(lambda: mounted(shop) == {"db": DATA})
+
+
 def test_a_sharer_is_added_without_a_word_and_without_a_change_to_the_other(shop, sharing):
     up(shop, file(app=database()))
     app = shop.service("app")["Spec"], ids(shop, "app")
@@ -205,6 +218,16 @@ def test_stacks_that_have_long_shared_a_volume_start_again(shop, sharing, monkey
     shop.run("compose -p shop stop")
     shop.run("compose -p shop start")
     assert mounted(shop) == {"db": DATA, "trial_db": DATA}
+
+
+def test_a_stopped_orphan_without_a_record_does_not_become_a_sharer(shop):
+    deploy_without_records(shop, file(db=database()))
+    shop.run("service stop shop_db")
+    deploy_without_records(shop, file(cache=other_program()))
+    shop.deploy(file(cache=other_program(environment={"V": "2"})))
+    shop.run("service start --detach shop_db")
+    shop.cluster.sleep(60)
+    assert mounted(shop) == {"cache": DATA}
 
 
 def test_a_service_without_a_record_is_not_joined_by_its_renamed_self(shop):
