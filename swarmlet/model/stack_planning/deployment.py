@@ -89,7 +89,7 @@ def plan_deployment(
     services = {name: _update_of(each, existing.get(name)) for name, each in asked.items()}
     after = {name: _needs_of(each, asked) for name, each in asked.items()}
     in_file = [*map(typed, wanted.left_out), *(typed(each.spec) for each in wanted.services)]
-    volumes = SharedVolumes(in_file, running.specs)
+    volumes = SharedVolumes(in_file, running)
     if records_sharers:
         services = {name: volumes.with_record(service) for name, service in services.items()}
     services = with_reruns(services, after, jobs_run)

@@ -3,11 +3,12 @@
 :mod:`swarmlet.model.volumes.writers` decides by these records.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_planning.running import RunningStack
 from swarmlet.model.stack_planning.updates import ServiceUpdate
 from swarmlet.model.volumes import writers
 from swarmlet.model.volumes.writers import SHARES, Writer
@@ -16,10 +17,13 @@ from swarmlet.model.volumes.writers import SHARES, Writer
 class SharedVolumes:
     """The services of a stack's file, beside those that the stack has now."""
 
-    def __init__(self, in_file: Sequence[ServiceSpec], present: Mapping[str, ServiceSpec]) -> None:
+    def __init__(self, in_file: Sequence[ServiceSpec], running: RunningStack) -> None:
         # The others cannot share anything, and a large stack would be compared pair by pair.
         self._file = {spec.name: spec for spec in in_file if _writes(spec)}
-        self._present = present
+        self._present = running.specs
+        self._idle = {
+            name for name, each in running.services.items() if each.is_stopped or each.has_exited
+        }
 
     def with_record(self, service: ServiceUpdate) -> ServiceUpdate:
         """A service with a new record, if it needs one. No unchanged one is written for that."""
@@ -39,7 +43,7 @@ class SharedVolumes:
         return replace(spec, labels=spec.labels | {SHARES.name: record})
 
     def _recorded(self, name: str) -> Writer:
-        return writers.recorded(self._file[name], self._file.values(), self._present)
+        return writers.recorded(self._file[name], self._file.values(), self._present, self._idle)
 
     def _is_kept_apart(self, spec: ServiceSpec) -> bool:
         """Whether the records keep a service from a sharer of the file, and will go on doing so."""
