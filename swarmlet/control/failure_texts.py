@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from swarmlet.control.evictions import slot_name
 from swarmlet.model import causes, older_texts
 from swarmlet.model.naming import without_task_prefix
-from swarmlet.model.objects import Revision, Task, UpdateState, UpdateStatus
+from swarmlet.model.objects import Revision, Task, UpdateStatus
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state.store import StoreView
 
 

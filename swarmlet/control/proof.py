@@ -15,8 +15,9 @@ from swarmlet.control import restart, trial
 from swarmlet.control.decision import is_far_ahead
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.model.defaults import restart_policy, update_policy
-from swarmlet.model.objects import NodeState, Service, Task, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.quantities import format_duration
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.sidecars import main_of

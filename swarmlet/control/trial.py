@@ -19,13 +19,13 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
     UpdateCause,
-    UpdateState,
     UpdateStatus,
     UpdateWait,
     WaitCause,
 )
 from swarmlet.model.serving import rule_of
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import SetUpdateStatus

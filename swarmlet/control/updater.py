@@ -45,7 +45,6 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
     UpdateCause,
-    UpdateState,
     UpdateStatus,
     UpdateWait,
     WaitCause,
@@ -54,6 +53,7 @@ from swarmlet.model.paths import name_some
 from swarmlet.model.service_guards import loosened_guards
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import allocator
 from swarmlet.state.commands import AnyCommand, PutService, Refusal, SetUpdateStatus

@@ -30,6 +30,7 @@ from swarmlet.model.specs import (
     total_resources,
 )
 from swarmlet.model.tunnels import TunnelKeys
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
 
 # --- objects ------------------------------------------------------------------------------------
@@ -376,25 +377,6 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     def is_leaving(self) -> bool:
         """Whether a successor on another node is about to take the task's slot."""
         return self.eviction is not None and self.eviction.state is EvictionState.STARTED
-
-
-class UpdateState(enum.StrEnum):
-    UPDATING = "updating"
-    PAUSED = "paused"
-    COMPLETED = "completed"
-    ROLLBACK_STARTED = "rollback_started"
-    ROLLBACK_PAUSED = "rollback_paused"
-    ROLLBACK_COMPLETED = "rollback_completed"
-
-    @property
-    def in_progress(self) -> bool:
-        """Whether tasks are being replaced, by an update or a rollback."""
-        return self in {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
-
-    @property
-    def paused(self) -> bool:
-        """Whether the update or rollback is paused until a user acts."""
-        return self in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
 
 
 class UpdateCause(enum.StrEnum):

@@ -3,7 +3,7 @@
 The client reports them, so no permission depends on them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Final
 
 import msgspec
@@ -11,6 +11,9 @@ import msgspec
 from swarmlet.model.naming import STACK_LABEL, docker_name
 
 DOTENV_SUFFIX: Final = ".swarmlet.env"
+
+#: Stands for that config among the files of variables.
+STORED_DOTENV: Final = "the cluster's .env"
 
 
 class Commit(msgspec.Struct, rename=docker_name, frozen=True, kw_only=True, omit_defaults=True):
@@ -54,3 +57,8 @@ def stack_of_dotenv(name: str, labels: Mapping[str, str]) -> str:
     if STACK_LABEL in labels or not name.endswith(DOTENV_SUFFIX):
         return ""
     return name.removesuffix(DOTENV_SUFFIX)
+
+
+def has_read_stored_dotenv(origins: Iterable[Origin | None]) -> bool:
+    """Whether any of these versions has values from the cluster's ``.env``, in whichever field."""
+    return any(origin and STORED_DOTENV in origin.variables for origin in origins)

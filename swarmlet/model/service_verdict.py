@@ -3,9 +3,10 @@
 from typing import NamedTuple
 
 from swarmlet.model import causes
-from swarmlet.model.objects import UpdateCause, UpdateState, UpdateStatus, WaitCause
+from swarmlet.model.objects import UpdateCause, UpdateStatus, WaitCause
 from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.service_health import NOT_UPDATED, ServiceState, ServiceVerdict
+from swarmlet.model.update_states import UpdateState
 
 
 class Findings(NamedTuple):

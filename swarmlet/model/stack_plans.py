@@ -210,7 +210,8 @@ class Plan(_Record, frozen=True, kw_only=True):
     #: While it waits: its steps, as far as they are stored.
     parts: tuple[PlanPart, ...] = ()
     #: While it waits: it asks for nothing new, so the plan that runs does not give way to it.
-    changes_nothing: bool = False
+    #: None if that is not known, as of a command of 0.6.
+    changes_nothing: bool | None = None
 
     @property
     def is_open(self) -> bool:

@@ -14,6 +14,7 @@ import msgspec
 
 from swarmlet.errors import About, Damaged, OutOfSequence
 from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.encryption_changes import EncryptionChange
 from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
@@ -44,7 +45,7 @@ from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
 from swarmlet.model.stack_plans import Plan, PlanFailure, PlanPart, PlanState, TakenStep
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.model.web import WebSession

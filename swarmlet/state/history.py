@@ -6,8 +6,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.objects import Author, Revision, Service, UpdateState
+from swarmlet.model.objects import Author, Revision, Service
 from swarmlet.model.specs import ServiceSpec, decode_spec
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state import formats
 from swarmlet.state.store import Store, StoreView
 

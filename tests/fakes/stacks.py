@@ -11,9 +11,10 @@ from swarmlet.control.stacks.plan_supervisor import PlanSupervisor
 from swarmlet.control.stacks.rollback_target import default_target
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor, begin_rollback
 from swarmlet.control.updater import status_of_new_sidecar, with_new_spec
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author, Service, TaskState
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import (
     BeginDeployment,

@@ -29,7 +29,6 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
     TaskStatus,
-    UpdateState,
     UpdateStatus,
 )
 from swarmlet.model.specs import (
@@ -64,6 +63,7 @@ from swarmlet.model.specs import (
     TaskSpec,
     UpdateConfig,
 )
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import fsm
 from swarmlet.state.commands import (

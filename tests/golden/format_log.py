@@ -19,6 +19,7 @@ from swarmlet.control.access import verdict
 from swarmlet.control.recovery import beginning
 from swarmlet.control.updater import with_new_spec
 from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.https.certificates import HostCertificate, IssuedCertificate
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import (
@@ -39,7 +40,7 @@ from swarmlet.model.origins import Commit, Origin
 from swarmlet.model.recovery import Recovery, Survivor, VolumeGap
 from swarmlet.model.specs import PortConfig, Role, ServiceSpec, UpdateConfig
 from swarmlet.model.stack_plans import Cleanup, Plan, PlanKind, PlanStep, StepEffect, TakenStep
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,

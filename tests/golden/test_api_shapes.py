@@ -35,7 +35,6 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
     TaskStatus,
-    UpdateState,
     UpdateStatus,
 )
 from swarmlet.model.specs import (
@@ -49,6 +48,7 @@ from swarmlet.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import Store
 

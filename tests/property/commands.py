@@ -38,7 +38,6 @@ from swarmlet.model.objects import (
     TaskCause,
     TaskState,
     TaskStatus,
-    UpdateState,
     UpdateStatus,
 )
 from swarmlet.model.origins import Origin
@@ -69,6 +68,7 @@ from swarmlet.model.stack_plans import (
     TakenStep,
 )
 from swarmlet.model.stacks import Deployment
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
 from swarmlet.model.volumes.records import BackupRecord, VolumeGroup
 from swarmlet.model.web import WebSession

@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 from swarmlet.control import dirty, orchestrator, scheduler
 from swarmlet.control.decision import Decision
 from swarmlet.control.task_queue import TaskQueue
-from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, Placement, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state.commands import ChangeTasks, DeleteService
 from swarmlet.state.store import ChangeSet
 

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.defaults import update_policy
-from swarmlet.model.objects import NodeState, Service, Task, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import snapshot
 from swarmlet.state.commands import AnyCommand

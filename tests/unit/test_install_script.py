@@ -429,7 +429,8 @@ def test_the_package_manager_is_not_called_when_nothing_is_missing(tmp_path, kin
         "dockerd docker nft iptables ip conntrack nsenter wg wireguard-go apparmor_parser busybox "
         "rsync restic docker-registry htpasswd nginx pebble haproxy prometheus mkfs.xfs "
         "update-ca-certificates hcloud knsupdate "
-        "lego knotd mkfs.btrfs mariadbd fish zsh groff git sudo chromium sshd ssh curl openssl jq"
+        "lego knotd mkfs.btrfs mariadbd fish zsh groff git sudo chromium sshd ssh curl openssl jq "
+        "redis-cli sqlite3"
     )
     for program in programs.split():
         machine.program(program)

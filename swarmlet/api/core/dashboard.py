@@ -41,10 +41,11 @@ from swarmlet.model.https.requests import RouteLoads, route_name
 from swarmlet.model.https.routes import RouteRecord
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import Network, Node, Service, Task, TaskCause, TaskState, UpdateState
+from swarmlet.model.objects import Network, Node, Service, Task, TaskCause, TaskState
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Resources, Role
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.events import ClusterEvent

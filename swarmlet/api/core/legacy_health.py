@@ -23,10 +23,10 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
     TaskStatus,
-    UpdateState,
     UpdateStatus,
 )
 from swarmlet.model.specs import NodeSpec, Platform, Resources, ServiceSpec, TaskSpec
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import Store
 

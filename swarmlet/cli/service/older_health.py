@@ -10,10 +10,11 @@ from swarmlet.client.api import Client, encode_filters
 from swarmlet.client.typed import decode
 from swarmlet.model import older_texts
 from swarmlet.model.api.docker.services import ApiService, EditableService
-from swarmlet.model.objects import UpdateCause, UpdateState, UpdateStatus
+from swarmlet.model.objects import UpdateCause, UpdateStatus
 from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.service_health import HealthReport, ServiceVerdict, SlotProblemCause, SlotReport
 from swarmlet.model.service_verdict import Findings, verdict_on
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
 
 

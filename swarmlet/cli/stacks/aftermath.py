@@ -20,9 +20,9 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.model.api.stacks import RollbackPlan
+from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import Action, DeploymentState
 
 #: The maximum number of services that an error names; the others are counted.
 _MAX_NAMES: Final = 20

@@ -1,19 +1,17 @@
 """Collects the sources of a deployment: its files, its variables and its Git commit."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from swarmlet.cli import git
 from swarmlet.cli.stacks.lost_values import recorded_name
-from swarmlet.model.origins import Commit, Origin
+from swarmlet.model.origins import STORED_DOTENV, Commit, Origin
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.inputs import ServiceInputs, name_in_project, service_inputs
 from swarmlet.stack.project import Project
 from swarmlet.stack.variables import DOTENV
-
-STORED_DOTENV: Final = f"the cluster's {DOTENV}"
 
 
 class Checkout(NamedTuple):
@@ -46,11 +44,6 @@ class Checkout(NamedTuple):
         """The files from which a service may get variables, as its origin names them."""
         own = self.services.get(service, ServiceInputs()).env_files
         return set(map(recorded_name, own.union(self.env_files)))
-
-
-def has_read_stored_dotenv(origins: Iterable[Origin | None]) -> bool:
-    """Whether any of these versions has values from the cluster's ``.env``, in whichever field."""
-    return any(origin and STORED_DOTENV in origin.variables for origin in origins)
 
 
 def read_checkout(project: Project, stack: str, *, stdin_copy: str) -> Checkout:

@@ -11,7 +11,6 @@ from swarmlet.cli.common.history import HistoryView, author_columns, describe_or
 from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.cli.errors import UnsupportedCommand
-from swarmlet.cli.stacks.checkout import has_read_stored_dotenv
 from swarmlet.client.api import RemoteError, if_route_is_unknown, is_unsupported
 from swarmlet.client.typed import ask_for_json, decode, find
 from swarmlet.display.changes import (
@@ -23,7 +22,7 @@ from swarmlet.display.changes import (
 from swarmlet.model.api.stacks import STACK_HISTORY, HistoryEntry
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
-from swarmlet.model.origins import Origin
+from swarmlet.model.origins import Origin, has_read_stored_dotenv
 from swarmlet.runtime.plain_text import one_line
 
 COLUMNS: Final = (

@@ -56,15 +56,15 @@ from swarmlet.model.api.stacks import (
     ReportedState,
 )
 from swarmlet.model.dependencies import Dependency, DependencyCondition, deployment_stages
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.notices import NoticeCause
-from swarmlet.model.objects import UpdateState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_planning.deployment import PlannedDeployment
 from swarmlet.model.stack_planning.reruns import has_final_exit
 from swarmlet.model.stack_planning.updates import ServiceUpdate
 from swarmlet.model.stack_plans import Goal
-from swarmlet.model.stacks import DeploymentState
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import utc_now
 from swarmlet.stack.references import SECRET
 

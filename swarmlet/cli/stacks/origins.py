@@ -13,7 +13,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.errors import NotConfirmed
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks.changes import DesiredService
-from swarmlet.cli.stacks.checkout import STORED_DOTENV, Checkout
+from swarmlet.cli.stacks.checkout import Checkout
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.lost_values import Running, is_as_recorded, lost_values
@@ -21,7 +21,7 @@ from swarmlet.cli.stacks.wanted import PreparedStack
 from swarmlet.model.api.plan_routes import StackTurns
 from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.api.wanted_stacks import Treatment
-from swarmlet.model.origins import Origin, dotenv_config
+from swarmlet.model.origins import STORED_DOTENV, Origin, dotenv_config
 from swarmlet.model.spec_diff import comparable
 from swarmlet.model.stack_planning.updates import preserve_unmanaged_fields
 from swarmlet.runtime.plain_text import one_line

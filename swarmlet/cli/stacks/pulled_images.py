@@ -25,10 +25,10 @@ from swarmlet.client.typed import find
 from swarmlet.model.api.docker.files import CONFIGS
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.images import LIST_IMAGES, ListedImage
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import DeploymentState
 from swarmlet.stack.references import CONFIG
 
 

@@ -27,9 +27,9 @@ from swarmlet.model.api.stacks import (
     RollbackPlan,
     ServiceStep,
 )
+from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX
 from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.model.stacks import Action, DeploymentState
 
 LIMITS: Final = "data and finished jobs are never rolled back"
 

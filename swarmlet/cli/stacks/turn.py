@@ -11,7 +11,6 @@ from swarmlet.cli.common import ago
 from swarmlet.cli.common.polling import ATTEMPTS, poll
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
-from swarmlet.cli.stacks.checkout import has_read_stored_dotenv
 from swarmlet.client.api import RemoteError
 from swarmlet.client.typed import ask, ask_if_supported
 from swarmlet.display.changes import author_cells
@@ -28,6 +27,7 @@ from swarmlet.model.api.plan_routes import (
 from swarmlet.model.api.wanted_stacks import DEPLOY_STACK, BegunPlan, DeployRequest
 from swarmlet.model.api.work import WorkSubject, work_id
 from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
+from swarmlet.model.origins import has_read_stored_dotenv
 from swarmlet.model.stack_plans import PlanKind, PlanState
 
 #: Seconds for the answer to a handover, in which the manager may ask a registry for each service.

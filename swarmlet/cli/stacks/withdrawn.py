@@ -8,11 +8,11 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from swarmlet.model.api.stacks import HistoryEntry
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.spec_diff import diff_specs
 from swarmlet.model.stack_planning.updates import file_of
-from swarmlet.model.stacks import DeploymentState
 from swarmlet.stack.references import CONFIG, SECRET
 
 

@@ -6,6 +6,7 @@ from typing import Final
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import capabilities
 from swarmlet.model.access.grants import OPEN_HOST
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.forwarding import NetworkPolicy, PublishedPort, ServiceRecord
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.network_policies.groups import had_closed_host, host_problem
@@ -26,7 +27,6 @@ from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.sidecars import is_sidecar, main_name
 from swarmlet.model.specs import ServiceSpec, stack_of
-from swarmlet.model.stacks import DeploymentState
 from swarmlet.state.access import enforced_spec, grants_of, has_deployer
 from swarmlet.state.lookup import older_node_names
 from swarmlet.state.sidecars import main_of, sidecars_of

@@ -39,7 +39,6 @@ from swarmlet.model.objects import (
     Task,
     TaskCause,
     TaskState,
-    UpdateState,
 )
 from swarmlet.model.paths import name_some
 from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind, Severity
@@ -49,6 +48,7 @@ from swarmlet.model.service_health import RESTART_CAUSES, ServiceState, SlotProb
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
 from swarmlet.model.stacks import Deployment
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import volumes

@@ -14,17 +14,11 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.https.routes import changed_ports
-from swarmlet.model.objects import (
-    Release,
-    Service,
-    UpdateCause,
-    UpdateState,
-    UpdateStatus,
-    WaitCause,
-)
+from swarmlet.model.objects import Release, Service, UpdateCause, UpdateStatus, WaitCause
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.releases import MAX_STEPS, PROMOTE, STEPS, ReleaseStep
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.https.routes import needs_first_network

@@ -16,20 +16,13 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model import capabilities
 from swarmlet.model.cron import NEVER
 from swarmlet.model.kept_containers import RECREATION, recreations
-from swarmlet.model.objects import (
-    THE_CLUSTER,
-    Service,
-    Task,
-    TaskState,
-    UpdateCause,
-    UpdateState,
-    UpdateStatus,
-)
+from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateCause, UpdateStatus
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import labels as schedules
 from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleStatus
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
 from swarmlet.state.stopping import is_stopped

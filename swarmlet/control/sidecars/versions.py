@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from swarmlet.control import outage_grace, proof, restart, updater
 from swarmlet.control.releases.status import steps_of
 from swarmlet.model import capabilities
-from swarmlet.model.objects import THE_CLUSTER, Service, Task, UpdateState
+from swarmlet.model.deployment_states import DeploymentState
+from swarmlet.model.objects import THE_CLUSTER, Service, Task
 from swarmlet.model.sidecars import is_companion
 from swarmlet.model.specs import decode_spec, stack_of
-from swarmlet.model.stacks import DeploymentState
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService, SetUpdateStatus
 from swarmlet.state.sidecars import main_of, sidecars_of

@@ -6,7 +6,7 @@ from typing import Final
 from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.model.dependencies import DependencyCondition
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.stack_plans import PlanKind, PlanState
+from swarmlet.model.stack_plans import Plan, PlanKind, PlanState
 from swarmlet.model.start_order import ends_wait
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.plans import open_plans
@@ -18,9 +18,21 @@ GIVES_WAY_AFTER: Final = 30 * SECOND
 
 
 def is_corrected(view: StoreView, stack: str) -> bool:
-    """Whether a deployment waits that asks for something new, and so may be a correction."""
+    """Whether a deployment waits that is known to ask for something new.
+
+    For any other, such as a watchdog's repetition, a slow but good version must not be given up.
+    """
+    return any(plan.changes_nothing is False for plan in _waiting_deployments(view, stack))
+
+
+def may_be_corrected(view: StoreView, stack: str) -> bool:
+    """Whether a deployment waits that is not known to be a repetition. Stuck work gives way."""
+    return any(not plan.changes_nothing for plan in _waiting_deployments(view, stack))
+
+
+def _waiting_deployments(view: StoreView, stack: str) -> Iterator[Plan]:
     waiting = (plan for plan in open_plans(view, stack) if plan.state is PlanState.WAITING)
-    return any(plan.kind is PlanKind.DEPLOYMENT and not plan.changes_nothing for plan in waiting)
+    return (plan for plan in waiting if plan.kind is PlanKind.DEPLOYMENT)
 
 
 def long_unhealthy(view: StoreView, names: Iterable[str], timers: PlanTimers, now: Instant) -> str:

@@ -17,6 +17,7 @@ from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
 from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.verdict import Readiness, Verdict
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.quantities import format_duration
@@ -30,7 +31,7 @@ from swarmlet.model.stack_plans import (
     StepAction,
     StepEffect,
 )
-from swarmlet.model.stacks import DEFAULT_TIMEOUT, DeploymentState
+from swarmlet.model.stacks import DEFAULT_TIMEOUT
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, EndPlan, TakeSteps
 from swarmlet.state.plans import open_plans
@@ -250,12 +251,12 @@ class PlanRunner:
         names = (each.service for each in awaited)
         unhealthy = giving_way.long_unhealthy(self._view, names, self._timers, self._now)
         waiting = open_plans(self._view, self._stack)[1:]
-        is_corrected = giving_way.is_corrected(self._view, self._stack)
+        may_be_corrected = giving_way.may_be_corrected(self._view, self._stack)
         # For a mere restart, an atomic deployment must not be taken back before its time is up.
-        is_pressed = is_corrected or (bool(waiting) and not self._judge.is_atomic)
+        is_pressed = may_be_corrected or (bool(waiting) and not self._judge.is_atomic)
         if is_pressed and worst.is_stuck and stuck_for > giving_way.GIVES_WAY_AFTER:
             return self._fail(worst.with_ending("; another command waits for the stack"))
-        if not (is_corrected and unhealthy) or self._runs_job():
+        if not (unhealthy and giving_way.is_corrected(self._view, self._stack)) or self._runs_job():
             return None
         failure = PlanFailure(FailureCause.OVERTAKEN, giving_way.describe(unhealthy))
         if self._judge.is_atomic:

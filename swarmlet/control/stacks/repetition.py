@@ -10,8 +10,8 @@ from swarmlet.control import trial
 from swarmlet.control.outcomes import incidents
 from swarmlet.control.stacks.verdict import Readiness, Verdict, is_new_version
 from swarmlet.model.defaults import MONITOR
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
-from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 

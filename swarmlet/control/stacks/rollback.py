@@ -19,6 +19,7 @@ from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.dependencies import Dependency
+from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.https.routes import (
     RouteRecord,
     route_secrets,
@@ -32,7 +33,7 @@ from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, st
 from swarmlet.model.stack_planning.planner import ComputedPlan, compute_plan
 from swarmlet.model.stack_planning.running import ServiceTarget, WantedState
 from swarmlet.model.stack_plans import StepAction
-from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
+from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.model.validate.specs import service_change_problems
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator

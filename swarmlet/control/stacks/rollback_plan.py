@@ -21,6 +21,7 @@ from swarmlet.control.stacks.rollback import Needs, Step
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.dependencies import Dependency, dependencies_in, deployment_stages, reachable
+from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, decode_spec
@@ -35,7 +36,7 @@ from swarmlet.model.stack_plans import (
     StepEffect,
     TakenStep,
 )
-from swarmlet.model.stacks import Action, Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, SetDeploymentState, SetStopped
 from swarmlet.state.stacks.deployments import changed_since, current, is_removed, stack_services

@@ -7,11 +7,12 @@ from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.dependencies import DEPENDS_ON
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.releases import PROMOTE
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Goal, Plan, PlanKind, PlanState, StepAction
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.writers import SHARES
 from swarmlet.state.plans import find_plan
 from swarmlet.state.stacks.deployments import last_announced

@@ -21,12 +21,13 @@ from swarmlet.control.stacks.rollback_target import history_as_reported
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model import capabilities
 from swarmlet.model.defaults import MONITOR, longest_monitor
+from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
-from swarmlet.model.stacks import DEFAULT_TIMEOUT, Action, Deployment, DeploymentState
+from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
     AnyCommand,
@@ -256,14 +257,14 @@ class _OpenDeployment:
         waits = self._timers.waits
         unhealthy = giving_way.long_unhealthy(view, version.services, waits, self._now)
         stuck_for = waits.lasted("stuck", self._now, holds=worst.is_stuck)
-        if running_plan(view, self._stack) or not giving_way.is_corrected(view, self._stack):
+        if running_plan(view, self._stack) or not giving_way.may_be_corrected(view, self._stack):
             return []
         services = filter(None, map(view.service_by_name, version.services))
         if any(is_at_work(view, service) for service in services):
             return []
         if version.atomic and stuck_for > giving_way.GIVES_WAY_AFTER:
             return self._fail(worst.with_ending("; another command waits for the stack"))
-        if not unhealthy:
+        if not (unhealthy and giving_way.is_corrected(view, self._stack)):
             return []
         state = DeploymentState.FAILED if version.atomic else DeploymentState.SUPERSEDED
         return self._set_state(state, giving_way.describe(unhealthy))

@@ -10,11 +10,12 @@ from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.model.dependencies import dependencies_in
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER, Service
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
-from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange
+from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.dependencies import with_all_needed

@@ -8,11 +8,12 @@ from swarmlet.control import failure_texts, trial, updater
 from swarmlet.control.health import ServiceHealth, health_of
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.model import older_texts
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import REPEATED_FAILURES, OutcomeCause, OutcomeState, VersionOutcome
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.specs import decode_spec
-from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange
+from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.state.stacks.deployments import (
     changed_since,
     is_same_version,

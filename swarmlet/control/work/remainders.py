@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 from swarmlet.control.stacks import cleanup, rollback, verdict
 from swarmlet.control.stacks.rollback_target import last_good_before, released_in
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.state.plans import KEPT
 from swarmlet.state.stacks.deployments import (
     changed_since,

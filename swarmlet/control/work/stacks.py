@@ -13,9 +13,10 @@ from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.control.work.remainders import Remainder, find_remainder, undoing_of
 from swarmlet.model.api import plan_routes
 from swarmlet.model.api.work import Cancellation, Work, WorkState, WorkSubject, work_id
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.stack_plans import FailureCause, Goal, Plan, PlanKind, PlanState
-from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState
+from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.stacks.deployments import is_removed
 from swarmlet.state.store import StoreView

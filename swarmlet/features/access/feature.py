@@ -40,8 +40,9 @@ from swarmlet.model.https.routes import declared_routes
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NetworkSpec
-from swarmlet.model.objects import Network, Service, UpdateState, UpdateStatus
+from swarmlet.model.objects import Network, Service, UpdateStatus
 from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec, stack_of
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.access import own_grants

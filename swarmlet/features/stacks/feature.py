@@ -49,12 +49,13 @@ from swarmlet.model.api.stacks import (
     StackExport,
 )
 from swarmlet.model.api_routes import Nothing
+from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.notices import texts_of
 from swarmlet.model.objects import Service
 from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.model.specs import ServiceSpec, decode_spec
-from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange
+from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.runtime.backoff import retry_on_conflict

@@ -21,11 +21,12 @@ from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
 from swarmlet.features.stacks.contradictions import require_fitting_steps
 from swarmlet.model.api.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.dependencies import deployment_stages
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import secrets
 from swarmlet.state.sidecars import main_of

@@ -37,6 +37,7 @@ from swarmlet.model.api.plan_routes import (
     TurnRequest,
 )
 from swarmlet.model.api_routes import Nothing
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.origins import Origin, dotenv_config, stack_of_dotenv
 from swarmlet.model.stack_plans import (
@@ -49,7 +50,7 @@ from swarmlet.model.stack_plans import (
     StepEffect,
     TakenStep,
 )
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import BeginPlan, EndPlan, JoinLine
 from swarmlet.state.plans import find_plan, open_plans

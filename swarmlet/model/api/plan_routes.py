@@ -58,8 +58,8 @@ class StackTurns(ApiBody, frozen=True, kw_only=True):
 
 class TurnRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     kind: PlanKind
-    #: As its preview says. A plan that waits for a task's health then does not give way to it.
-    changes_nothing: bool = False
+    #: As its preview says. A plan that waits for a task's health gives way only if this is false.
+    changes_nothing: bool | None = None
 
 
 class StepRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):

@@ -8,15 +8,15 @@ from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.service_history import AuthorReport
 from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, Audit, Nothing, Recording, TypedRoute
+from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.origins import Origin
 from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.model.specs import ContainerSpec, ServiceSpec
-from swarmlet.model.stacks import Action, DeploymentState
 
 
 class ServiceStep(ApiBody, frozen=True):
-    """What a deployment did to a service, or a rollback will do: a :class:`..stacks.Action`."""
+    """What a deployment did to a service, or a rollback will do: an :class:`.Action`."""
 
     service: str
     action: Annotated[str, documented_as(Action)]

@@ -12,13 +12,13 @@ from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.json_types import Json
 from swarmlet.model.kept_containers import RECREATION, keeps_containers
 from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.model.objects import UpdateState
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import SCHEDULE, is_unscheduled_job
 from swarmlet.model.secret_files import UNPACK
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.model.specs import SecretReference, ServiceSpec
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.writers import SHARES, Writer, written_mounts
 
 #: A change of placement replaces only tasks on nodes that no longer qualify.

@@ -13,12 +13,14 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.https.routes import RouteRecord, with_routes_of
-from swarmlet.model.objects import THE_CLUSTER, Author, Service, UpdateState
+from swarmlet.model.objects import THE_CLUSTER, Author, Service
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stack_plans import FailureCause, PlanFailure, PlanKind
-from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState, ServiceChange
+from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, ServiceChange
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import (

@@ -5,6 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.stack_plans import (
     FailureCause,
     Plan,
@@ -14,7 +15,6 @@ from swarmlet.model.stack_plans import (
     PlanStep,
     StepAction,
 )
-from swarmlet.model.stacks import DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import (

@@ -1,6 +1,7 @@
 """Nobody waits for what is known: an outdated wait, a harmless command, or a stack too large."""
 
 import pytest
+from swarmlet.cli.stacks.preparation import Preparation
 
 from tests.commands.compose.test_plans import Site
 from tests.commands.stacks.shop import error_of
@@ -73,6 +74,13 @@ def test_a_deployment_that_waits_for_health_does_not_give_way_to_its_own_repetit
     first = shop.start_deploying(file, "--as-compose")
     shop.cluster.until(lambda: shop.containers("db"))
     assert "was busy" in error_of(shop.deploy(file, "--timeout=40s", status=9))
+    assert "gave way" not in first.err
+
+
+def test_a_slow_deployment_does_not_give_way_to_a_command_of_an_older_release(shop, monkeypatch):
+    first = never_healthy(shop, "--atomic")
+    monkeypatch.setattr(Preparation, "changes_nothing", lambda _: None)  # it does not say
+    shop.deploy(with_database("deaf:1"), "--timeout=40s", status=9)
     assert "gave way" not in first.err
 
 

@@ -11,7 +11,7 @@ services:
     deploy:
       endpoint_mode: dnsrr
       replicas: ${N}x
-      x-swarmlet: {lb: {stick: client-ip}, sparkle: true}
+      x-swarmlet: {lb: {stick: client-ip}, glitter: true}
   db:
     extends: {file: common.yml, service: db}
     image: postgres:${}

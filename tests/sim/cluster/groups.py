@@ -1,7 +1,8 @@
 """A user who makes and changes a service with sidecars, and the checks of groups (promise 18)."""
 
-from swarmlet.model.objects import TaskState, UpdateState
+from swarmlet.model.objects import TaskState
 from swarmlet.model.sidecars import KIND, OF
+from swarmlet.model.update_states import UpdateState
 
 from tests.sim.cluster.engine import joined_container, service_of
 from tests.sim.cluster.users import SECOND, change_service, service_spec

@@ -3,8 +3,8 @@
 from itertools import count
 
 import trio
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.https.routes import declared_routes
-from swarmlet.model.stacks import DeploymentState
 
 from tests.sim.cluster.laptop.person import MISHAPS, Person
 

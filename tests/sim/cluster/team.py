@@ -4,7 +4,7 @@ from itertools import count
 from typing import NamedTuple
 
 import trio
-from swarmlet.model.stacks import DeploymentState
+from swarmlet.model.deployment_states import DeploymentState
 
 from tests.sim.cluster.laptop.command import Result
 from tests.sim.cluster.laptop.person import MISHAPS, Person

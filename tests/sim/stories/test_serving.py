@@ -2,7 +2,7 @@
 
 import trio
 from swarmlet.agent.core.serving import OpenPorts
-from swarmlet.model.objects import UpdateState
+from swarmlet.model.update_states import UpdateState
 
 from tests.fakes.routes import route_labels
 from tests.sim.cluster.story import story

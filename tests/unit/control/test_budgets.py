@@ -9,8 +9,9 @@ from swarmlet.control import evictions, lost_nodes, planned_work
 from swarmlet.control.budgets import Gate, budget_of
 from swarmlet.model.budgets import GROUP, MIN_AVAILABLE, NAME, Minimum
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Placement, PortConfig, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state.commands import ChangeTasks, TaskAnnotation
 

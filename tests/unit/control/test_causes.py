@@ -15,10 +15,10 @@ from swarmlet.model.objects import (
     TaskCause,
     TaskState,
     UpdateCause,
-    UpdateState,
     WaitCause,
 )
 from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state import formats, fsm
 from swarmlet.state.commands import ChangeTasks, SetUpdateStatus, TaskChange, decode, encode
 

@@ -8,8 +8,9 @@ from swarmlet.control.autoscaling.task_load import failing_slots
 from swarmlet.control.fallback import last_started, with_fallback
 from swarmlet.control.updater import with_previous_spec
 from swarmlet.manager.core.assignments import build_assignment
-from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteSecret, PutService, ReportTasks, TaskReport
 

@@ -2,8 +2,9 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume

@@ -7,9 +7,10 @@ from swarmlet.control.network_policies import records as network_policies
 from swarmlet.control.network_policies import reports as policy_reports
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.allowed_clients import ALLOW
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.forwarding import RefusalCount
 from swarmlet.model.objects import Service
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.state.commands import DeleteService, PutNetwork
 
 from tests.fakes.deployers import shop_spec, shop_world

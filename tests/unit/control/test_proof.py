@@ -4,9 +4,10 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control import lost_nodes
 from swarmlet.control.service_notes import timed_notes
-from swarmlet.model.objects import ContainerStatus, NodeState, TaskState, UpdateState
+from swarmlet.model.objects import ContainerStatus, NodeState, TaskState
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import Availability, Placement, RestartPolicy
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.commands import ChangeTasks, ReportTasks, TaskReport

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control import evictions, planned_work
 from swarmlet.model.budgets import MIN_AVAILABLE
-from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState, UpdateState
+from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState
 from swarmlet.model.reboots import PROGRESS, Reboot
 from swarmlet.model.specs import (
     Availability,
@@ -17,6 +17,7 @@ from swarmlet.model.specs import (
     UpdateConfig,
     VolumeOptions,
 )
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state import formats
 from swarmlet.state.commands import TaskAnnotation
 

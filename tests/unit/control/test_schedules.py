@@ -12,9 +12,10 @@ from swarmlet.control.schedules.runs import has_only_exit_code
 from swarmlet.control.service_notes import service_notes
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.notices import texts_of
-from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState, UpdateState
+from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState
 from swarmlet.model.schedules.runs import RUNS_KEPT, RunState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.validate.specs import service_problems, service_warnings
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats

@@ -7,9 +7,10 @@ from swarmlet.control.forwarding import task_record
 from swarmlet.control.placement.rebalancer import is_unsettled
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model import service_labels
-from swarmlet.model.objects import ContainerStatus, TaskState, UpdateState
+from swarmlet.model.objects import ContainerStatus, TaskState
 from swarmlet.model.serving import COMMAND, EXPOSE, HTTP, TIMEOUT
 from swarmlet.model.specs import PortConfig, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteService
 

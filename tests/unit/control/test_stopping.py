@@ -10,10 +10,11 @@ from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.schedules.timing import SchedulePlan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.releases import leader as release_monitor
-from swarmlet.model.objects import NodeState, ScalingStatus, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, ScalingStatus, TaskState
 from swarmlet.model.schedules.labels import schedule_policy
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.specs import RestartPolicy, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state import formats, fsm
 from swarmlet.state.commands import (

@@ -8,9 +8,10 @@ from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.control.stacks.rollback_target import default_target
 from swarmlet.control.traffic import TrafficTable
 from swarmlet.control.updater import with_new_spec
-from swarmlet.model.objects import TaskState, UpdateState
+from swarmlet.model.objects import TaskState
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import Availability, PortConfig, RestartPolicy, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.commands import DeleteSecret, PutService

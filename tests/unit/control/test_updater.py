@@ -5,15 +5,7 @@ from msgspec.structs import replace
 from swarmlet.control import replacement
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.slot_index import SlotIndex
-from swarmlet.model.objects import (
-    THE_CLUSTER,
-    NodeState,
-    Service,
-    Task,
-    TaskState,
-    UpdateState,
-    UpdateStatus,
-)
+from swarmlet.model.objects import THE_CLUSTER, NodeState, Service, Task, TaskState, UpdateStatus
 from swarmlet.model.specs import (
     Availability,
     DnsConfig,
@@ -28,6 +20,7 @@ from swarmlet.model.specs import (
     Ulimit,
     UpdateConfig,
 )
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteNetwork
 

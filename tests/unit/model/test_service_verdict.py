@@ -1,10 +1,11 @@
 """The verdict on a service follows from counts and causes, whatever the update's message says."""
 
 import pytest
-from swarmlet.model.objects import UpdateCause, UpdateState, UpdateStatus, UpdateWait, WaitCause
+from swarmlet.model.objects import UpdateCause, UpdateStatus, UpdateWait, WaitCause
 from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.service_health import ServiceState, ServiceVerdict
 from swarmlet.model.service_verdict import Findings, verdict_on
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
 
 RUNS = Findings(

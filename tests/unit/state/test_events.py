@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import NodeState, NodeStatus, Service, UpdateState, UpdateStatus
+from swarmlet.model.objects import NodeState, NodeStatus, Service, UpdateStatus
 from swarmlet.model.specs import Availability, Role
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import events, snapshot
 from swarmlet.state.commands import DeleteService, PutService

@@ -13,10 +13,10 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
     TaskStatus,
-    UpdateState,
     UpdateStatus,
 )
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, PortConfig, Role
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import commands as log
 from swarmlet.state import formats, snapshot

@@ -16,10 +16,10 @@ from swarmlet.model.objects import (
     TaskCause,
     TaskState,
     TaskStatus,
-    UpdateState,
     UpdateStatus,
 )
 from swarmlet.model.specs import Resources
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state import formats, fsm
 from swarmlet.state.commands import (
     AnnotateTasks,

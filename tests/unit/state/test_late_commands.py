@@ -2,10 +2,11 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.images.store import MAX_IMAGES
 from swarmlet.model.objects import ScalingStatus, StoredImage
 from swarmlet.model.specs import Role
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import formats
 from swarmlet.state.commands import (

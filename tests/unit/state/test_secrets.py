@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.objects import Config, Secret, Service, UpdateState
+from swarmlet.model.objects import Config, Secret, Service
 from swarmlet.model.specs import SecretReference
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state import snapshot
 from swarmlet.state.commands import (
     AnyCommand,

@@ -9,11 +9,11 @@ from swarmlet.model.objects import (
     ScalingStatus,
     TaskState,
     TaskStatus,
-    UpdateState,
     UpdateStatus,
 )
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import PortConfig, RestartPolicy
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import formats, sidecars, volumes
 from swarmlet.state.commands import (

@@ -24,10 +24,10 @@ from swarmlet.cli.stacks.turn import describe, read_turns
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask
 from swarmlet.model.api.stacks import EXPORT_STACK, STACK_HISTORY, HistoryEntry, StackExport
-from swarmlet.model.objects import UpdateState
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.specs import ContainerSpec
-from swarmlet.model.stacks import DeploymentState
+from swarmlet.model.update_states import UpdateState
 
 _README: Final = "README.md"
 

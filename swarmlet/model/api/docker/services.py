@@ -4,9 +4,9 @@ from typing import Annotated, Final, Generic
 
 from swarmlet.model.api.docker.base import Editable, JobIteration, Kind, SpecForm, Stored
 from swarmlet.model.api_parts import Part, always, documented_as
-from swarmlet.model.objects import UpdateState
 from swarmlet.model.service_health import HealthReport
 from swarmlet.model.specs import EndpointSpec, PortConfig, ServiceSpec
+from swarmlet.model.update_states import UpdateState
 
 
 class ApiRoute(Part, frozen=True):

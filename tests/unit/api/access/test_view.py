@@ -11,9 +11,10 @@ from swarmlet.errors import About, FailedPrecondition, NotAllowed, NotFound
 from swarmlet.model.access.roles import LOCAL_ADMIN
 from swarmlet.model.https.certificates import HostCertificate, IssuedCertificate
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import Fallback, Service, UpdateState, UpdateStatus
+from swarmlet.model.objects import Fallback, Service, UpdateStatus
 from swarmlet.model.specs import ContainerSpec, Driver, Mount, ServiceSpec, TaskSpec, VolumeOptions
 from swarmlet.model.stacks import Deployment
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import commands
 from swarmlet.state.store import StoreView

@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api.server import Api
 from swarmlet.model.json_types import Json
-from swarmlet.model.objects import UpdateState, UpdateStatus
+from swarmlet.model.objects import UpdateStatus
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state.commands import PutService
 
 from tests.unit.api.http_client import ask

@@ -9,7 +9,7 @@ from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
 from swarmlet.client.api import Client
 from swarmlet.model.json_types import Json
-from swarmlet.model.objects import UpdateState
+from swarmlet.model.update_states import UpdateState
 
 from tests.unit.api.routes.test_swarm import SPEC, create, get, service, spec, template, update
 

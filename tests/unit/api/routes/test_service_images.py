@@ -7,8 +7,9 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import EngineError
-from swarmlet.model.objects import Fallback, StoredImage, UpdateState, UpdateStatus
+from swarmlet.model.objects import Fallback, StoredImage, UpdateStatus
 from swarmlet.model.specs import Availability, Platform
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state.commands import PutCluster, PutImage, PutNode, SetUpdateStatus
 
 from tests.fakes.world import a_node

@@ -26,10 +26,10 @@ from swarmlet.model.objects import (
     NodeStatus,
     Service,
     TaskState,
-    UpdateState,
     UpdateStatus,
 )
 from swarmlet.model.specs import Availability, ContainerSpec, Role
+from swarmlet.model.update_states import UpdateState
 from swarmlet.security import ca, ca_rotation
 from swarmlet.state.commands import (
     FORMAT,

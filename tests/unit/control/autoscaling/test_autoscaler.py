@@ -15,8 +15,9 @@ from swarmlet.control.autoscaling.edits import replaced_settings
 from swarmlet.control.autoscaling.task_load import LoadCounter, MetricReading
 from swarmlet.model import service_labels
 from swarmlet.model.autoscaling import ScalingTarget, scaling_policy
-from swarmlet.model.objects import HostShutdown, NodeState, ScalingStatus, UpdateState, UpdateStatus
+from swarmlet.model.objects import HostShutdown, NodeState, ScalingStatus, UpdateStatus
 from swarmlet.model.specs import RestartPolicy
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import ChangeNodes, NodeChange
 

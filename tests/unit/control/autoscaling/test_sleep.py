@@ -9,9 +9,10 @@ from swarmlet.control.autoscaling.sleepers import data_nodes
 from swarmlet.control.health import evaluate_health
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources.services import service_state
-from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.reboots import PROGRESS, Reboot
 from swarmlet.model.specs import Availability
+from swarmlet.model.update_states import UpdateState
 
 from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
 from tests.fakes.scaling import autoscaled, rescale, scale_labels

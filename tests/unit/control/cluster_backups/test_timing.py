@@ -6,7 +6,8 @@ from swarmlet.control.cluster_backups import contents, timing
 from swarmlet.model.autoscaling import CURRENT_LABEL
 from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.cluster_backups.settings import BackupProgress
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.deployment_states import DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.commands import (

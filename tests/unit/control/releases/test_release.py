@@ -17,7 +17,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.features.releases.leader import ReleaseMonitor, _query
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model import service_labels
-from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.model.releases import MAX_ERRORS, PROMOTE, QUERY, QUERY_MAX, STEPS
 from swarmlet.model.specs import (
@@ -29,6 +29,7 @@ from swarmlet.model.specs import (
     UpdateConfig,
 )
 from swarmlet.model.traffic import TaskTraffic
+from swarmlet.model.update_states import UpdateState
 from swarmlet.net.plan.balancing import WeightedBackend, split_traffic, sticky_slots
 from swarmlet.state.commands import DeleteSecret, PutService
 from swarmlet.state.store import ChangeSet

@@ -11,7 +11,7 @@ from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.traffic import TrafficTable
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import (
     Availability,
@@ -22,6 +22,7 @@ from swarmlet.model.specs import (
     RestartPolicy,
     UpdateConfig,
 )
+from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import snapshot
 from swarmlet.state.commands import (

@@ -7,11 +7,13 @@ from swarmlet.control.stacks import verdict
 from swarmlet.control.updater import MANUAL_ROLLBACK, with_previous_spec
 from swarmlet.control.volumes.notes import volume_warnings
 from swarmlet.model.budgets import MIN_AVAILABLE
-from swarmlet.model.objects import TaskState, UpdateState
+from swarmlet.model.deployment_states import DeploymentState
+from swarmlet.model.objects import TaskState
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.sidecars import KIND, OF
 from swarmlet.model.specs import UpdateConfig
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state import formats
 from swarmlet.state.commands import BeginDeployment, PutService
 

@@ -5,9 +5,10 @@ from msgspec.structs import replace
 from swarmlet.control.access.confinement import needs_workers
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.supervisor import begin_rollback
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import NETWORK_VERSION
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.state.commands import STALE, BeginDeployment
 
 from tests.fakes.deployers import BLOG, grant, shop_spec, withdraw_all

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.stacks import rollback
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.https.routes import declared_routes
 from swarmlet.model.specs import PortConfig
-from swarmlet.model.stacks import DeploymentState
 
 from tests.fakes.routes import route_labels, routed
 from tests.fakes.stacks import StackWorld, member

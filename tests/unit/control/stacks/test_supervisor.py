@@ -3,9 +3,10 @@
 import pytest
 from swarmlet.control.stacks.verdict import failed_service
 from swarmlet.control.updater import MANUAL_ROLLBACK, with_previous_spec
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER, TaskState
 from swarmlet.model.specs import Placement, UpdateConfig
-from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import PutService
 

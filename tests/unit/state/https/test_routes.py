@@ -6,8 +6,9 @@ from swarmlet.control import forwarding
 from swarmlet.control.problems.services import service_problems
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import MAX_CLUSTER_NAMES, RouteRecord
-from swarmlet.model.objects import TaskState, UpdateState
+from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import EndpointSpec, PortConfig, UpdateConfig
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state import formats, snapshot
 from swarmlet.state.commands import DeleteService, PutSecret, PutService, Refusal, decode, encode
 from swarmlet.state.fsm import apply

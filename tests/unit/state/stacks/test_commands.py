@@ -2,10 +2,11 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.objects import THE_CLUSTER, UpdateState, UpdateStatus
+from swarmlet.model.deployment_states import DeploymentState as State
+from swarmlet.model.objects import THE_CLUSTER, UpdateStatus
 from swarmlet.model.specs import PortConfig, decode_spec
 from swarmlet.model.stacks import Deployment
-from swarmlet.model.stacks import DeploymentState as State
+from swarmlet.model.update_states import UpdateState
 from swarmlet.state import formats
 from swarmlet.state.commands import (
     BeginDeployment,

@@ -1,6 +1,6 @@
 """The container that verifies a backup cannot reach production."""
 
-from swarmlet.features.volumes.node.verification import isolated
+from swarmlet.features.volumes.node.isolation import isolated
 from swarmlet.model.host_access import PRIVILEGED
 from swarmlet.model.specs import ContainerSpec, Driver, Mount, VolumeOptions
 
