@@ -10,9 +10,8 @@ from swarmlet.model.basic_labels import PULL
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.json_types import Json
-from swarmlet.model.naming import IMAGE_LABEL, PATH_SUFFIX
+from swarmlet.model.naming import IMAGE_LABEL, PATH_SUFFIX, SHARES_LABEL
 from swarmlet.model.spec_diff import FieldDiff
-from swarmlet.model.volumes.writers import SHARES
 
 #: The states of a deployment that has not ended.
 OPEN_STATES: Final = ("applying", "converging", "monitoring")
@@ -36,7 +35,7 @@ _SHOWN_WITH_VALUES: Final = {
 #: A counter whose only effect is that a change replaces the tasks.
 FORCED: Final = "TaskTemplate.ForceUpdate"
 MOUNTS: Final = "TaskTemplate.ContainerSpec.Mounts"
-SHARERS: Final = f"Labels.{SHARES.name}"
+SHARERS: Final = f"Labels.{SHARES_LABEL}"
 #: Labels that a deployment writes, with the user's words for what they record.
 _RECORDED: Final = {
     f"Labels.{PULL.name}": "pull_policy",

@@ -43,6 +43,9 @@ VOLUME_NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*")
 #: Label of a sidecar: the name of its main service (:mod:`.sidecars`).
 SIDECAR_LABEL: Final = "swarmlet.sidecar.of"
 
+#: Who else writes a service's volumes (:mod:`.volumes.writers`).
+SHARES_LABEL: Final = "swarmlet.shares"
+
 #: Label of a service: the most replicas that its autoscaler gives it (:mod:`.autoscaling`).
 SCALE_MAX_LABEL: Final = "swarmlet.scale.max"
 

@@ -59,6 +59,9 @@ def test_a_compose_file_starts_as_under_compose_and_its_services_move_with_their
 
     [home] = cluster.places("starts_proxy")
     cluster.swarmlet("m1", "node", "update", "--availability=drain", home)
-    eventually(lambda: answers(cluster, "web") - before, "Traefik reaches web on the other node")
+    for name in ("starts_db", "starts_web", "starts_proxy"):
+        eventually(lambda name=name: set(cluster.places(name)) - {home}, f"{name} has moved")
+    # The page has the database's host name, which outlasts the move.
+    eventually(lambda: answers(cluster, "web") == before, "Traefik reaches web on the other node")
     assert [len(cluster.tasks(name)) for name in ("starts_seed", "starts_once")] == [1, 1]
     cluster.swarmlet("m1", "stack", "rm", "--yes", "--volumes", "starts")

@@ -14,7 +14,7 @@ from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from swarmlet.model.labels import Label, LabelGroup, never
-from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
+from swarmlet.model.naming import SHARES_LABEL, SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.specs import Mount, ServiceSpec
 from swarmlet.model.volumes.default_policy import most_replicas
@@ -37,7 +37,7 @@ def _parse(text: str) -> frozenset[tuple[str, str]]:
 
 
 SHARES: Final = Label(
-    "swarmlet.shares",
+    SHARES_LABEL,
     _parse,
     help="SERVICE:VOLUME,... or none: who else in the stack writes its volumes. A deployment "
     "writes it.",
