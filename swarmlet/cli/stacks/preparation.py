@@ -230,8 +230,13 @@ class Preparation:
     def _require_values(self) -> None:
         """Raise NotConfirmed if a required variable would lose its value."""
         check = self._origin_check()
-        if check and (refusal := check.refusal(self._name)):
+        refusal = check.refusal(self._name) if check else None
+        if refusal is None:
+            return
+        if not self._options.dry:
             raise refusal
+        # A pipeline previews a pull request without the passwords, and reads the exit status.
+        self._warn([f"{refusal.message}, so the deployment would stop"])
 
     def _with_wording(
         self,

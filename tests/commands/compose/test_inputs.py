@@ -330,7 +330,7 @@ def test_a_required_variable_is_emptied_only_if_the_command_says_so(compose, sho
         assert "put PASSWORD= before the command" in refusal
         assert "hunter2" not in refusal
         shop.run("stack deploy -c compose.yml shop", 7)
-        assert "would leave PASSWORD empty" in compose("up --dry-run", 7).err
+        assert "the deployment would stop" in compose("up --dry-run").err
     assert "variable PASSWORD  no longer has a value" in up(env={"PASSWORD": ""})
     assert shop.container("web") != before
     compose("up -d")
