@@ -77,7 +77,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     #: The cluster's last known settings for logs.
     log_labels: dict[str, str] = {}
     #: The cluster's last known setting whether a node ends a runaway task.
-    ends_tasks: bool = True
+    ends_tasks: bool = False
 
 
 class StateDir:

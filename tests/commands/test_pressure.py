@@ -9,10 +9,13 @@ from swarmlet.control.problems.pressure import shortage_problems
 from swarmlet.features.pressure.core.rule import SLOWEST_LOOK
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.model.pressure import Shortage, Supply, SupplyHolder
+from swarmlet.model.pressure import END_TASKS, Shortage, Supply, SupplyHolder
+from swarmlet.model.specs import Role
+from swarmlet.rpc.core.messages import SessionSettings, Welcome
 from swarmlet.runtime.clock import SECOND
+from swarmlet.state.store import StoreView
 
-from tests.commands.outages import take_down
+from tests.commands.outages import restart_daemon, take_down
 from tests.sim.cluster import supplies
 from tests.sim.cluster.users import service_spec
 
@@ -81,6 +84,20 @@ def test_an_admin_can_turn_the_ending_off_and_is_still_told(leaking):
     leaking.create(service_spec("app", "serves:1"))
     status_with(leaking, "node n1 is short of memory because of app")
     assert not endings(leaking, "app")
+
+
+def test_a_node_ends_no_task_while_a_manager_could_not_store_that(leaking, monkeypatch):
+    supports = StoreView.supports
+    monkeypatch.setattr(StoreView, "supports", lambda v, x: x is not END_TASKS and supports(v, x))
+    restart_daemon(leaking)
+    leaking.create(service_spec("app", "serves:1"))
+    leaking.sleep(60)
+    assert len(tasks(leaking, "app")) == 1
+
+
+@pytest.mark.parametrize("message", [Welcome, SessionSettings])
+def test_an_older_leader_which_does_not_know_the_setting_allows_no_ending(message):
+    assert not message(heartbeat=SECOND, managers=(), role=Role.WORKER).ends_tasks
 
 
 def test_a_kill_by_the_kernel_is_blamed_on_the_task_that_grew(leaking):
@@ -152,10 +169,10 @@ def test_the_large_container_of_a_failed_task_is_deleted_unless_a_volume_would_g
     assert (container["Id"] in machine.engine.containers) == bool(volume)
 
 
-def test_a_task_that_filled_its_volume_waits_until_the_disk_has_room(cluster):
+def test_a_task_that_filled_its_kept_container_waits_until_the_disk_has_room(cluster):
     limit(cluster, Supply.DISK, 1000 * MIB, db=lambda _: 100 * MIB, up=lambda s: s * 20 * MIB)
     cluster.create(with_volume("db"))
-    cluster.create(with_volume("up"))
+    cluster.create(service_spec("up", "serves:1", Labels={AS_COMPOSE_LABEL: "true"}))
     cluster.until(lambda: endings(cluster, "up"), 60)
     cluster.sleep(30)
     assert "waits for room there" in cluster.run("service", "why", "up").out
@@ -164,9 +181,11 @@ def test_a_task_that_filled_its_volume_waits_until_the_disk_has_room(cluster):
     assert len(tasks(cluster, "db")) == 1
 
 
-def test_a_lone_database_that_fills_its_disk_is_an_outage_and_runs_on(cluster):
-    limit(cluster, Supply.DISK, 1000 * MIB, db=lambda seconds: seconds * 50 * MIB)
+def test_a_database_that_fills_its_disk_is_an_outage_and_runs_on(cluster):
+    limit(cluster, Supply.DISK, 1000 * MIB, db=lambda seconds: seconds * 20 * MIB)
+    cluster.create(with_volume("logger"))
     cluster.create(with_volume("db"))
+    cluster.sleep(30)
     status_with(cluster, "outage: node n1 is short of disk space because of db")
     assert len(tasks(cluster, "db")) == 1
 

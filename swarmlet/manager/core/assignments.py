@@ -46,6 +46,8 @@ def session_settings(view: StoreView) -> dict[Role, SessionSettings]:
     heartbeat = defaults.heartbeat_period(spec, size)
     peers = manager_peers(view)
     credentials = ca_rotation.desired_credentials(view.cluster) if view.cluster else None
+    # With an older manager, nobody could turn the ending off, or store why a task has ended.
+    ends_tasks = view.supports(END_TASKS) and END_TASKS.get(spec.labels, default=True)
     return {
         role: SessionSettings(
             heartbeat=heartbeat,
@@ -55,7 +57,7 @@ def session_settings(view: StoreView) -> dict[Role, SessionSettings]:
             cluster_size=size,
             port_labels=daemon_ports.select_labels(spec.labels),
             log_labels=select_log_labels(spec.labels),
-            ends_tasks=END_TASKS.get(spec.labels, default=True),
+            ends_tasks=ends_tasks,
         )
         for role in Role
     }

@@ -172,7 +172,7 @@ class Welcome(SessionMessage, frozen=True, kw_only=True, tag="Welcome"):
     position: LeaderPosition | None = None
     port_labels: dict[str, str] | None = None
     log_labels: dict[str, str] | None = None
-    ends_tasks: bool = True
+    ends_tasks: bool = False
 
 
 class PositionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Position"):
@@ -198,7 +198,7 @@ class SessionSettings(SessionMessage, frozen=True, kw_only=True, tag="Settings")
     cluster_size: int = 0
     port_labels: dict[str, str] | None = None
     log_labels: dict[str, str] | None = None
-    ends_tasks: bool = True
+    ends_tasks: bool = False
 
 
 class StartOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

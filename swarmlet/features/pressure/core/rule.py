@@ -94,12 +94,15 @@ class _Mark(NamedTuple):
 
     at: float
     amount: int
+    lasting: int
     outside: int
 
 
 class _Growth(NamedTuple):
     holding: Holding
     amount: int
+    #: The part of ``amount`` that its end would free.
+    freeable: int
     goes_on: bool
 
     @property
@@ -218,10 +221,10 @@ class SupplyWatch:
         return abs(self.level.free - self._measured_free) >= self.level.margin / 8
 
     def _with_mark(self, holding: Holding, now: float) -> list[_Mark]:
-        mark = _Mark(now, holding.amount, self.outside)
+        mark = _Mark(now, holding.amount, holding.lasting, self.outside)
         marks = self._marks.get(holding.task_id)
         if marks is None:
-            before = _Mark(now - RESTING_LOOK, holding.amount - holding.fresh, self.outside)
+            before = mark._replace(at=now - RESTING_LOOK, amount=holding.amount - holding.fresh)
             return [before, mark]
         # The distance between marks grows with their age, so that they stay few.
         if now - marks[-2].at < self._span(marks, now) / 8:
@@ -245,7 +248,8 @@ class SupplyWatch:
             if growth >= self.level.margin / 2 and is_main_cause:
                 lately = holding.amount - _mark_at(marks, now - span / 4).amount
                 goes_on = lately >= growth / 16 and not self._is_data_at_rest(holding)
-                found.append(_Growth(holding, growth, goes_on=goes_on))
+                freeable = growth - (holding.lasting - start.lasting)
+                found.append(_Growth(holding, growth, freeable, goes_on=goes_on))
         return found
 
     def _is_data_at_rest(self, holding: Holding) -> bool:
@@ -263,9 +267,12 @@ class SupplyWatch:
         # A database that fills its cache may yet stop. Alone, it harms nobody but itself.
         if holding.has_data and not (self.level.is_at_end and others):
             return False
-        if holding.amount - holding.lasting >= growth.amount / 2:
+        if growth.freeable >= growth.amount / 2:
             return True
-        # Its end frees nothing. It only keeps the rest of the disk for those who need it.
+        # Its end frees nothing, so it would stay down until somebody makes room. That would make a
+        # database's full disk an outage of its readers too, for a neighbour that may only log.
+        if holding.has_data:
+            return False
         return not self.level.is_exhausted and any(other.writes_data for other in others)
 
 

@@ -26,8 +26,10 @@ def ended(supply=Supply.MEMORY, *, until=120.0, outside=lambda _: 0, look=0.1, *
         holdings = []
         for name, (use, facts) in tasks.items():
             amount = int(use(now) * unit)
-            lasting = amount if supply.is_on_disk and facts.get("has_data") else 0
-            holdings.append(Holding(name, amount, lasting=lasting, **facts))
+            # On a disk, a task with data has all in its volume, unless the test says otherwise.
+            is_lasting = supply.is_on_disk and facts.get("has_data")
+            lasting = facts.get("lasting", use if is_lasting else lambda _: 0)
+            holdings.append(Holding(name, amount, **facts | {"lasting": int(lasting(now) * unit)}))
         used = sum(holding.amount for holding in holdings) + int(outside(now) * unit)
         watch.observe(watch.level._replace(free=max(0, 1000 * unit - used)), now)
         if watch.needs_holdings(now):
@@ -101,9 +103,25 @@ def test_a_database_that_fills_its_disk_is_not_ended_for_tasks_that_write_no_dat
     assert ended(Supply.DISK, db=task(ramp(0, 60, 1000), has_data=True), site=SITE) is None
 
 
-def test_a_task_that_fills_its_volume_is_ended_while_that_saves_a_database():
-    uploads = task(ramp(15, 60, 900), has_data=True)
-    assert ended(Supply.DISK, db=DATABASE, uploads=uploads) == "uploads"
+@pytest.mark.parametrize("supply", [Supply.DISK, Supply.INODES])
+@pytest.mark.parametrize("log", [0, 400])
+def test_a_database_that_fills_its_volume_is_not_ended_for_a_neighbour_that_writes(supply, log):
+    volume = ramp(15, 60, 1000 - log)
+    db = task(lambda now: log + volume(now), has_data=True, lasting=volume)
+    proxy = task(ramp(0, 120, 2), has_data=True, writes_data=True)
+    assert ended(supply, db=db, proxy=proxy) is None
+
+
+def test_a_task_with_data_that_fills_its_container_is_ended():
+    leak = task(ramp(15, 60, 900, base=50), has_data=True, lasting=lambda _: 50)
+    assert ended(Supply.DISK, db=DATABASE, leak=leak) == "leak"
+
+
+def test_a_task_without_data_that_fills_a_kept_container_is_ended_only_to_save_data():
+    use = ramp(15, 60, 1000)
+    leak = task(use, lasting=use)
+    assert ended(Supply.DISK, db=DATABASE, leak=leak) == "leak"
+    assert ended(Supply.DISK, site=SITE, leak=leak) is None
 
 
 def test_data_that_fills_a_disk_in_weeks_ends_no_task():
