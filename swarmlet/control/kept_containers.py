@@ -6,10 +6,11 @@ reaper spares its task, and the new task's assignment names it.
 
 from collections.abc import Collection, Iterable
 
+from swarmlet.control.replacement import starts_beside
 from swarmlet.control.restart import has_had_process
-from swarmlet.control.task_template import is_same_container
+from swarmlet.control.task_template import fits_service, is_same_container
 from swarmlet.model import capabilities
-from swarmlet.model.kept_containers import keeps_containers
+from swarmlet.model.kept_containers import keeps_containers, names_its_task
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.state.store import StoreView
 
@@ -21,6 +22,25 @@ def container_to_take(view: StoreView, task: Task) -> str:
         if earlier.node_id == task.node_id and earlier.generic_resources == task.generic_resources:
             return earlier.container_id
     return ""
+
+
+def outlasts_restart(view: StoreView, task: Task, *, is_stopped_first: bool = False) -> bool:
+    """Whether the next task would get a task's container, if its service were (re)started now.
+
+    The guards of files in anonymous volumes ask this, before that next task exists.
+    """
+    service = view.service(task.service_id)
+    node = view.node(task.node_id)
+    if service is None or node is None or not _hands_over(view, service):
+        return False
+    if not node.schedulable or node.lacks(capabilities.KEPT_CONTAINERS):
+        return False
+    if names_its_task(task.spec) or not fits_service(task, service):
+        return False
+    if task.main_task:  # a sidecar cannot be moved to the network of another container
+        main = view.task(task.main_task)
+        return main is not None and outlasts_restart(view, main, is_stopped_first=is_stopped_first)
+    return is_stopped_first or not (task.is_active and starts_beside(view, service, task))
 
 
 def preferred_node(view: StoreView, task: Task) -> str:
@@ -44,12 +64,16 @@ def holder(service: Service, tasks: Collection[Task]) -> Task | None:
     return max(users, key=lambda task: (task.created_at, task.id))
 
 
+def _hands_over(view: StoreView, service: Service) -> bool:
+    return keeps_containers(service.spec) and view.supports(capabilities.KEPT_CONTAINERS)
+
+
 def _predecessors(view: StoreView, task: Task) -> list[Task]:
     """The tasks whose containers a task could take over, the best first."""
     service = view.service(task.service_id)
-    if service is None or not keeps_containers(service.spec):
+    if service is None or not _hands_over(view, service):
         return []
-    if not task.is_active or task.container_id or not view.supports(capabilities.KEPT_CONTAINERS):
+    if not task.is_active or task.container_id:
         return []
     is_canary = service.is_canary(task)
     others = [

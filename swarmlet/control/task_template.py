@@ -110,6 +110,11 @@ def is_same_container(old: Task, new: Task) -> bool:
     return old.ports == new.ports and _network_ids(old) == _network_ids(new)
 
 
+def fits_service(task: Task, service: Service) -> bool:
+    """Whether a service has not been redefined since a task got its container."""
+    return _definition(task.spec) == _definition(service.spec.template)
+
+
 def _network_ids(task: Task) -> set[str]:
     return {attachment.network_id for attachment in task.attachments}
 

@@ -13,10 +13,10 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.specs import ServiceSpec, TaskSpec
 
-#: A restart adds 1 to ``ForceUpdate``, and ``--force-recreate`` adds this much. The count has no
-#: field or label of its own, because Docker's client, deployments and rollbacks all preserve
-#: ``ForceUpdate``. If one of them dropped the count, every container would be replaced.
-RECREATION: Final = 10**12
+#: A restart that keeps containers adds this much to ``ForceUpdate``. Any other change of it gives
+#: new containers, so ``service update --force`` does that with every client. The restarts have no
+#: field or label of their own, because clients, deployments and rollbacks preserve ``ForceUpdate``.
+_RESTART: Final = 1 << 20
 
 #: As long as the host name that an engine gives.
 _NAME_LENGTH: Final = 12
@@ -29,7 +29,24 @@ def keeps_containers(spec: ServiceSpec) -> bool:
 
 def recreations(spec: TaskSpec) -> int:
     """How often new containers have been forced."""
-    return spec.force_update // RECREATION
+    return spec.force_update % _RESTART
+
+
+def restart_step(spec: ServiceSpec) -> int:
+    """What a restart adds to a service's ``ForceUpdate``."""
+    return _RESTART if keeps_containers(spec) else 1
+
+
+def latest_force_update(first: TaskSpec, second: TaskSpec) -> int:
+    """The ``ForceUpdate`` that has both the restarts and the recreations of two specs."""
+    restarts = max(first.force_update, second.force_update) // _RESTART
+    return restarts * _RESTART + max(recreations(first), recreations(second))
+
+
+def names_its_task(spec: TaskSpec) -> bool:
+    """Whether a container's variables or mounts differ from one task to the next."""
+    text = repr((spec.container.env, spec.container.mounts))
+    return ".Task.ID" in text or ".Task.Name" in text
 
 
 def may_write_single_file(spec: ServiceSpec) -> bool:

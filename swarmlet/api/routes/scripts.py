@@ -22,6 +22,7 @@ from swarmlet.api.routes.remote_containers import (
     find_container_task,
     find_detached,
 )
+from swarmlet.control.kept_containers import outlasts_restart
 from swarmlet.engine.core.attachments import is_detached
 from swarmlet.engine.core.convert import task_id_of
 from swarmlet.engine.core.volumes import anonymous_volumes
@@ -32,7 +33,6 @@ from swarmlet.model.api.services import StartQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.json_types import Json
-from swarmlet.model.kept_containers import keeps_containers
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState
 from swarmlet.model.system_paths import is_within
@@ -211,8 +211,9 @@ async def _change(call: ApiCall, replica: NamedReplica, action: str) -> None:
 async def _require_lasting_volumes(call: ApiCall, replica: NamedReplica) -> None:
     """Refuse a container with anonymous volumes, which its successor would not get."""
     task = replica.task
-    spec = replica.service.spec
-    if task is None or is_opted_out(spec.labels) or keeps_containers(spec):
+    if task is None or is_opted_out(replica.service.spec.labels):
+        return
+    if outlasts_restart(call.unfiltered.view(), task, is_stopped_first=True):
         return
     is_local = task.node_id == call.backend.local_state().node_id
     path = f"/containers/{container_of(replica)}/json"

@@ -35,6 +35,7 @@ from swarmlet.model.api.image_lookups import LookupQuery
 from swarmlet.model.api.services import OVERRIDE
 from swarmlet.model.https.routes import labels_by_route
 from swarmlet.model.json_types import Json, JsonObject
+from swarmlet.model.kept_containers import restart_step
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.model.specs import Labels, ServiceSpec
@@ -258,11 +259,11 @@ def edit_service(app: App, name: str, options: ServiceOptions) -> None:
 def force_update(app: App, name: str) -> None:
     """Replace the tasks of a service by a rolling update that changes nothing else."""
     generated = GeneratedValues()
-    labels = services.get_service(app, name).spec.labels
-    if STEPS.name in labels:
+    spec = services.get_service(app, name).spec
+    if STEPS.name in spec.labels:
         # The version is the same, so no canary need prove it, or wait for a promotion.
         generated.lists["--label-add"] = (f"{PROMOTE.name}=full",)
-    edit_service(app, name, ServiceOptions(generated, force=True))
+    edit_service(app, name, ServiceOptions(generated, force=True, force_step=restart_step(spec)))
 
 
 def _image_pinner(

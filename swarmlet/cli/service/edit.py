@@ -68,6 +68,8 @@ class ServiceOptions(NamedTuple):
     image: str | None = None
     args: str | None = None
     force: bool = False
+    #: What ``force`` adds to the count of forced updates.
+    force_step: int = 1
     route_add: tuple[str, ...] = ()
     route_rm: tuple[str, ...] = ()
 
@@ -110,7 +112,7 @@ def update_spec(before: Json, options: ServiceOptions) -> Json:
     _apply(spec, options)
     if options.force:
         template = spec["TaskTemplate"]
-        template["ForceUpdate"] = int(template.get("ForceUpdate") or 0) + 1
+        template["ForceUpdate"] = int(template.get("ForceUpdate") or 0) + options.force_step
     return spec
 
 

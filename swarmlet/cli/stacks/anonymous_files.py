@@ -8,14 +8,16 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
 
 
-def require_none(app: App, services: Collection[str]) -> None:
+def require_none(app: App, services: Collection[str], *, only_restarts: bool = False) -> None:
     """Refuse to replace containers that have files in anonymous volumes.
 
-    Compose would hand those volumes on to the new containers, but the cluster does not.
+    Compose would hand those volumes on to the new containers, but the cluster does not. With
+    ``only_restarts``, the manager leaves out the containers that will be kept.
     """
     if not services:
         return
-    report = ask_if_supported(app.client, LIST_ANONYMOUS, AnonymousQuery(",".join(services)))
+    query = AnonymousQuery(",".join(services), lost_at_restart=only_restarts)
+    report = ask_if_supported(app.client, LIST_ANONYMOUS, query)
     if report is None:
         return  # the check by the image's declaration remains
     if report.silent_nodes:

@@ -59,8 +59,7 @@ def with_image_volumes(
         }
     )
     by_name = {spec["Name"]: spec for spec in rewritten.services}
-    renewed = [name for name in known if _gets_new_volumes(known[name], by_name[name], options)]
-    anonymous_files.require_none(app, renewed)
+    _require_lasting_files(app, known, by_name, options)
     for name, service in changing.items():
         _require_no_covered_data(app, service, decode(by_name[name], ServiceSpec))
     for line in decisions:
@@ -74,18 +73,46 @@ def _follows_file(service: DesiredService, options: DeployOptions) -> bool:
     return service.existing is None or not treatment.keeps_settings
 
 
-def _gets_new_volumes(service: DesiredService, new: Json, options: DeployOptions) -> bool:
-    """Whether the anonymous volumes of a service would be replaced, if it has any."""
-    treatment = options.treatments.get(service.spec.name, Treatment.UPDATE)
-    if service.existing is None or treatment is Treatment.IDLE:
+def _require_lasting_files(
+    app: App, known: Mapping[str, DesiredService], specs: Mapping[str, Json], options: DeployOptions
+) -> None:
+    """Refuse to replace anonymous volumes that have files. ``specs`` have the images' volumes."""
+    renewed = []
+    restarted = []
+    for name, service in known.items():
+        treatment = options.treatments.get(name, Treatment.UPDATE)
+        if service.existing is None or treatment is Treatment.IDLE or not _expects_files(service):
+            continue
+        added = _targets(decode(specs[name], ServiceSpec)) - _targets(service.existing.details.spec)
+        if treatment is Treatment.REPLACE or (added and not treatment.keeps_settings):
+            renewed.append(name)
+        elif service.update.needs_start or treatment is Treatment.RESTART:
+            restarted.append(name)
+    anonymous_files.require_none(app, renewed)
+    anonymous_files.require_none(app, restarted, only_restarts=True)
+
+
+def require_lasting_at_start(app: App, desired: Mapping[str, DesiredService]) -> None:
+    """Refuse to start a service with a new definition, if it has files in anonymous volumes.
+
+    Only complete specs, with the IDs of their networks and files, show whether it is new.
+    """
+    redefined = []
+    for name, service in desired.items():
+        if not _expects_files(service):
+            continue
+        update = service.update
+        if update.needs_start and not update.keeps_settings and update.gets_new_tasks:
+            redefined.append(name)
+    anonymous_files.require_none(app, redefined)
+
+
+def _expects_files(service: DesiredService) -> bool:
+    """Whether the users of an existing service expect that its anonymous volumes last."""
+    if service.existing is None:
         return False
     old = service.existing.details.spec
-    if AS_COMPOSE_LABEL not in old.labels or old.is_job or is_opted_out(old.labels):
-        return False  # nobody expects that its files last
-    if treatment is Treatment.REPLACE:
-        return True
-    added = _targets(decode(new, ServiceSpec)) - _targets(old)
-    return bool(added) and not treatment.keeps_settings
+    return AS_COMPOSE_LABEL in old.labels and not (old.is_job or is_opted_out(old.labels))
 
 
 def _find_out(

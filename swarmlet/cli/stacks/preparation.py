@@ -28,7 +28,7 @@ from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.effects import Wording
 from swarmlet.cli.stacks.endings import describe_endings
 from swarmlet.cli.stacks.history import read_history
-from swarmlet.cli.stacks.image_volumes import with_image_volumes
+from swarmlet.cli.stacks.image_volumes import require_lasting_at_start, with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.cli.stacks.left_volumes import left_behind
 from swarmlet.cli.stacks.lost_values import Running
@@ -135,6 +135,7 @@ class Preparation:
             name: spec for name, spec in current.items() if options.prune or name in desired
         }
         self._require_cluster_support(desired)
+        require_lasting_at_start(self._app, desired)
         self._warn_of_changes(replaced, desired)
         self._name_left_volumes(loaded, replaced.keys() - desired.keys())
 

@@ -15,7 +15,6 @@ from swarmlet.control.schedules import runs as job_runs
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import capabilities
 from swarmlet.model.cron import NEVER
-from swarmlet.model.kept_containers import RECREATION, recreations
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateCause, UpdateStatus
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import labels as schedules
@@ -286,8 +285,7 @@ def _forced_update(view: StoreView, service: Service, now: Instant) -> PutServic
     """The forced update with which swarm-cronjob restarts a service at a due time."""
     spec = service.spec
     template = service.spec.task_template
-    forced = recreations(template) * RECREATION + view.index
-    spec = replace(spec, task_template=replace(template, force_update=forced))
+    spec = replace(spec, task_template=replace(template, force_update=view.index))
     if not spec.is_global:
         replicas = schedules.CRONJOB_REPLICAS.get(spec.labels, spec.replicas or 1)
         spec = spec.with_replicas(replicas)

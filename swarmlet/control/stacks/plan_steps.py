@@ -12,6 +12,7 @@ from swarmlet.control.autoscaling.edits import edited_spec
 from swarmlet.control.images import logins
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.errors import AlreadyExists, InvalidInput, NotAllowed, NotFound
+from swarmlet.model.kept_containers import latest_force_update, restart_step
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import is_unscheduled_job
@@ -116,12 +117,13 @@ def _next_spec(view: StoreView, plan: Plan, step: PlanStep, old: Service) -> Ser
     if spec is None or is_outdated:
         return _restarted(old.spec)  # a restart must not undo what somebody has written since
     # A counter that went back would replace the tasks that somebody has just restarted.
-    forced = max(spec.task_template.force_update, old.spec.task_template.force_update)
+    forced = latest_force_update(spec.task_template, old.spec.task_template)
     return replace(spec, task_template=replace(spec.task_template, force_update=forced))
 
 
 def _restarted(spec: ServiceSpec) -> ServiceSpec:
-    template = replace(spec.task_template, force_update=spec.task_template.force_update + 1)
+    forced = spec.task_template.force_update + restart_step(spec)
+    template = replace(spec.task_template, force_update=forced)
     # The version is the same, so no canary need prove it, or wait for a promotion.
     promotion = {PROMOTE.name: "full"} if STEPS.name in spec.labels else {}
     return replace(spec, task_template=template, labels=spec.labels | promotion)

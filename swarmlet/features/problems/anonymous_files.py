@@ -7,6 +7,7 @@ from typing import Final
 import trio
 
 from swarmlet.api.handler import ApiCall
+from swarmlet.control.kept_containers import outlasts_restart
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.engine.core.volumes import anonymous_volumes
 from swarmlet.errors import NotFound, SwarmletError
@@ -58,7 +59,9 @@ async def list_anonymous_files(call: ApiCall, query: AnonymousQuery) -> Anonymou
     def is_meant(task: Task) -> bool:
         is_named = not services or task.service_name in services
         may_have_some = not task.status.no_anonymous_volumes
-        return is_named and may_have_some and _is_latest(call.backend.view(), task)
+        if not (is_named and may_have_some and _is_latest(call.backend.view(), task)):
+            return False
+        return not (query.lost_at_restart and outlasts_restart(call.unfiltered.view(), task))
 
     def has_such_tasks(node: Peer) -> bool:
         return any(map(is_meant, call.backend.view().tasks_on_node(node.id)))

@@ -22,6 +22,8 @@ class AnonymousFiles(ApiBody, frozen=True):
 class AnonymousQuery(ApiQuery, frozen=True):
     #: The names of the services to look at, separated by commas; "" for all.
     services: str = ""
+    #: Leave out the containers that a restart or a start would keep. A manager of 0.6 keeps none.
+    lost_at_restart: bool = False
 
 
 class AnonymousReport(ApiBody, frozen=True):

@@ -10,7 +10,7 @@ from swarmlet.model.api.wanted_stacks import Treatment
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.json_types import Json
-from swarmlet.model.kept_containers import RECREATION, keeps_containers
+from swarmlet.model.kept_containers import restart_step
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import SCHEDULE, is_unscheduled_job
@@ -76,8 +76,7 @@ class ServiceUpdate(NamedTuple):
         desired = preserve_unmanaged_fields(self.spec_json, self.existing.spec_json)
         if self.is_forced or self.reruns:
             template = desired["TaskTemplate"]
-            is_recreated = self.treatment is Treatment.REPLACE and keeps_containers(self.spec)
-            step = RECREATION if is_recreated else 1
+            step = 1 if self.treatment is Treatment.REPLACE else restart_step(self.spec)
             template["ForceUpdate"] = template.get("ForceUpdate", 0) + step
         is_same = desired == comparable(self.existing.spec_json)
         if is_same and not self.paused and not self.runs_again:

@@ -1,8 +1,10 @@
 """A service with Compose's meaning keeps its container and its host name as Compose would."""
 
 import pytest
+from swarmlet.engine.core import convert
 from swarmlet.features.problems import loose_journals
 from swarmlet.model import capabilities
+from swarmlet.model.objects import Node
 from swarmlet.state.store import StoreView
 
 from tests.commands.outages import restart_daemon, take_down
@@ -88,6 +90,75 @@ def test_a_service_that_has_failed_for_good_starts_again_in_its_container(shop, 
     for line in lines:
         compose(line)
     assert running(shop)["Id"] == first
+
+
+def test_a_forced_update_gives_a_new_container_with_any_client(shop, compose):
+    def force_as_docker_does():
+        service = shop.service("web")
+        service["Spec"]["TaskTemplate"]["ForceUpdate"] += 1
+        path = f"/services/{service['ID']}/update?version={service['Version']['Index']}"
+        shop.cluster.post(path, service["Spec"])
+        shop.cluster.sleep(30)
+
+    write(shop)
+    compose("up -d")
+    for force in (lambda: shop.run("service update --force shop_web"), force_as_docker_does):
+        compose("restart")
+        before = running(shop)["Id"]
+        force()
+        assert running(shop)["Id"] != before
+
+
+def add_anonymous_file(shop):
+    """Give the container a file in an anonymous volume, of which its node has not yet told."""
+    volume = "a" * 64
+    shop.engine.create_volume(volume, {})
+    (shop.engine.folder(volume) / "rows").write_text("1")
+    running(shop)["Mounts"].append({"Name": volume, "Destination": "/db", "RW": True})
+
+
+@pytest.fixture
+def unreported_volumes(monkeypatch):
+    parse = convert.parse_container
+    monkeypatch.setattr(convert, "parse_container", lambda c: parse(c | {"Mounts": None}))
+
+
+@pytest.mark.usefixtures("unreported_volumes")
+@pytest.mark.parametrize("cause", ["older manager", "older node", "task's ID"])
+def test_anonymous_files_block_the_restart_and_start_of_a_container_that_is_not_kept(
+    shop, compose, monkeypatch, cause
+):
+    write(shop, environment={"TASK": "{{.Task.ID}}" if cause == "task's ID" else ""})
+    compose("up -d")
+    add_anonymous_file(shop)
+    kept = capabilities.KEPT_CONTAINERS
+    supports = StoreView.supports
+    if cause == "older manager":
+        monkeypatch.setattr(StoreView, "supports", lambda v, c: c is not kept and supports(v, c))
+    elif cause == "older node":
+        monkeypatch.setattr(Node, "lacks", lambda _, what: what is kept)
+    assert "has files at /db" in compose("restart", 1).err
+    compose("stop")
+    assert "has files at /db" in compose("start", 1).err
+
+
+@pytest.mark.usefixtures("unreported_volumes")
+def test_anonymous_files_outlast_stop_and_start_but_neither_start_first_nor_a_change(shop, compose):
+    deploy = {"update_config": {"order": "start-first"}}
+    write(shop, deploy=deploy)
+    compose("up -d")
+    add_anonymous_file(shop)
+    first = running(shop)["Id"]
+    assert "has files at /db" in compose("restart", 1).err
+    for line in ("start", "up -d"):
+        compose("stop")
+        compose(line)
+        assert running(shop)["Id"] == first
+    compose("stop")
+    write(shop, deploy=deploy, environment={"COLOUR": "blue"})
+    assert "has files at /db" in compose("up -d", 1).err
+    shop.run("service update --env-add COLOUR=red shop_web")
+    assert "has files at /db" in compose("start", 1).err
 
 
 def test_each_crash_is_a_failed_task_that_counts_and_has_its_own_lines(shop, compose):

@@ -18,8 +18,10 @@ from swarmlet.engine.core import convert
 from swarmlet.features.problems import anonymous_files
 from swarmlet.features.volumes import locator
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.capabilities import KEPT_CONTAINERS
 from swarmlet.model.compose_names import CONTAINER_NAME_LABEL
 from swarmlet.model.compose_projects import CREATED_LABEL
+from swarmlet.model.objects import Node
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.stack.compose.paths import volume_name
 
@@ -311,6 +313,18 @@ def test_files_in_an_anonymous_volume_are_reported_and_block_replacing_their_con
     assert "as-docker docker cp" in compose("up -d", 1).err
     shop.run("service rm shop_web")
     compose("up -d")
+
+
+def test_a_script_restarts_a_container_with_an_anonymous_volume_only_if_it_is_kept(
+    script, shop, give_anonymous_volume, monkeypatch
+):
+    give_anonymous_volume("web", shop.engine)
+    first = shop.containers("web")[0]["Id"]
+    assert script("POST /containers/front/restart").status == 204
+    assert shop.containers("web")[0]["Id"] == first
+    monkeypatch.setattr(Node, "lacks", lambda _, what: what is KEPT_CONTAINERS)
+    with shop.unchanged():
+        assert "anonymous volume" in script("POST /containers/front/restart").body
 
 
 def test_a_recreation_waits_for_a_busy_node_to_look_for_anonymous_files_and_never_guesses(
