@@ -50,9 +50,9 @@ async def plan_mounts(
     if guarded:
         notes.append(_guard_warning(start, guarded))
     if shared:
-        # No hint, which --quiet would hide: an image need not declare a database's files.
+        # An image need not declare a database's files. But a Compose file has asked for this.
         text = f"this one-off can write to {_sources(shared)} beside the service"
-        notes.append(OneOffNote(text, is_warning=True))
+        notes.append(OneOffNote(text, is_warning=not start.request.shares_volumes))
     mounts = tuple(replace(m, read_only=True) if m in guarded else m for m in spec.mounts)
     # A task that started later would be the second program on the data that stays writable.
     owns_data = len(own_data) > len(guarded)

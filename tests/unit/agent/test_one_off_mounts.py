@@ -86,9 +86,10 @@ async def test_a_one_off_that_shares_volumes_is_restricted_only_if_it_names_no_p
     assert read_only(await plan(TASK, shares_volumes=True, **asked)) == guarded
 
 
-async def test_a_one_off_that_shares_volumes_is_warned_if_it_can_write_to_the_images_data():
-    [warning] = (await plan(TASK, shares_volumes=True, cmd=("db",))).notes
-    assert warning.text == "this one-off can write to data beside the service"
+async def test_a_one_off_that_shares_volumes_is_told_without_a_warning_where_it_can_write():
+    [note] = (await plan(TASK, shares_volumes=True, cmd=("db",))).notes
+    assert note.text == "this one-off can write to data beside the service"
+    assert not note.is_warning
 
 
 @pytest.mark.parametrize(("writer", "guarded"), [(TASK, []), (WRITER, ["data"])])
