@@ -18,6 +18,7 @@ from swarmlet.cli.service.change import force_update
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.stacks import ordered
 from swarmlet.cli.stacks.ordered import Waiting
+from swarmlet.cli.stacks.superseded import without_superseded
 from swarmlet.cli.stacks.turn import Turn
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.docker.services import ApiService
@@ -288,11 +289,11 @@ def _command(verb: str, *kinds: str) -> click.Command:
         services = targets.services_of(targets.find_targets(app, names, verb, kinds))
         require_allowed(app, Changes(services=tuple(service.id for service in services)))
         if verb == "start":
-            start_services(app, services, waiting, force=force)
+            start_services(app, without_superseded(app, services), waiting, force=force)
         elif verb == "stop":
             stop_services(app, services, waiting)
         else:
-            restart_services(app, services, waiting)
+            restart_services(app, without_superseded(app, services), waiting)
 
     return _FORCE(command) if verb == "start" else command
 

@@ -80,6 +80,20 @@ def test_a_waiting_orphan_does_not_get_the_volume_between_two_tasks_of_its_holde
     shop.cluster.until(lambda: mounted(shop) == {"db": DATA})
 
 
+@pytest.mark.parametrize("verb", ["start", "restart"])
+def test_the_start_of_a_stack_gives_the_volume_to_the_service_that_had_it_last(shop, verb):
+    versions = {"db": database(), "valkey": other_program()}
+    for name in ("db", "valkey", "db"):
+        shop.deploy(file(**{name: versions[name]}))
+        if name == "valkey":
+            shop.run("service start --detach shop_db")
+        shop.run("stop shop")
+        said = shop.run(f"{verb} shop --timeout 60s").err
+        assert mounted(shop) == {name: DATA}
+        shop.run("stop shop")
+    assert "shop_valkey  stays stopped: shop_db has taken over shop_data" in said
+
+
 def test_a_sharer_is_added_without_a_word_and_without_a_change_to_the_other(shop, sharing):
     up(shop, file(app=database()))
     app = shop.service("app")["Spec"], ids(shop, "app")
