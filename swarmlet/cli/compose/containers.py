@@ -91,6 +91,14 @@ def _of_service(service: ApiService, tasks: Sequence[ApiTask]) -> Iterator[Compo
     for task in tasks:
         node = task.node_id if service.spec.is_global else ""
         replicas.setdefault((task.slot, node), []).append(task)
+    wanted = {
+        key: attempts
+        for key, attempts in replicas.items()
+        if any(task.desired_state not in ENDED for task in attempts)
+    }
+    is_replicated = not (service.spec.is_global or service.spec.is_job)
+    if is_replicated and len(wanted) >= service.spec.replicas > 0:
+        replicas = wanted  # the others are the history of replicas that were scaled away
     for position, (_, attempts) in enumerate(sorted(replicas.items()), start=1):
         attempts.sort(key=lambda task: (task.desired_state not in ENDED, task.created_at))
         newest, *earlier = reversed(attempts)

@@ -325,3 +325,14 @@ def test_a_mistaken_or_unsupported_compose_command_gives_advice_and_changes_noth
     ]:
         with shop.unchanged():
             assert text in compose(line, status).err
+
+
+def test_ps_does_not_list_a_failed_replica_that_was_scaled_away(compose, shop):
+    shop.write("services: {web: {image: 'local:1', pull_policy: never, restart: always}}")
+    shop.engine.images.add("local:1")
+    compose("up --wait")
+    shop.engine.images.discard("local:1")
+    compose("scale web=2", 9)
+    shop.engine.images.add("local:1")
+    compose("up --wait --force-recreate")
+    assert "shop_web.2" not in compose("ps").out
