@@ -34,7 +34,9 @@ from swarmlet.stack.compose.paths import (
     LocalPath,
     PathFacts,
     PathRecord,
+    is_path_volume,
     mounted_paths,
+    named_volume_uses,
 )
 from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.project import Project, absolute_path
@@ -61,9 +63,19 @@ def gather_facts(
     if paths_in(project.root):
         facts = _with_volumes(app, facts)
         facts = _with_paths(app, project, facts, is_imported=is_imported)
+    elif any(map(_mounts_path_volume, existing.values())):
+        # The record of the last path must learn that a named volume takes its place.
+        facts = replace(
+            facts, paths=with_memory(facts.paths, project, remembered_paths(app, stack))
+        )
     if facts.paths.mounted:
         facts = replace(facts, never_started=_never_started(app, services))
     return replace(facts, granted_volumes=_granted_volumes(app, project, stack))
+
+
+def _mounts_path_volume(service: EditableService) -> bool:
+    mounts = service.details.spec.task_template.container.mounts
+    return any(is_path_volume(mount.source) for mount in mounts)
 
 
 def _with_paths(
@@ -98,7 +110,7 @@ def local_facts(project: Project, stack: str, absolute: Mapping[str, str] = {}) 
     }
     return ComposeFacts(
         stack,
-        paths=PathFacts(project.folder, mounted),
+        paths=PathFacts(project.folder, mounted, volume_uses=named_volume_uses(project)),
         secret_files={
             path: packing.look_at(project.locate(path)) for path in declared_files(project.root)
         },

@@ -39,9 +39,9 @@ _HEADINGS: Final = {
 
 def rewrite_local_mounts(root: YamlNode, rewriting: Rewriting) -> YamlNode:
     facts = rewriting.facts
-    if not facts.paths.mounted:
-        return root
     plan = plan_paths(root, facts)
+    if not facts.paths.mounted and plan.records == facts.paths.remembered:
+        return root
     rewriter = _MountRewriter(root, rewriting, plan)
     root = map_entries(root, "services", rewriter.service)
     if rewriter.replaced:

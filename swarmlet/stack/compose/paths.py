@@ -129,6 +129,8 @@ class PathFacts:
     no_send: Collection[str] = ()
     #: Sent folders whose files stay here this time, since they would be mixed into other data.
     withheld: Collection[str] = ()
+    #: The mounts of named volumes, each as ``SERVICE:TARGET``.
+    volume_uses: Collection[str] = ()
 
     def path_named(self, name: str) -> str:
         return self._paths_by_name.get(name) or absolute_path(name, self.folder)
@@ -207,6 +209,17 @@ def absolute_mounts(project: Project) -> dict[str, AbsoluteMount]:
                 uses=(*known.uses, use),
             )
     return mounts
+
+
+def named_volume_uses(project: Project) -> set[str]:
+    """The mounts of the named volumes that stand for no path, each as ``SERVICE:TARGET``."""
+    services = node_at(project.root, "services").fields
+    return {
+        f"{name}:{mount.target}"
+        for name, service in services.items()
+        for mount in mounts_of(service)
+        if mount.type == "volume" and mount.source
+    } - {use for *_, use in _mounted_sources(project)}
 
 
 def _mounted_sources(project: Project) -> Iterator[tuple[str, str, YamlNode, bool, str]]:
@@ -296,6 +309,7 @@ class PathPlan:
         self._holders_below = self._index_holders()
         self._uses_by_holder = self._index_uses()
         self._all_uses = {use for local in facts.mounted.values() for use in local.uses}
+        self._all_uses.update(facts.volume_uses)
 
     def _index_holders(self) -> dict[str, list[Decided]]:
         below: dict[str, list[Decided]] = {}
@@ -332,7 +346,7 @@ class PathPlan:
         if uses := self.uses_of(decided):
             subpaths = self._uses_by_holder[decided.path]
             return replace(record, uses=uses, subpaths=tuple(subpaths[use] for use in uses))
-        # A path that the file has ceased to name keeps each use until another path takes it.
+        # A path that the file has ceased to name keeps a use until a path or a volume takes it.
         former = tuple(use for use in record.uses if use not in self._all_uses)
         known = record.subpaths_by_use
         kept = tuple(known[use] for use in former) if known else ()

@@ -369,6 +369,16 @@ def test_a_path_that_a_named_volume_has_replaced_is_not_taken_for_the_services_d
     assert (len(lines_about(result, "shop_rows")), lines_about(result, VOLUME)) == (1, [])
 
 
+def test_a_down_does_not_bring_back_the_path_that_a_named_volume_has_replaced(compose, install):
+    install(down=False)
+    name_volume("rows")
+    compose("up -d")
+    compose("down")
+    mount("./new:/d")
+    [line] = lines_about(compose("up -d"), "shop_rows")
+    assert "left behind" in line
+
+
 def test_after_a_rollback_the_data_is_where_the_service_has_it_again(shop, compose, install):
     install(down=False)
     mount("./db:/d")
