@@ -234,8 +234,7 @@ class _Interpolator:
 
         def unset(name: str) -> None:
             missing.add(name)
-            message = f"the variable {name} is not set and counts as empty"
-            self._findings.warn(old.mark, path, message)
+            self._findings.warn_of_unset(old.mark, path, name)
 
         try:
             new = substitute(text, self._variables, unset)

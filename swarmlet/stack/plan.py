@@ -18,7 +18,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate.network import network_problems
 from swarmlet.model.validate.specs import restart_limit_warning, service_problems
 from swarmlet.model.volumes import default_policy
-from swarmlet.model.volumes.labels import missing_place
+from swarmlet.model.volumes.labels import missing_place, order_warnings
 from swarmlet.stack import schema, values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.dependencies import dependencies, to_complete
@@ -211,7 +211,11 @@ def _validate_services(
         locations = label_locations(reader)
         if "network_mode" in reader:
             locations[OF.name] = reader.mark("network_mode"), reader.path_of("network_mode")
+        of_order = set(order_warnings(service_spec))
         for label, warning in service_labels.warnings(service_spec):
+            if (label, warning) in of_order:
+                _warn_of_order(reader, service_spec, label, warning)
+                continue
             fallback = services.mark(name), f"{reader.path_of('labels')}.{label}"
             findings.warn(*locations.get(label, fallback), warning, NoticeCause.LABEL, (label,))
         problems = service_problems(service_spec)
@@ -227,6 +231,15 @@ def _validate_services(
             _publish(name, spec, reader, published)
         if not problems:
             _route(name, service_spec, reader, routes)
+
+
+def _warn_of_order(service: FieldReader, spec: ServiceSpec, label: str, text: str) -> None:
+    """Warn at the order of updates, since the file of a Compose project lacks the label."""
+    update = service.child("deploy").child("update_config")
+    mark = update.mark("order") if "order" in update else service.mark("image")
+    path = update.path_of("order")
+    warning = Diagnostic(mark, path, text, NoticeCause.LABEL, (label,), service=spec.name)
+    service.findings.warnings.append(warning)
 
 
 def _validate_networks(root: YamlNode, stack: Stack, namespace: str, findings: Diagnostics) -> None:

@@ -79,6 +79,10 @@ class Diagnostic:
     message: str
     cause: NoticeCause = NoticeCause.OTHER
     about: tuple[str, ...] = ()
+    #: A deployment gives the warning only if it creates or changes the service of this full name.
+    service: str = ""
+    #: The variable that is not set, if that is the warning.
+    variable: str = ""
 
     def render(self) -> str:
         """The message, then the line of the file with a caret under the error."""
@@ -165,6 +169,10 @@ class Diagnostics:
     ) -> None:
         """Record a warning: a setting has no effect, or an unexpected one."""
         self.warnings.append(Diagnostic(mark, path, message, cause, about))
+
+    def warn_of_unset(self, mark: SourceLocation, path: str, variable: str) -> None:
+        message = f"the variable {variable} is not set and counts as empty"
+        self.warnings.append(Diagnostic(mark, path, message, variable=variable))
 
     @property
     def problems_with_warnings(self) -> list[Diagnostic]:

@@ -103,8 +103,10 @@ def _expand(
 
     def unset(variable: str) -> None:
         missing.add(variable)
-        subject = "a variable in its value" if is_private else f"the variable {variable}"
-        findings.warn(mark, name, f"{subject} is not set and counts as empty")
+        if is_private:
+            findings.warn(mark, name, "a variable in its value is not set and counts as empty")
+        else:
+            findings.warn_of_unset(mark, name, variable)
 
     warnings: list[str] = []
     try:

@@ -150,6 +150,8 @@ class LoadedStack(NamedTuple):
     leave_notes: Callable[[], None] | None = None
     #: The files' other services, if the command deploys only some.
     left_out: Sequence[ServiceSpec] = ()
+    #: Not printed yet, since only the deployment can tell whether they are needed.
+    held_warnings: Sequence[Diagnostic] = ()
 
     def specs(self) -> list[ServiceSpec]:
         """The services' specs for reading. Those that are sent are the JSON in ``stack``."""
@@ -233,9 +235,7 @@ def load_stack(
         stack = validate_stack(project, name, data_problems, sources.only)
     data = [each for file, each in zip(stack.files, data, strict=True) if file not in lacking]
     stack = stack._replace(files=[file for file in stack.files if file not in lacking])
-    for warning in stack.warnings:
-        app.warn(conceal(warning, app.private_variables).line)
-        app.explained.add(SpecNotice(warning.message, warning.cause, warning.about))
+    held = _warn_or_hold(app, stack.warnings, sources, deploys=deploys)
     for line in decisions:
         app.note(line)
     as_compose = memory.is_rewritten(project.root)
@@ -255,7 +255,24 @@ def load_stack(
         rewrite_with,
         checkout,
         note_writer,
+        held_warnings=held,
     )
+
+
+def _warn_or_hold(
+    app: App, warnings: Sequence[Diagnostic], sources: StackInputs, *, deploys: bool
+) -> list[Diagnostic]:
+    """Print the warnings about a file, and return those that depend on the running version."""
+    held = []
+    has_version = bool(sources.existing)
+    for warning in warnings:
+        app.explained.add(SpecNotice(warning.message, warning.cause, warning.about))
+        shown = conceal(warning, app.private_variables)
+        if has_version and (warning.service or (deploys and warning.variable)):
+            held.append(shown)
+        else:
+            app.warn(shown.line)
+    return held
 
 
 def _say_how_it_is_read(

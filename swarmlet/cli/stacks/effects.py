@@ -38,9 +38,10 @@ class Wording(NamedTuple):
 
     #: What the user calls each secret and config, by its name in the stack.
     files: Mapping[str, str] = {}
-    #: The variables of its containers, and the files, whose change has a line of its own.
+    #: The variables of its containers, the files and the labels whose change has a line of its own.
     told_variables: Collection[str] = ()
     told_files: Collection[str] = ()
+    told_labels: Collection[str] = ()
 
 
 class Effects(NamedTuple):
@@ -77,6 +78,7 @@ def find_effects(app: App, service: EditableService, desired: Json, wording: Wor
             losses.append(f"this undoes a change by hand ({who}, {when}): {_summarize(undone)}")
     told = {f"{_VARIABLES}.{name}" for name in wording.told_variables}
     told.update(wording.files[name] for name in wording.told_files)
+    told.update(f"Labels.{name}" for name in wording.told_labels)
     told.update(_told_with_mounts(service, desired, changes))
     if len(changes) > 1:
         told.add(SHARERS)  # it is renewed with any change

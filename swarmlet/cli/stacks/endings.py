@@ -1,8 +1,9 @@
 """Says in a user's words what a deployment ends: routes, copies and backups. Pure."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
-from swarmlet.model.https.routes import declared_routes
+from swarmlet.model.https.routes import declared_routes, labels_by_route, numbered_routes
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import (
     COPIES,
@@ -13,43 +14,58 @@ from swarmlet.model.volumes.labels import (
 )
 
 
-def describe_endings(
+class Ending(NamedTuple):
+    """A sentence about a service's loss. It tells all about the change of the ``labels``."""
+
+    service: str
+    text: str
+    labels: Sequence[str] = ()
+
+
+def find_endings(
     before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]
-) -> Iterator[str]:
-    """A sentence for each loss, when the services ``before`` are replaced by those ``after``."""
+) -> Iterator[Ending]:
+    """What is lost when the services ``before`` are replaced by those ``after``."""
     # A route that moves to another service goes on.
-    served = {address for spec in after.values() for address in _addresses(spec)}
+    routes = (route for spec in after.values() for route in declared_routes(spec))
+    served = {host + route.path for route in routes for host in route.names}
     for name, old in before.items():
-        for address in _addresses(old):
-            if address not in served:
-                yield f"the route {address} of {name} ends"
         labels = after[name].labels if name in after else {}
+        yield from _ending_routes(old, labels, served)
         yield from _ending_copies(name, old.labels, labels)
         yield from _ending_backups(name, old.labels, labels)
 
 
-def _addresses(spec: ServiceSpec) -> list[str]:
-    return [host + route.path for route in declared_routes(spec) for host in route.names]
+def _ending_routes(
+    old: ServiceSpec, new: Mapping[str, str], served: Container[str]
+) -> Iterator[Ending]:
+    for number, route in numbered_routes(old).items():
+        own = [name for name, text in old.labels.items() if number in labels_by_route({name: text})]
+        removed = () if number in labels_by_route(new) else own
+        for address in (host + route.path for host in route.names):
+            if address not in served:
+                yield Ending(old.name, f"the route {address} of {old.name} ends", removed)
 
 
-def _ending_copies(name: str, old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[str]:
+def _ending_copies(name: str, old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[Ending]:
     had = COPIES.get(old, 1)
     left = COPIES.get(new, 1)
     if had > left == 1:
-        yield f"the copies of the data of {name} on other nodes end"
+        yield Ending(name, f"the copies of the data of {name} on other nodes end", [COPIES.name])
     elif had > left:
-        yield f"the data of {name} will be on {left} nodes, not on {had}"
+        text = f"the data of {name} will be on {left} nodes, not on {had}"
+        yield Ending(name, text, [COPIES.name])
 
 
-def _ending_backups(name: str, old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[str]:
+def _ending_backups(name: str, old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[Ending]:
     if _is_without_backups(old):
         return
     if _is_without_backups(new):
-        yield f"the data of {name} will not be backed up"
+        yield Ending(name, f"the data of {name} will not be backed up")
     elif REPOSITORY.name in old and REPOSITORY.name not in new:
-        yield f"the backups of {name} to its own place end"
+        yield Ending(name, f"the backups of {name} to its own place end", [REPOSITORY.name])
     elif SCHEDULE.name in old and SCHEDULE.name not in new:
-        yield f"the backups of {name} by its own schedule end"
+        yield Ending(name, f"the backups of {name} by its own schedule end", [SCHEDULE.name])
 
 
 def _is_without_backups(labels: Mapping[str, str]) -> bool:

@@ -13,6 +13,7 @@ from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.anchors import is_anchor
+from swarmlet.model.volumes.mount_changes import names_in_slots
 from swarmlet.model.volumes.requests import ASIDE_LABEL
 from swarmlet.stack.compose.nodes import node_at
 
@@ -28,7 +29,12 @@ def left_behind(
     in_file = loaded.specs()
     staying = (spec for name, spec in existing.items() if name not in removed)
     kept = _volumes_of([*in_file, *loaded.left_out, *staying], stack)
-    left = _volumes_of((existing[name] for name in removed), stack)
+    left = {
+        volume
+        for name in removed
+        for source in _volumes_of([existing[name]], stack)
+        for volume in names_in_slots(source, existing[name])
+    }
     # After a down, no service tells which volume it has had. Volumes that have long been unused
     # are named only when a new one starts empty, or each down and up would repeat them.
     if wanted := _volumes_of((spec for spec in in_file if spec.name not in existing), stack):

@@ -84,17 +84,21 @@ class OriginCheck:
             for tag in (image, *build.tags)
         }
 
-    def refusal(self, stack: str) -> NotConfirmed | None:
-        """The error if a variable without a default is unset, and has a value in the cluster."""
+    def emptied(self) -> list[tuple[str, str]]:
+        """Each service and variable because of which the deployment stops."""
         if self._options.accepts_inputs:
-            return None
-        lost = [
+            return []
+        return [
             (service, gap.variable)
             for service in self._from_files()
             for gap in self._lost(service)
             if gap.lack is Lack.REQUIRED
             if gap.variable not in os.environ  # ``NAME=`` also wins over a line of a ``.env``
         ]
+
+    def refusal(self, stack: str) -> NotConfirmed | None:
+        """The error if a variable without a default is unset, and has a value in the cluster."""
+        lost = self.emptied()
         if not lost:
             return None
         services = ", ".join(sorted({service for service, _ in lost}))

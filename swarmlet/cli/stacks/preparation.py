@@ -26,7 +26,7 @@ from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.effects import Wording
-from swarmlet.cli.stacks.endings import describe_endings
+from swarmlet.cli.stacks.endings import Ending, find_endings
 from swarmlet.cli.stacks.history import read_history
 from swarmlet.cli.stacks.image_volumes import require_lasting_at_start, with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
@@ -86,6 +86,7 @@ class Preparation:
         self._history = cache(partial(read_history, app, name))
         #: A plan may be worked out several times, and says each thing once.
         self._said: set[str] = set()
+        self._warn_of_unset_variables()
         self._confined = access.check_stack(app, loaded, name, prune=options.prune)
         require_workable(app, loaded, name, existing, options)
         self._require_values()
@@ -130,10 +131,11 @@ class Preparation:
         # for example, keeps the present settings.
         asked = self._desired(self._upload(loaded, files, stores_needs=stores_needs))
         desired = treated_services(asked, options.treatments)
-        desired = self._with_wording(desired, loaded, old_secrets)
         replaced = {
             name: spec for name, spec in current.items() if options.prune or name in desired
         }
+        endings = list(find_endings(replaced, {name: s.spec for name, s in desired.items()}))
+        desired = self._with_wording(desired, loaded, old_secrets, endings)
         self._require_cluster_support(desired)
         require_lasting_at_start(self._app, desired)
         self._warn_of_changes(replaced, desired)
@@ -149,8 +151,7 @@ class Preparation:
         self._note(returns.lines_of_images(desired, self._history))
         self._warn(unsent_route_secrets(asked, options.treatments))
         self._warn(old_secrets.values())
-        endings = describe_endings(replaced, {name: s.spec for name, s in desired.items()})
-        self._warn(f"with this deployment, {text}" for text in endings)
+        self._warn(f"with this deployment, {ending.text}" for ending in endings)
         return change
 
     def changes_nothing(self) -> bool:
@@ -228,6 +229,13 @@ class Preparation:
         }
         return OriginCheck(self._loaded, running, self._options, self._history)
 
+    def _warn_of_unset_variables(self) -> None:
+        """Warn of the unset variables, except those that the deployment's error will name."""
+        check = self._origin_check()
+        refused = {variable for _, variable in check.emptied()} if check else set()
+        unset = (warning for warning in self._loaded.held_warnings if warning.variable)
+        self._warn(warning.line for warning in unset if warning.variable not in refused)
+
     def _require_values(self) -> None:
         """Raise NotConfirmed if a required variable would lose its value."""
         check = self._origin_check()
@@ -244,13 +252,16 @@ class Preparation:
         desired: Mapping[str, changes.DesiredService],
         loaded: LoadedStack,
         told_files: Collection[str],
+        endings: Sequence[Ending],
     ) -> dict[str, changes.DesiredService]:
         check = self._origin_check()
         files = {file.name: returns.describe_source(file, loaded) for file in loaded.stack.files}
         worded = {}
         for name, service in desired.items():
             told_variables = check.told_variables(name) if check else ()
-            worded[name] = service._replace(wording=Wording(files, told_variables, told_files))
+            told_labels = {label for e in endings if e.service == name for label in e.labels}
+            wording = Wording(files, told_variables, told_files, told_labels)
+            worded[name] = service._replace(wording=wording)
         return worded
 
     def _desired(self, specs: Sequence[Json]) -> dict[str, changes.DesiredService]:
@@ -312,6 +323,10 @@ class Preparation:
     def _warn_of_changes(
         self, replaced: Mapping[str, ServiceSpec], desired: Mapping[str, changes.DesiredService]
     ) -> None:
+        for warning in self._loaded.held_warnings:
+            service = desired.get(warning.service)
+            if service and (service.existing is None or service.changed is not None):
+                self._warn([warning.line])
         changes.warn_of_changes(self._app, desired)
         warn_of_loosened_guards(
             self._app,

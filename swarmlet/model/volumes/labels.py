@@ -413,7 +413,6 @@ def _label_errors(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def _label_warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    first = next(label.name for label in GROUP.labels if label.name in spec.labels)
     if not is_managed(spec):
         return
     place = REPOSITORY.get(spec.labels, "")
@@ -424,12 +423,24 @@ def _label_warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         for obstacle in databases.spec_obstacles(spec, has_copies=has_copies):
             yield DATABASE.name, f"cannot protect this database: {obstacle}"
     if not _local_sources(spec):
-        yield first, "has no effect: the service has no named local volume"
-    elif spec.update_config and spec.update_config.order == "start-first":
-        if exclusive_sources(spec):
-            yield first, "updates stop first: start-first would run two tasks on one volume"
-        else:
-            yield first, "start-first runs two tasks on one volume, which damages a database"
+        yield _first_label(spec), "has no effect: the service has no named local volume"
+    yield from order_warnings(spec)
+
+
+def order_warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """The label and the text of the warning about start-first with managed volumes, if any."""
+    starts_first = spec.update_config and spec.update_config.order == "start-first"
+    if not (starts_first and is_managed(spec) and _local_sources(spec)):
+        return
+    label = _first_label(spec)
+    if exclusive_sources(spec):
+        yield label, "updates stop first: start-first would run two tasks on one volume"
+    else:
+        yield label, "start-first runs two tasks on one volume, which damages a database"
+
+
+def _first_label(spec: ServiceSpec) -> str:
+    return next(label.name for label in GROUP.labels if label.name in spec.labels)
 
 
 GROUP: Final = LabelGroup(

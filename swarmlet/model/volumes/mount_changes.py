@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
+from swarmlet.model.naming import SLOT_TEMPLATE
 from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.specs import Driver, Mount, ServiceSpec, VolumeOptions
 from swarmlet.model.template_expansion import expand_text
@@ -32,13 +33,23 @@ class _Storage(NamedTuple):
         has_subpath = self.source and self.subpath.name
         return self.type, self.source, self.subpath if has_subpath else None
 
-    def __str__(self) -> str:
+    def describe(self, spec: ServiceSpec) -> str:
         if not self.type:
             return "no volume"
         if not self.source:
             return "an anonymous volume" if self.type == "volume" else f"a {self.type}"
         noun = "host path" if self.type == "bind" else self.type
-        return f"{noun} {self.source}" + (f" (subpath {self.subpath})" if self.subpath.name else "")
+        first, *others = names_in_slots(self.source, spec)
+        names = f"{first} … {others[-1]}" if others else first
+        return f"{noun} {names}" + (f" (subpath {self.subpath})" if self.subpath.name else "")
+
+
+def names_in_slots(source: str, spec: ServiceSpec) -> list[str]:
+    """The names that a mount's source has for a service's replicas, as ``volume ls`` shows them."""
+    if spec.is_global or spec.is_job or SLOT_TEMPLATE not in source:
+        return [source]
+    slots = range(1, max(spec.replicas, 1) + 1)
+    return [source.replace(SLOT_TEMPLATE, str(slot)) for slot in slots]
 
 
 def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[SpecNotice]:
@@ -57,14 +68,15 @@ def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[Spec
             continue
         if before.place == after.place:
             text = (
-                f"service {new.name}: {before} at {path} gets another driver or other options, "
-                "but nodes that have the volume keep the old ones; give it another name"
+                f"service {new.name}: {before.describe(old)} at {path} gets another driver or "
+                "other options, but nodes that have the volume keep the old ones; "
+                "give it another name"
             )
         else:
             way_back = ": if you still need it, mount it again" if before.source else ""
             text = (
-                f"service {new.name}: {path} changes from {before} to {after}; "
-                f"the data is not copied{way_back}"
+                f"service {new.name}: {path} changes from {before.describe(old)} "
+                f"to {after.describe(new)}; the data is not copied{way_back}"
             )
         told.add(path)
         yield SpecNotice(text, NoticeCause.VOLUME_CHANGED, (new.name, str(path), before.source))

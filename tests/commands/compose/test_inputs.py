@@ -241,6 +241,30 @@ def test_a_forgotten_file_that_ends_a_route_gives_one_warning(compose, write, up
         assert naming("warning", lines) == [
             "warning: with this deployment, the route shop.test of shop_web ends"
         ]
+        assert not naming("http", lines)
+
+
+def test_start_first_with_a_volume_is_a_warning_only_when_its_service_changes(compose, write, up):
+    settings = {"volumes": ["./data:/d"], "deploy": {"update_config": {"order": "start-first"}}}
+    for version in "12":
+        write(environment={"VERSION": version}, **settings)
+        [warning] = naming("warning", compose("up --wait").err.splitlines())
+        assert "services.web.deploy.update_config.order: updates stop first" in warning
+        up()
+        assert "warning" not in compose("pull").err
+
+
+@pytest.mark.parametrize(("replicas", "ending"), [(1, "-1"), (2, "-2")])
+def test_the_plan_gives_an_anonymous_volume_its_real_name(compose, shop, write, replicas, ending):
+    write(volumes=["/d", "/e"], scale=replicas)
+    compose("up --wait")
+    write(volumes=["/e"], scale=replicas)
+    [changed] = naming("/d changes", compose("up --wait").err.splitlines())
+    assert f"{ending} to no volume" in changed
+    shop.write({"services": {"site": app()}})
+    [left] = naming("left behind", compose("up -d --remove-orphans").err.splitlines())
+    assert left.endswith(ending)
+    assert "{{" not in changed + left
 
 
 def test_pruning_names_the_file_that_had_the_service(shop, write, up):
@@ -329,6 +353,7 @@ def test_a_required_variable_is_emptied_only_if_the_command_says_so(compose, sho
         assert "would leave PASSWORD empty for shop_web" in refusal
         assert "put PASSWORD= before the command" in refusal
         assert "hunter2" not in refusal
+        assert "warning" not in refusal
         shop.run("stack deploy -c compose.yml shop", 7)
         assert "the deployment would stop" in compose("up --dry-run").err
     assert "variable PASSWORD  no longer has a value" in up(env={"PASSWORD": ""})
@@ -344,7 +369,10 @@ def test_a_password_is_not_emptied_by_a_new_name_for_its_variable(
     up(env=SECRET)
     write(environment={"PASSWORD": "${DB_PASSWORD}", "EXTRA": "${EXTRA}"})
     with shop.unchanged():
-        assert "would leave DB_PASSWORD empty for" in compose("up -d", 7, env=SECRET).err
+        lines = compose("up -d", 7, env=SECRET).err.splitlines()
+    assert naming("would leave DB_PASSWORD empty for", lines)
+    [warning] = naming("warning", lines)
+    assert "EXTRA is not set" in warning
     compose("up --wait", env={"DB_PASSWORD": ""})
     assert seen()["PASSWORD"] == ""
 

@@ -76,7 +76,7 @@ async def test_an_update_warns_when_a_path_gets_a_different_volume(api, old, new
 async def test_an_update_warns_when_a_label_changes_a_templated_volume_name(api):
     await create(api, spec(volume(BY_LABEL), set="a"))
     assert changes(await update(api, spec(volume(BY_LABEL), set="b"))) == [
-        "/data changes from volume data_a_{{.Task.Slot}} to volume data_b_{{.Task.Slot}}"
+        "/data changes from volume data_a_1 to volume data_b_1"
     ]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 from swarmlet.cli import git
-from swarmlet.cli.stacks.endings import describe_endings
+from swarmlet.cli.stacks.endings import find_endings
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack.inputs import VariableGap, service_inputs
 from swarmlet.stack.problems import Lack
@@ -73,15 +73,15 @@ def spec(labels):
     ],
 )
 def test_fewer_copies_or_backups_get_a_warning_and_more_get_none(old, new, words):
-    [line] = describe_endings({"db": spec(old)}, {"db": spec(new)})
+    [(_, line, _)] = find_endings({"db": spec(old)}, {"db": spec(new)})
     assert words in line
-    assert not list(describe_endings({"db": spec(new)}, {"db": spec(old)}))
+    assert not list(find_endings({"db": spec(new)}, {"db": spec(old)}))
 
 
 def test_a_route_that_moves_to_another_service_is_not_reported_as_removed():
     routed = spec({"http.hosts": "shop.test", "http.port": "80"})
-    assert list(describe_endings({"old": routed}, {}))
-    assert not list(describe_endings({"old": routed}, {"new": routed}))
+    assert list(find_endings({"old": routed}, {}))
+    assert not list(find_endings({"old": routed}, {"new": routed}))
 
 
 def test_commits_are_ordered_by_ancestry_and_in_a_shallow_clone_by_time(tmp_path, monkeypatch):
