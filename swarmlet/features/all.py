@@ -17,7 +17,6 @@ from swarmlet.features.logs.feature import LOGS
 from swarmlet.features.network_policies.feature import NETWORK_POLICIES
 from swarmlet.features.notifications.feature import NOTIFICATIONS
 from swarmlet.features.placement.feature import PLACEMENT
-from swarmlet.features.pressure.feature import PRESSURE
 from swarmlet.features.problems.feature import PROBLEMS
 from swarmlet.features.recovery.feature import RECOVERY
 from swarmlet.features.schedules.feature import SCHEDULES
@@ -42,7 +41,6 @@ FEATURES: Final = (
     NETWORK_POLICIES,
     NOTIFICATIONS,
     PLACEMENT,
-    PRESSURE,
     PROBLEMS,
     RECOVERY,
     HTTPS,

@@ -21,14 +21,13 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import Unavailable
 from swarmlet.model.node_faults import Faults
 from swarmlet.model.objects import Service
-from swarmlet.model.pressure import Supply
+from swarmlet.model.pressure import Shortage
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.obs.audit_log import AuditLog
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.nodes import NodeCalls, NodeMethod, Reply, Request
 from swarmlet.runtime.clock import Rng, WallClock
-from swarmlet.runtime.wakeup import Wakeup
 
 if TYPE_CHECKING:
     from swarmlet.manager.leader import Leader
@@ -89,8 +88,6 @@ class AgentParts(Protocol):
     log_keeper: LogKeeper
     #: Opens the cluster's image store for pulls. The images feature sets it.
     open_images: OpenImages
-    #: Notified at each new status of a task.
-    task_news: Wakeup
 
     @property
     def worker(self) -> Worker: ...
@@ -98,12 +95,8 @@ class AgentParts(Protocol):
     @property
     def listen_port(self) -> int: ...
 
-    @property
-    def may_end_tasks(self) -> bool:
-        """Whether the cluster lets a node end a task that uses up one of its supplies."""
-
-    def set_short_of(self, supplies: tuple[Supply, ...]) -> None:
-        """Tell the leader which supplies this node is nearly out of."""
+    def shortages(self) -> tuple[Shortage, ...]:
+        """The supplies that this node is short of, or that have lately cost it a task."""
 
     async def probe(self, node_id: str, addr: str) -> bool:
         """Whether the daemon of a node answers at an address."""

@@ -39,13 +39,14 @@ from swarmlet.model import paths
 from swarmlet.model.address_conflicts import worst_conflict
 from swarmlet.model.logs.settings import read_log_settings
 from swarmlet.model.objects import HostShutdown, NodeDescription, TaskStatus
-from swarmlet.model.pressure import Supply
+from swarmlet.model.pressure import Shortage
 from swarmlet.model.specs import Role
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.relay.supervisor import RelaySupervisor
 from swarmlet.node import addresses
 from swarmlet.node.certificate import CertificateRenewer
+from swarmlet.node.pressure.guard import PressureGuard
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.calls import (
@@ -65,7 +66,6 @@ from swarmlet.rpc.core.messages import (
 )
 from swarmlet.runtime import log
 from swarmlet.runtime.clock import Rng, WallClock
-from swarmlet.runtime.wakeup import Wakeup
 
 #: Seconds that an engine may be down, for a restart or an upgrade, before its node counts as lost.
 ENGINE_GRACE: Final = 15.0
@@ -159,8 +159,6 @@ class Agent:
             open_files=DefaultOpenFiles(engine),
         )
         self._started = trio.Event()
-        self.task_news = Wakeup()
-        self._short_of: tuple[Supply, ...] = ()
         self._worker = Worker(
             engine,
             TaskStorage(state.tasks),
@@ -182,24 +180,26 @@ class Agent:
         self.usage_collector = UsageCollector(
             node_file.node_id, self._worker.running, engine, clock=now
         )
+        self.pressure = PressureGuard(
+            engine,
+            self._worker,
+            may_end_tasks=lambda: node_file.file.ends_tasks,
+            on_change=self.session.refresh_description,
+            clock=now,
+        )
+        self.usage_collector.on_memory_kill = self.pressure.note_kill
         transport.obstacle = self._obstacle
 
     @property
     def worker(self) -> Worker:
         return self._worker
 
-    @property
-    def may_end_tasks(self) -> bool:
-        return self._node_file.file.ends_tasks
-
-    def set_short_of(self, supplies: tuple[Supply, ...]) -> None:
-        if supplies != self._short_of:
-            self._short_of = supplies
-            self.session.refresh_description()
+    def shortages(self) -> tuple[Shortage, ...]:
+        return self.pressure.shortages()
 
     def _report(self, task_id: str, status: TaskStatus) -> None:
         self.session.report(task_id, status)
-        self.task_news.notify()
+        self.pressure.task_news.notify()
 
     def _note_out_of_memory(self, task: Assignment) -> None:
         self.usage_collector.note_out_of_memory(task)
@@ -235,6 +235,7 @@ class Agent:
             )
             nursery.start_soon(self._traffic.run)
             nursery.start_soon(self.usage_collector.run)
+            nursery.start_soon(self.pressure.run)
             self._started.set()
             task_status.started()
 
@@ -371,7 +372,7 @@ class Agent:
             tunnel=self._keys.public,
             network_version=paths.NETWORK_VERSION,
             checks_readiness=True,
-            short_of=self._short_of,
+            short_of=self.pressure.short_of,
             unreached=self.networking.unreached()[:MAX_UNREACHED],
             unreached_tunnels=self.networking.unreached_tunnels()[:MAX_UNREACHED],
             credentials=self._renewer.credentials(),

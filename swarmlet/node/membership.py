@@ -211,6 +211,7 @@ class Membership:
     def _faults(self) -> Faults:
         return {
             **self.agent.traffic_faults(),
+            **self.agent.pressure.faults(),
             Fault.USAGE_COUNTS: self.agent.usage_collector.setbacks.lasting,
             Fault.CERTIFICATE: self._renewer.problem,
             Fault.DAEMON_PORT: self._ports.problem,

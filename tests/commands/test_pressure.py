@@ -6,11 +6,11 @@ import pytest
 from swarmlet.api.access.view import ScopedView
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.problems.pressure import shortage_problems
-from swarmlet.features.pressure.core.rule import SLOWEST_LOOK
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.pressure import END_TASKS, Shortage, Supply, SupplyHolder
 from swarmlet.model.specs import Role
+from swarmlet.node.pressure.core.rule import SLOWEST_LOOK
 from swarmlet.rpc.core.messages import SessionSettings, Welcome
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.store import StoreView

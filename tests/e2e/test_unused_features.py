@@ -20,7 +20,8 @@ OPTIONS = PlaygroundOptions(daemon=(sys.executable, "-m", "tests.e2e.reporting_d
 LIBRARIES = {"acme", "josepy", "requests", "OpenSSL", "jinja2", "wsproto", "prometheus_client"}
 LIBRARIES |= {"rich", "yaml", "swarmlet.cli"}
 
-#: The packages and modules that must have no timer in an idle cluster.
+#: The packages and modules that must have no timer in an idle cluster. The watch over a
+#: node's memory and disks is not among them: like the heartbeat, it is part of every node.
 WITHOUT_TIMERS = (
     *("swarmlet.features.", "swarmlet.obs.", "swarmlet.api.auditor.", "swarmlet.api.tcp_server."),
     *("swarmlet.agent.logs.", "swarmlet.agent.viewer_sockets.", "swarmlet.node.daemon_ports."),

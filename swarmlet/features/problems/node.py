@@ -15,7 +15,6 @@ from swarmlet.engine.folders import data_folders
 from swarmlet.errors import RestartNeeded, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.images.node import NodeImages
-from swarmlet.features.pressure.node import PressureGuard
 from swarmlet.features.problems import survey
 from swarmlet.host import probe
 from swarmlet.model.disks import DiskSpace
@@ -126,7 +125,7 @@ class ProblemFinder(NodePart):
         now = self._context.now()
         running = list(usage.running())
         kills = dict(usage.memory_kills)
-        shortages = self._context.part(PressureGuard).shortages()
+        shortages = self._context.agent.shortages()
         policy_problem = self._context.agent.forwarder.policy_problem
 
         def unlimited_logs() -> Iterator[UnlimitedLog]:

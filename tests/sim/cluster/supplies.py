@@ -3,9 +3,9 @@
 from collections import defaultdict
 
 import trio
-from swarmlet.features.pressure import gauges, task_files
-from swarmlet.features.pressure.core.rule import Holding, SupplyLevel
 from swarmlet.model.pressure import Supply
+from swarmlet.node.pressure import gauges, task_files
+from swarmlet.node.pressure.core.rule import Holding, SupplyLevel
 
 from tests.sim.cluster.machine import PROCESS
 

@@ -5,7 +5,6 @@ from unittest import mock
 import pytest
 from swarmlet.engine.core.convert import parse_container
 from swarmlet.features.images.node import NodeImages
-from swarmlet.features.pressure.node import PressureGuard
 from swarmlet.features.problems import survey
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model.node_faults import Fault
@@ -22,7 +21,7 @@ def finder_of(path, options, now, lost=()):
     """The finder of a node with one task, whose log is at ``path``."""
     host = {"LogConfig": {"Type": "json-file", "Config": options}}
     container = parse_container({"Id": "c", "LogPath": str(path), "HostConfig": host})
-    agent, images = mock.Mock(), mock.Mock(NodeImages, lost_blobs=lambda: lost)
+    agent, images = mock.Mock(shortages=tuple), mock.Mock(NodeImages, lost_blobs=lambda: lost)
     agent.forwarder.policy_problem = "tc is missing"
     agent.usage_collector.memory_kills = {"t": 0}
     agent.usage_collector.running.return_value = [(mock.Mock(task_id="t"), container)]
@@ -33,7 +32,7 @@ def finder_of(path, options, now, lost=()):
         engine=mock.Mock(info=mock.AsyncMock(return_value={"DockerRootDir": str(path.parent)})),
         agent=agent,
         now=now,
-        parts=[images, mock.Mock(PressureGuard, shortages=tuple, faults=dict)],
+        parts=[images],
         directory=path.parent,
         audit_log=mock.Mock(failure="", directory="/audit"),
         manager=lambda: None,

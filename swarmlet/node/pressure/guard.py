@@ -1,6 +1,9 @@
 """Watches this node's supplies, and carries out what :mod:`.core.rule` decides.
 
 It needs no manager. Only this node's own tasks are measured, and only they are ever ended.
+
+Every node runs it, with timers of its own: a leak can use up a small machine between two samples
+of the usage. The more room there is, the less often it looks.
 """
 
 import math
@@ -14,32 +17,34 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.lifecycle import ForcedEnd
+from swarmlet.agent.tasks.worker import Worker
 from swarmlet.agent.usage import RunningTask
+from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import NotFound, SwarmletError
-from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.features.pressure import task_files
-from swarmlet.features.pressure.core.report import Harm, ShortageRecord, describe
-from swarmlet.features.pressure.core.rule import (
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.model.node_faults import Fault, Faults
+from swarmlet.model.objects import slot_number
+from swarmlet.model.pressure import Shortage, Supply, SupplyHolder, mounts_data
+from swarmlet.node.pressure import task_files
+from swarmlet.node.pressure.core.report import Harm, ShortageRecord, describe
+from swarmlet.node.pressure.core.rule import (
     QUICKEST_LOOK,
     SLOWEST_LOOK,
     Holding,
     SupplyLevel,
     SupplyWatch,
 )
-from swarmlet.features.pressure.gauges import KernelGauges
-from swarmlet.features.pressure.task_files import TaskOnDisk
-from swarmlet.model.json_types import Json
-from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.model.node_faults import Fault, Faults
-from swarmlet.model.objects import slot_number
-from swarmlet.model.pressure import Shortage, Supply, SupplyHolder, mounts_data
+from swarmlet.node.pressure.gauges import KernelGauges
+from swarmlet.node.pressure.task_files import TaskOnDisk
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime import log
-from swarmlet.runtime.clock import SECOND, Seconds
+from swarmlet.runtime.clock import SECOND, Seconds, WallClock
 from swarmlet.runtime.pacing import run_paced
 from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.runtime.setbacks import Setbacks
+from swarmlet.runtime.wakeup import Wakeup
 
 T = TypeVar("T")
 
@@ -56,24 +61,38 @@ ENGINE_TIMEOUT: Final = 10.0
 KILL_NOTICED_WITHIN: Final = 20.0
 
 
-class PressureGuard(NodePart):
-    def __init__(self, context: FeatureContext) -> None:
-        self._context = context
-        self._agent = context.agent
+class PressureGuard:
+    """``on_change`` is called when :attr:`short_of` has changed."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        worker: Worker,
+        *,
+        may_end_tasks: Callable[[], bool],
+        on_change: Callable[[], None],
+        clock: WallClock,
+    ) -> None:
+        self._engine = engine
+        self._worker = worker
+        self._may_end_tasks = may_end_tasks
+        self._on_change = on_change
+        self._clock = clock
+        #: To be notified at each new status of a task.
+        self.task_news = Wakeup()
+        #: The supplies that this node is nearly out of.
+        self.short_of: tuple[Supply, ...] = ()
         self._gauges = KernelGauges()
         self._watches: dict[tuple[Supply, str], SupplyWatch] = {}
         self._records = defaultdict[Supply, ShortageRecord](ShortageRecord)
         self._names: dict[Supply, dict[str, SupplyHolder]] = {}
         #: By supply, the ended tasks whose containers were found too small to be worth deleting.
         self._small_leftovers = defaultdict[Supply, set[str]](set)
-        self._reported_short: tuple[Supply, ...] = ()
         self._engine_info: Json = None
         self._disk_thread = trio.CapacityLimiter(1)  # a disk that hangs holds only one thread
         self._setbacks = (Setbacks(), Setbacks())
 
     async def run(self) -> None:
-        await self._agent.wait_started()
-        self._agent.usage_collector.on_memory_kill = self._note_kill
         async with trio.open_nursery() as nursery:  # a slow disk must not delay a look at memory
             nursery.start_soon(self._repeat, self._look_at_kernel, self._setbacks[0])
             nursery.start_soon(self._repeat, self._look_at_disks, self._setbacks[1])
@@ -82,7 +101,7 @@ class PressureGuard(NodePart):
         return {Fault.PRESSURE: "; ".join(filter(None, (s.lasting for s in self._setbacks)))}
 
     def shortages(self) -> tuple[Shortage, ...]:
-        short = self._short_of()
+        short = self.short_of
         now = trio.current_time()
         reports = (r.report(is_present=s in short, now=now) for s, r in self._records.items())
         return tuple(filter(None, reports))
@@ -106,7 +125,7 @@ class PressureGuard(NodePart):
     async def _look_at_kernel(self) -> None:
         """Look once, and wait until the next look is due."""
         if not self._gauges.knows_cgroups:
-            for _, container in self._agent.worker.running()[:1]:
+            for _, container in self._worker.running()[:1]:
                 self._gauges.find_cgroups(container)
         watches = self._observe(self._gauges.levels(), on_disk=False)
         for watch in watches:
@@ -117,17 +136,17 @@ class PressureGuard(NodePart):
         if self._gauges.knows_cgroups:
             await trio.sleep_until(_next_look(watches))
         else:  # the first task may show a limit that is much nearer than the host's
-            await self._agent.task_news.wait_until(_next_look(watches))
+            await self.task_news.wait_until(_next_look(watches))
 
     def _measure_in_kernel(self, watch: SupplyWatch) -> None:
         supply = watch.level.supply
-        running = self._agent.worker.running()
+        running = self._worker.running()
         holdings = []
         for task, container in running:
             amount = self._gauges.held(container, supply)
             if amount is None:
                 continue
-            is_new = 0 <= self._context.now() - container.started_at < JUST_STARTED
+            is_new = 0 <= self._clock() - container.started_at < JUST_STARTED
             holding = Holding(
                 task.task_id,
                 amount,
@@ -138,7 +157,7 @@ class PressureGuard(NodePart):
             holdings.append(holding)
         self._record(watch, holdings, running)
 
-    def _note_kill(self, task: Assignment) -> None:
+    def note_kill(self, task: Assignment) -> None:
         """Record that the kernel has killed a process of a task, unless its own limit did that."""
         watches = [watch for watch in self._watches.values() if watch.level.supply is Supply.MEMORY]
         now = trio.current_time()
@@ -162,12 +181,12 @@ class PressureGuard(NodePart):
         with suppress(SwarmletError, trio.TooSlowError):  # an engine that is away is reported
             if self._engine_info is None:
                 with trio.fail_after(ENGINE_TIMEOUT):
-                    self._engine_info = await self._context.engine.info()
+                    self._engine_info = await self._engine.info()
             levels = await self._in_thread(partial(task_files.disk_levels, self._engine_info))
             watches = self._observe(levels, on_disk=True)
             for watch in watches:
                 if watch.needs_holdings(trio.current_time()):
-                    running = self._agent.worker.running()
+                    running = self._worker.running()
                     self._record(watch, await self._measure_files(watch.level, running), running)
                 if await self._relieve(watch):
                     return
@@ -178,17 +197,17 @@ class PressureGuard(NodePart):
         with trio.fail_after(ENGINE_TIMEOUT):
             for task, container in tasks:
                 with suppress(NotFound):  # it was removed meanwhile
-                    details = await self._context.engine.inspect(container.id)
+                    details = await self._engine.inspect(container.id)
                     has_data = _has_data(task, container)
                     keeps_files = _keeps_files(task, container)
                     inspected.append(TaskOnDisk(task.task_id, details, has_data, keeps_files))
-        measure = partial(task_files.measure_tasks, level, inspected, self._context.now())
+        measure = partial(task_files.measure_tasks, level, inspected, self._clock())
         return await self._in_thread(partial(run_paced, measure))
 
     async def _clear_leftovers(self, watch: SupplyWatch) -> bool:
         """Delete the large containers of ended tasks; return whether there were any."""
         level = watch.level
-        ended = [pair for pair in self._agent.worker.ended() if not _keeps_files(*pair)]
+        ended = [pair for pair in self._worker.ended() if not _keeps_files(*pair)]
         known = self._small_leftovers[level.supply]
         if not (unknown := [pair for pair in ended if pair[0].task_id not in known]):
             return False
@@ -208,7 +227,7 @@ class PressureGuard(NodePart):
             sizes[holding.task_id] = holding.amount - holding.lasting
         if level.supply is Supply.DISK:  # some engines do not name the folder of such a container
             with trio.move_on_after(ENGINE_TIMEOUT), suppress(SwarmletError):
-                by_engine = await self._context.engine.container_sizes()
+                by_engine = await self._engine.container_sizes()
                 for task, container in ended:
                     sizes[task.task_id] = max(sizes[task.task_id], by_engine.get(container.id, 0))
         return sizes
@@ -216,7 +235,7 @@ class PressureGuard(NodePart):
     async def _clear(self, task: SupplyHolder, container: Container, shortage: Shortage) -> None:
         log.warning("container-cleared", task=task.task_id, short_of=shortage.supply.value)
         self._records[shortage.supply].note_harm(Harm.CLEARED, task, shortage, trio.current_time())
-        worker = self._agent.worker
+        worker = self._worker
         worker.discard_container(task.task_id)
         await _wait_for(lambda: container.id not in _ids((*worker.running(), *worker.ended())))
 
@@ -238,12 +257,11 @@ class PressureGuard(NodePart):
         self._watches = others | seen
         for watch in seen.values():
             self._note_if_short(watch)
-        self._reported_short = self._short_of()
-        self._agent.set_short_of(self._reported_short)
+        short = {supply for (supply, _), watch in self._watches.items() if watch.is_short}
+        if short != set(self.short_of):
+            self.short_of = tuple(sorted(short))
+            self._on_change()
         return list(seen.values())
-
-    def _short_of(self) -> tuple[Supply, ...]:
-        return tuple(sorted({key[0] for key, watch in self._watches.items() if watch.is_short}))
 
     def _record(
         self, watch: SupplyWatch, holdings: Sequence[Holding], tasks: Iterable[RunningTask]
@@ -255,7 +273,7 @@ class PressureGuard(NodePart):
     def _note_if_short(self, watch: SupplyWatch) -> None:
         if watch.is_short:
             supply = watch.level.supply
-            goes_on = supply in self._reported_short
+            goes_on = supply in self.short_of
             self._records[supply].note_short(self._describe(watch), goes_on=goes_on)
 
     def _describe(self, watch: SupplyWatch) -> Shortage:
@@ -263,11 +281,11 @@ class PressureGuard(NodePart):
 
     async def _relieve(self, watch: SupplyWatch) -> bool:
         """Give up leftovers, or else end a task, if the rule says so; return whether it did."""
-        if not (watch.is_short and self._agent.may_end_tasks):
+        if not (watch.is_short and self._may_end_tasks()):
             return False
         has_acted = watch.level.supply.is_on_disk and await self._clear_leftovers(watch)
         if not has_acted and (chosen := watch.task_to_end(trio.current_time())):
-            for task, container in self._agent.worker.running():
+            for task, container in self._worker.running():
                 if task.task_id == chosen.task_id:
                     has_acted = await self._end(watch, task, container, chosen)
         if has_acted:
@@ -280,12 +298,12 @@ class PressureGuard(NodePart):
         """End a task, and wait for the effect. False if it is being ended already."""
         supply = watch.level.supply
         amount = held.amount
-        worker = self._agent.worker
+        worker = self._worker
         if not worker.note_forced_end(task.task_id, ForcedEnd(supply, amount)):
             return False
         if not self._gauges.kill(container):
             try:
-                await self._context.engine.stop(container.id, grace=Seconds(0))
+                await self._engine.stop(container.id, grace=Seconds(0))
             except SwarmletError:
                 worker.note_forced_end(task.task_id, None)
                 raise

@@ -4,10 +4,10 @@ import os
 
 import pytest
 from swarmlet.engine.core.convert import Container
-from swarmlet.features.pressure.core.rule import SupplyLevel
-from swarmlet.features.pressure.gauges import KernelGauges
-from swarmlet.features.pressure.task_files import TaskOnDisk, measure_tasks
 from swarmlet.model.pressure import Supply
+from swarmlet.node.pressure.core.rule import SupplyLevel
+from swarmlet.node.pressure.gauges import KernelGauges
+from swarmlet.node.pressure.task_files import TaskOnDisk, measure_tasks
 from swarmlet.runtime.clock import wall_clock
 
 CONTAINER = Container(id="c0ffee", task_id="t", state="running", pid=7)

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmlet.engine.folders import data_folders, writable_layer
-from swarmlet.features.pressure.core.rule import Holding, SupplyLevel
 from swarmlet.host import probe
 from swarmlet.model.json_types import Json
 from swarmlet.model.pressure import Supply
+from swarmlet.node.pressure.core.rule import Holding, SupplyLevel
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.folder_sizes import FolderCounter, FolderSize
 from swarmlet.runtime.mount_table import mount_of, parse_mounts

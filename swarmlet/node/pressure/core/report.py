@@ -6,8 +6,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.features.pressure.core.rule import SupplyWatch
 from swarmlet.model.pressure import Shortage, SupplyHolder
+from swarmlet.node.pressure.core.rule import SupplyWatch
 
 #: Seconds for which a harm is reported. A task that is ended again and again stays listed.
 REPORTED_FOR: Final = 900.0

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from swarmlet.agent.core.counters import cgroup_paths, parse_field
 from swarmlet.agent.tasks.serving import is_in_container
 from swarmlet.engine.core.convert import Container
-from swarmlet.features.pressure.core.rule import SupplyLevel
 from swarmlet.model.pressure import Supply
+from swarmlet.node.pressure.core.rule import SupplyLevel
 
 _CONTROLLERS: Final = {Supply.MEMORY: "memory", Supply.PROCESSES: "pids"}
 

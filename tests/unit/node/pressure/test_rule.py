@@ -1,8 +1,8 @@
 """The rule ends a runaway task, and leaves honest loads alone."""
 
 import pytest
-from swarmlet.features.pressure.core.rule import SLOWEST_LOOK, Holding, SupplyLevel, SupplyWatch
 from swarmlet.model.pressure import Supply
+from swarmlet.node.pressure.core.rule import SLOWEST_LOOK, Holding, SupplyLevel, SupplyWatch
 
 MIB = 1 << 20
 DAY = 86_400
