@@ -27,6 +27,7 @@ from swarmlet.control.decision import change_commands, earlier
 from swarmlet.control.evictions import eviction_of, slot_name
 from swarmlet.control.filters import explain
 from swarmlet.control.nodeset import NodeSet
+from swarmlet.control.outcomes.attempts import progress_deadline, progress_grace, ready_timeout
 from swarmlet.control.placement.pinning import pin_reason
 from swarmlet.control.slot_status import is_running
 from swarmlet.model.defaults import update_policy
@@ -228,10 +229,10 @@ class Migrator:
         if updater.is_unschedulable(successor):
             self._end_without_room(task, successor)
             return
-        deadline = updater.progress_deadline(self._service, successor)
-        if deadline and updater.ready_timeout(self._service, successor):
+        deadline = progress_deadline(self._service, successor)
+        if deadline and ready_timeout(self._service, successor):
             # An update adds the grace later. Without it, a move would cut the time to serve short.
-            deadline = Instant(deadline + updater.progress_grace(self._service, successor))
+            deadline = Instant(deadline + progress_grace(self._service, successor))
         if deadline is not None and deadline <= self._now:
             # A successor that hangs would hold up all later moves.
             self._stop(successor)

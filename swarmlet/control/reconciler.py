@@ -5,14 +5,15 @@ of each mode.
 """
 
 from collections.abc import Callable, Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain, islice
 from typing import Final
 
-from swarmlet.control import outage_grace, proof, replacement, trial, updater
+from swarmlet.control import replacement, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.budgets import Gate
+from swarmlet.control.outcomes.updates import SlotFindings, UpdateJudge
 from swarmlet.control.releases import canaries
 from swarmlet.control.sidecars import versions
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
@@ -155,93 +156,46 @@ class ServiceReconciler(BaseReconciler):
             self._update_command = canaries.reconcile(self, self.cutoff, self.new_slots)
             return
         self._skip_feasible()
-        if not self.service.is_updating:
-            self._update_command = self._judge_trial()
+        if not (self.service.is_updating or self.service.is_on_trial):
             self._advance()
             return
-        step = updater.UpdateStep(self.service, self.now, view=self.view)
-        total = self._count_slots(SlotCondition.IN_SCOPE) + self.new_slots
+        findings = self._findings()
+        judge = UpdateJudge(self.view, self.service, findings, self.now, self.index.steady_since)
         # Failures are counted before the next slots are taken, or each would cost one more task.
-        if step.is_failed(self._count_slots(SlotCondition.FAILED), total):
-            failed = self.index.slots(SlotCondition.FAILED, self.cutoff)
-            failures = ((s.decided_at or 0, s.attempt.id, s.attempt) for s in failed if s.attempt)
-            attempts = [attempt for _, _, attempt in sorted(failures)]
-            self._update_command = self._fail(step, attempts, attempts[-1])
-            return
-        self._advance()
-        self._update_command = self._next_status(step)
+        halt = judge.halt()
+        if self.service.is_on_trial:
+            has_lapsed = any(slot.runs_on for slot in self.index.slots(SlotCondition.WAITING))
+            self._update_command = halt.command if halt else judge.end_trial(has_lapsed=has_lapsed)
+            self._advance()
+        elif halt:
+            self._update_command = halt.command
+        else:
+            self._advance()
+            self._update_command = self._next_status(judge)
+        self.requeue_at(judge.wake_at)
 
-    def _fail(self, step: updater.UpdateStep, failed: list[Task], last: Task) -> AnyCommand | None:
-        """The command that pauses or rolls back the update, unless an outage may be the cause."""
-        grace = outage_grace.find(
-            self.view, self.service, failed, self.now, self.index.steady_since
+    def _findings(self) -> SlotFindings:
+        failed = self.index.slots(SlotCondition.FAILED, self.cutoff)
+        failures = ((s.decided_at or 0, s.attempt.id, s.attempt) for s in failed if s.attempt)
+        total = self._count_slots(SlotCondition.IN_SCOPE)
+        if self.service.is_updating:
+            total += self.new_slots
+        view = self.view
+        return SlotFindings(
+            failed=[attempt for _, _, attempt in sorted(failures)],
+            total=total,
+            is_changing_tasks=lambda: self.size > 0,
+            awaited_member=partial(versions.awaited_member, view, self.service, self.now),
         )
-        if grace is None:
-            return step.check_failures(last)
-        self.requeue_at(grace.due_at)
-        return grace.command or step.report_grace()
 
-    def _next_status(self, step: updater.UpdateStep) -> AnyCommand | None:
+    def _next_status(self, judge: UpdateJudge) -> AnyCommand | None:
         """The command that completes the update, or records its progress or what it waits for."""
         if self._is_complete():
-            # Without ``monitor``, it is the trial that waits for the proof.
-            has_monitor = not trial.applies_to(self.service.spec)
-            if has_monitor and self._awaits_proof():
-                return step.report_reason(WaitCause.TASK, proof.awaited_run(self.service))
-            if has_monitor and (sidecar := self._awaited_sidecar()):
-                return step.report_reason(WaitCause.GROUP, f"the update of {sidecar.spec.name}")
             skipped = map(_task_of, self.index.slots(SlotCondition.SKIPPED))
-            return step.check_completion(skipped, self._count_slots(SlotCondition.SKIPPED))
-        if self._proof.is_given:
-            return proof.record(self.service)
+            return judge.complete(skipped, self._count_slots(SlotCondition.SKIPPED))
         if self._waits_for:
-            return step.report_reason(WaitCause.BUDGET, self._waits_for)
-        return step.report_waiting(self._awaited_task())
-
-    @cached_property
-    def _proof(self) -> proof.Proof:
-        failed = {slot.key for slot in self.index.slots(SlotCondition.FAILED)}
-        found = proof.find(self.view, self.service, failed, self.now, self.index.steady_since)
-        if found.due_at is not None:
-            self.requeue_at(found.due_at)
-        return found
-
-    def _awaits_proof(self) -> bool:
-        """Whether a task may yet prove the version, perhaps one that this decision creates."""
-        if self._proof.is_given or not proof.is_needed(self.service):
-            return False
-        return self._proof.due_at is not None or self.size > 0
-
-    def _judge_trial(self) -> AnyCommand | None:
-        """The command that fails or confirms a completed update that is still being watched."""
-        if not self.service.is_on_trial:
-            return None
-        failed = [
-            s.attempt for s in self.index.slots(SlotCondition.FAILED, self.cutoff) if s.attempt
-        ]
-        total = self._count_slots(SlotCondition.IN_SCOPE)
-        step = updater.UpdateStep(self.service, self.now, view=self.view)
-        is_missed = proof.is_missed(self.service, self._proof) and not self._awaits_proof()
-        news = [t for t in failed if trial.is_news(self.service, t, is_proof_missed=is_missed)]
-        if news and step.is_failed(len(failed), total):
-            return self._fail(step, failed, news[-1])
-        if self._proof.is_given:
-            return proof.record(self.service)
-        ends_at = trial.ends_at(self.service, self.now)
-        if ends_at > self.now:
-            self.requeue_at(ends_at)
-            return None
-        # A task that has stopped serving gets its time to serve again, as during the update.
-        has_lapsed = any(s.runs_on for s in self.index.slots(SlotCondition.WAITING))
-        is_open = has_lapsed or self._awaits_proof() or self._awaited_sidecar()
-        return None if is_open else trial.end(self.service)
-
-    def _awaited_sidecar(self) -> Service | None:
-        """A sidecar whose rollback may still undo this update, which therefore stays open."""
-        sidecar = versions.awaited_member(self.view, self.service, self.service, self.now)
-        if sidecar is not None:
-            self.requeue_at(Instant(self.now + proof.REPORT_TIME))
-        return sidecar
+            return judge.go_on_after(WaitCause.BUDGET, self._waits_for)
+        return judge.go_on(self._awaited_task())
 
     def _awaited_task(self) -> Task | None:
         """The first new task that holds up the update, if one does."""

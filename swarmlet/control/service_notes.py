@@ -10,7 +10,6 @@ from swarmlet.control import (
     fallback,
     host_shutdown,
     one_offs,
-    outage_grace,
     planned_work,
     rehearsal,
     runtimes,
@@ -23,6 +22,7 @@ from swarmlet.control.autoscaling.autoscaler import scaling_notes, scaling_times
 from swarmlet.control.https import certificate_status, route_notes
 from swarmlet.control.images import mirror as image_mirror
 from swarmlet.control.network_policies import records as network_policies
+from swarmlet.control.outcomes import outage_grace
 from swarmlet.control.placement import notes as placement_notes
 from swarmlet.control.releases import status as release
 from swarmlet.control.schedules.timing import schedule_notes, schedule_times

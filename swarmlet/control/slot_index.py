@@ -12,8 +12,9 @@ from itertools import islice, takewhile
 from operator import itemgetter
 from typing import Any, Final
 
-from swarmlet.control import proof, trial, updater
+from swarmlet.control import updater
 from swarmlet.control.decision import ALWAYS_STEADY
+from swarmlet.control.outcomes import proof, trial
 from swarmlet.control.slot_status import SlotCondition, SlotEvaluator, SlotRank, SlotStatus
 from swarmlet.model.objects import Service
 from swarmlet.runtime.clock import SECOND, Instant

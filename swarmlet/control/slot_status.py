@@ -18,7 +18,6 @@ from swarmlet.control import (
     replacement,
     restart,
     stalls,
-    trial,
     updater,
 )
 from swarmlet.control.autoscaling import sleepers
@@ -26,6 +25,16 @@ from swarmlet.control.budgets import BROKEN_AFTER
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
+from swarmlet.control.outcomes import trial
+from swarmlet.control.outcomes.attempts import (
+    decided_at,
+    deciding_attempt,
+    failed_attempt,
+    missed_deadline,
+    progress_deadline,
+    progress_grace,
+    ready_timeout,
+)
 from swarmlet.control.pressure import LONGEST_REST
 from swarmlet.control.sidecars.status import awaits_update, suits_group
 from swarmlet.control.task_template import TaskTemplate
@@ -134,7 +143,7 @@ class SlotStatus(msgspec.Struct, gc=False):
     canary: Task | None = None
     #: The node of ``task``, if that runs.
     runs_on: str = ""
-    #: The update's deciding attempt (:mod:`.updater`), and when it came up or failed.
+    #: The update's deciding attempt (:mod:`.outcomes.attempts`), and when it came up or failed.
     attempt: Task | None = None
     decided_at: Instant | None = None
     #: Changes that are due in any case, and those that are due unless ``task`` is replaced.
@@ -280,7 +289,7 @@ class SlotEvaluator:
         return end is not None and (is_far_ahead(end, period, self._now) or self._is_due(slot, end))
 
     def _is_late(self, slot: SlotStatus, task: Task) -> bool:
-        return updater.missed_deadline(task, self._now) or self._is_due(slot, task.late_at or None)
+        return missed_deadline(task, self._now) or self._is_due(slot, task.late_at or None)
 
     def _takes_tasks(self, key: SlotKey) -> bool:
         """Whether the service may create a task in a slot. A paused node gets no new one."""
@@ -560,7 +569,7 @@ class SlotEvaluator:
         if needs_no_attempt:
             # An attempt that was stopped before it ran proves nothing, and no other will follow.
             # If it counted, the slot would stay unfinished for ever.
-            attempts = [t for t in attempts if t.is_active or updater.decided_at(t, self._now)]
+            attempts = [t for t in attempts if t.is_active or decided_at(t, self._now)]
         yield from self._progress_conditions(
             slot, attempts, required=outdated, down=down, skipped=skipped
         )
@@ -597,7 +606,7 @@ class SlotEvaluator:
         """Whether the update must replace a task: it is outdated, or missed an earlier deadline."""
         if task.spec_version == self._service.spec_version:
             return False
-        given_up = updater.missed_deadline(task, self._now) and not is_running(task)
+        given_up = missed_deadline(task, self._now) and not is_running(task)
         return given_up or not self._template.is_up_to_date(task)
 
     def _may_keep_waiting(self, slot: SlotStatus, starting: Task) -> bool:
@@ -608,7 +617,7 @@ class SlotEvaluator:
         """
         if not self._updating:
             return True
-        if updater.missed_deadline(starting, self._now) and starting is slot.beside:
+        if missed_deadline(starting, self._now) and starting is slot.beside:
             slot.stops += (shut_down(starting.id),)
             slot.beside = None
             return False
@@ -622,15 +631,13 @@ class SlotEvaluator:
         return True
 
     def _watch_progress(self, slot: SlotStatus, service: Service, starting: Task) -> None:
-        deadline = updater.progress_deadline(service, starting)
+        deadline = progress_deadline(service, starting)
         if starting.late_at or deadline is None:
             return
         timeout = progress_timeout(starting.spec)
-        longest = max(
-            timeout + self._restart_policy.delay, updater.ready_timeout(service, starting)
-        )
+        longest = max(timeout + self._restart_policy.delay, ready_timeout(service, starting))
         if self._is_over(slot, deadline, longest):
-            grace = updater.progress_grace(service, starting)
+            grace = progress_grace(service, starting)
             # If the clock was set back, the timeout begins anew.
             late_at = Instant(self._now + grace + (timeout if deadline > self._now else 0))
             slot.stops += (TaskChange(id=starting.id, late_at=late_at),)
@@ -644,9 +651,9 @@ class SlotEvaluator:
         ``required``: the update must give the slot a task. ``down``: the slot's task does not run.
         ``skipped``: that task has no place, and the update does not wait for one.
         """
-        attempt = updater.deciding_attempt(attempts, self._now)
+        attempt = deciding_attempt(attempts, self._now)
         slot.attempt = attempt
-        slot.decided_at = updater.decided_at(attempt, self._now) if attempt else None
+        slot.decided_at = decided_at(attempt, self._now) if attempt else None
 
         delay = self._update_policy.delay
         longest = max(delay, self._update_policy.monitor)
@@ -663,7 +670,8 @@ class SlotEvaluator:
 
         failed = None
         if (self._updating or self._service.is_on_trial) and attempt:
-            failed = updater.failed_attempt(self._service, attempts, self._now)
+            monitor = self._update_policy.monitor
+            failed = failed_attempt(self._service, attempts, monitor, self._now)
             if failed:
                 slot.attempt = failed
                 yield SlotCondition.FAILED
@@ -706,7 +714,7 @@ class SlotEvaluator:
             status = self._service.update_status
             is_recent = status is not None and task.created_at >= status.started_at
             stands_in = is_recent and self._is_fallback(task)
-            if stands_in and self._is_due(slot, updater.progress_deadline(self._service, task)):
+            if stands_in and self._is_due(slot, progress_deadline(self._service, task)):
                 stands_in = False  # no update waits for ever
             yield SlotCondition.STAND_IN if stands_in else SlotCondition.EXPENDABLE
         elif self._was_broken(slot, task):

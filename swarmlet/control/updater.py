@@ -1,10 +1,7 @@
-"""Rolling updates and rollbacks: how they start, and their progress as read from the tasks.
+"""Rolling updates and rollbacks: how they start, and the commands that write Docker's status.
 
-An update replaces the tasks that are not up to date (:mod:`.task_template`), slot by slot; its own
-tasks carry the service's ``spec_version``. In each slot one of those is the *deciding attempt*: the
-first that came up, ended by itself, or missed its deadline. It shows whether the slot failed, and
-when the delay and the monitor period start. The reaper keeps it during the update, so all progress
-is in the store (docs/design/control.md).
+An update replaces the tasks that are not up to date (:mod:`.task_template`), slot by slot. Whether
+it has failed or succeeded is decided by :mod:`swarmlet.control.outcomes.updates`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -13,15 +10,17 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import fallback, outage_grace, proof, restart, trial
+from swarmlet.control import fallback, restart
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling.edits import keep_replicas
 from swarmlet.control.autoscaling.sleepers import may_sleep
-from swarmlet.control.decision import is_far_ahead, without_rpc_prefix
+from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.loosening import neighbours
 from swarmlet.control.nodeset import load_of
+from swarmlet.control.outcomes import trial
+from swarmlet.control.outcomes.attempts import deciding_attempt, first_failure, missed_deadline
 from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, makes_same_containers
 from swarmlet.control.volumes.other_writers import rollback_holder
@@ -30,10 +29,7 @@ from swarmlet.model import capabilities, causes, older_texts, serving
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import (
-    PROGRESS_GRACE,
     UpdatePolicy,
-    progress_timeout,
-    restart_policy,
     update_policy,
 )
 from swarmlet.model.external_proxies import rollback_config
@@ -276,65 +272,6 @@ ROLLBACK_STATES: Final = frozenset(
 )
 
 
-def progress_deadline(service: Service, task: Task) -> Instant | None:
-    """The deadline for a starting task's next status report; None if the task is not starting.
-
-    A task that no node has room for has no deadline: the update's message says what it waits for.
-    One that has a process must serve by then, whatever it reports.
-    """
-    has_process = task.status.state >= TaskState.STARTING and task.status.container is not None
-    has_own_timeout = serving.TIMEOUT.name in service.spec.labels
-    if serving.is_optional(task.spec) and has_process and not has_own_timeout:
-        return None  # a late task is replaced, which could end a long migration of its data
-    if timeout := ready_timeout(service, task):
-        since = task.unready_since or task.updated_at
-        return Instant(since + timeout - progress_grace(service, task))
-    if not TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING:
-        return None
-    limit = progress_timeout(service.spec.task_template)
-    return Instant(max(task.updated_at, task.not_before) + limit)
-
-
-def ready_timeout(service: Service, task: Task) -> int:
-    """The time that a task has to come to serve; 0 if it does not wait for that."""
-    if task.status.unready:
-        return serving.TIMEOUT.get(service.spec.labels, serving.DEFAULT_TIMEOUT)
-    container = task.status.container
-    is_starting = task.status.state is TaskState.STARTING and container and container.pid
-    return serving.TIMEOUT.get(service.spec.labels, 0) if is_starting else 0
-
-
-def progress_grace(service: Service, task: Task) -> int:
-    """The time after a task's deadline in which a report that was delayed still counts."""
-    return min(PROGRESS_GRACE, ready_timeout(service, task) // 2 or PROGRESS_GRACE)
-
-
-def missed_deadline(task: Task, now: Instant) -> bool:
-    """Whether an update has declared a task failed for not starting in time."""
-    if task.late_at <= now:
-        return task.late_at > 0
-    return is_far_ahead(task.late_at, progress_timeout(task.spec) + PROGRESS_GRACE, now)
-
-
-def deciding_attempt(attempts: Sequence[Task], now: Instant) -> Task | None:
-    """The task that decides a slot's update: the first that ran, ended or missed its deadline."""
-    if len(attempts) < 2:
-        return next(iter(attempts), None)
-    history = sorted(attempts, key=lambda task: (task.created_at, task.id))
-    decided_tasks = (task for task in history if decided_at(task, now) is not None)
-    return next(decided_tasks, history[-1] if history else None)
-
-
-def decided_at(task: Task, now: Instant) -> Instant | None:
-    """When a task first ran, ended by itself or missed its deadline; None if it has not yet."""
-    times = [task.late_at] if missed_deadline(task, now) else []
-    if task.running_at or task.status.state is TaskState.RUNNING:
-        times.append(task.running_at or task.created_at)
-    if restart.ended_by_itself(task):
-        times.append(task.ended_at or task.status.at)
-    return min(times, default=None)
-
-
 def late_reason(task: Task) -> str:
     if task.group and task.group.is_held:
         return f"its sidecar {', '.join(m.name for m in task.missing_members)} did not come up"
@@ -351,55 +288,9 @@ def _errors_of(task: Task, now: Instant) -> tuple[str, str]:
     return task.status.reason, plain.reason
 
 
-def has_failed(service: Service, task: Task, now: Instant) -> bool:
-    """Whether a slot's deciding attempt counts as a failure of the update."""
-    if missed_deadline(task, now):
-        return True  # or a task that hangs at its start would hold the update for ever
-    if not restart.ended_by_itself(task):
-        return False  # a drain or a lost node says nothing about the new version
-    if task.status.stopped_by_hand:
-        return False
-    policy = restart_policy(service.spec.task_template)
-    if task.status.state is TaskState.COMPLETE and not restart.should_restart(policy, task):
-        # The restart policy allows this exit. Otherwise each update of a service that does its
-        # work and ends would pause.
-        return False
-    if not task.running_at:
-        return True
-    # After the monitor period, a crash is left to the restart policy. Otherwise any crash of a
-    # slot that was updated long ago could roll a slow update back.
-    ended_at = task.ended_at or task.status.at
-    return ended_at - task.running_at <= active_policy(service).monitor
-
-
-def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> Task | None:
-    """The task by which the update has failed in a slot, if it has."""
-    first = deciding_attempt(attempts, now)
-    if first is None or missed_deadline(first, now):
-        return first
-    failed = _first_failure(service, first, attempts, now)
-    return None if failed and outage_grace.excuses(service, failed, attempts) else failed
-
-
-def _first_failure(
-    service: Service, first: Task, attempts: Sequence[Task], now: Instant
-) -> Task | None:
-    if has_failed(service, first, now):
-        return first
-    if trial.is_watched(service) and (crash := _crash_in_first_minute(service, attempts)):
-        return crash
-    return proof.failed_attempt(service, attempts)
-
-
-def _crash_in_first_minute(service: Service, attempts: Sequence[Task]) -> Task | None:
-    # Later attempts count too, or a drain in the first minute would hide a version that dies.
-    began = min((task.running_at for task in attempts if task.running_at), default=0)
-    crashed = (task for task in attempts if trial.has_crashed(service.spec, task))
-    in_time = (task for task in crashed if task.ended_at - began <= trial.FIRST_MINUTE)
-    return min(in_time, key=lambda task: (task.ended_at, task.id), default=None)
-
-
 class UpdateStep:
+    """Makes the commands that record the progress of an update, its end or its failure."""
+
     def __init__(self, service: Service, now: Instant, *, view: StoreView) -> None:
         self._has_completed = service.is_on_trial
         if service.is_on_trial:
@@ -410,13 +301,7 @@ class UpdateStep:
         self._now = now
         self._view = view
 
-    def is_failed(self, failed: int, total: int) -> bool:
-        """Whether the update stops when ``failed`` of its ``total`` slots have failed."""
-        if not failed or self.policy.failure_action == "continue":
-            return False
-        return failed / total > self.policy.max_failure_ratio
-
-    def check_failures(self, last: Task) -> AnyCommand:
+    def fail(self, last: Task) -> AnyCommand:
         """The command that pauses or rolls back the update after the task ``last`` has failed."""
         failure = self._failure_of(last)
         status = self._status
@@ -455,7 +340,7 @@ class UpdateStep:
         )
         return "" if refusal is None else without_rpc_prefix(refusal.message)
 
-    def check_completion(self, skipped: Iterable[Task], count: int) -> AnyCommand:
+    def complete(self, skipped: Iterable[Task], count: int) -> AnyCommand:
         """The command that completes the update. Its message names some of the skipped tasks."""
         status = trial.begin(self._view, self.service, final_status(self._status, self._now))
         if count and status.state is UpdateState.COMPLETED:
@@ -493,12 +378,6 @@ class UpdateStep:
         else:
             message = causes.with_wait(earlier_message, subject)
         return self._wait_command(wait, message)
-
-    def report_grace(self) -> AnyCommand | None:
-        """The command that says why crashes do not fail a running update yet; None if unchanged."""
-        if self._has_completed:
-            return None
-        return self.report_reason(WaitCause.TASK, proof.awaited_run(self.service))
 
     def _wait_command(self, wait: UpdateWait | None, message: str) -> AnyCommand | None:
         # An older format drops ``wait``: compared by that, the write would repeat for ever.
@@ -619,7 +498,8 @@ def tasks_to_retain(
         # Without them, the update would forget that the slot has failed.
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
         if first := deciding_attempt(current_tasks, now):
-            needed_tasks += [first, _first_failure(service, first, current_tasks, now)]
+            monitor = active_policy(service).monitor
+            needed_tasks += [first, first_failure(service, first, current_tasks, monitor, now)]
     if old_version := service.fallback:
         # They show whether the update has taken the slot. If it has not, a restart must get the
         # version that worked.

@@ -414,7 +414,7 @@ class WaitCause(enum.StrEnum):
     REPLICA = "replica"
     #: A running task of the stable version.
     OLD_VERSION = "old-version"
-    #: The end of the time in which a completed update can fail (:mod:`swarmlet.control.trial`).
+    #: The end of the time in which a completed update can fail (:mod:`..control.outcomes.trial`).
     FIRST_MINUTE = "first-minute"
 
 
@@ -488,9 +488,9 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     reason: str = ""
     wait: UpdateWait | None = None
     #: No new task has yet run for its whole monitor period or first minute
-    #: (:mod:`swarmlet.control.proof`). An automatic rollback copies this from the failed update.
+    #: (:mod:`..control.outcomes.proof`). An automatic rollback copies this from the failed update.
     is_unproven: bool = False
-    #: Until then, an outage may be the cause of crashes (:mod:`swarmlet.control.outage_grace`).
+    #: Until then, an outage may be the cause of crashes (:mod:`..control.outcomes.outage_grace`).
     grace_until: Instant = Instant(0)
 
 

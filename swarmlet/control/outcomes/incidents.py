@@ -5,8 +5,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import proof, restart, siblings, trial
+from swarmlet.control import restart
 from swarmlet.control.health import ServiceHealth, SlotProblem
+from swarmlet.control.outcomes import proof, siblings, trial
 from swarmlet.model.defaults import MONITOR, restart_policy
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.outcomes import Crash, CrashKind, Incident, VersionOutcome

@@ -4,17 +4,17 @@ It continues the stored outcome with what the tasks show now, so no reader acts 
 It needs no clock: a version fails by a crash, never by waiting. What takes time, the proof of a
 version and the end of an incident, is left to :mod:`.recorder`.
 
-A running update has rules of its own, which the user has set (:mod:`swarmlet.control.updater`). It
-is pending here until it completes or pauses.
+A running update is judged by the settings that its user has chosen (:mod:`.updates`). It is pending
+here until it completes or pauses.
 """
 
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import failure_texts, outage_grace, siblings
+from swarmlet.control import failure_texts
 from swarmlet.control.health import ServiceHealth, SlotProblem, health_of
-from swarmlet.control.outcomes import incidents
+from swarmlet.control.outcomes import incidents, outage_grace, siblings
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import serving
 from swarmlet.model.defaults import restart_policy

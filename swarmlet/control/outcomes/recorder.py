@@ -5,7 +5,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import proof
 from swarmlet.control.decision import (
     ALWAYS_STEADY,
     Decision,
@@ -14,7 +13,7 @@ from swarmlet.control.decision import (
     is_far_ahead,
 )
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
-from swarmlet.control.outcomes import incidents
+from swarmlet.control.outcomes import incidents, proof
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.model import capabilities
 from swarmlet.model.objects import Service

@@ -22,6 +22,7 @@ from swarmlet.control.health import (
 )
 from swarmlet.control.https.route_notes import inactive_notes, lacks_guards
 from swarmlet.control.images.store import live_holders
+from swarmlet.control.outcomes.attempts import progress_deadline
 from swarmlet.control.outcomes.incidents import CRASH_GAP, stored_incident
 from swarmlet.control.problems.subjects import fault_id, open_problem, service_problem
 from swarmlet.control.schedules.runs import waiting_reason
@@ -577,7 +578,7 @@ def _is_hanging(view: StoreView, service: Service, task: Task, now: Instant) -> 
     if state <= TaskState.PREPARING or task.status.halted:
         return now - task.updated_at >= SLOW_START
     # A long start period of its health check, or the long grace of its predecessor, is no hang.
-    deadline = updater.progress_deadline(service, task)
+    deadline = progress_deadline(service, task)
     return deadline is not None and now >= deadline
 
 

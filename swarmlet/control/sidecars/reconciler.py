@@ -8,12 +8,22 @@ would need the same ports, and an image that cannot be pulled must cost no repli
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from functools import partial
 
-from swarmlet.control import fallback, outage_grace, proof, restart, trial, updater
+from swarmlet.control import fallback, restart, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import Decision, change_commands, earlier, is_far_ahead, shut_down
+from swarmlet.control.outcomes.attempts import (
+    decided_at,
+    deciding_attempt,
+    failed_attempt,
+    missed_deadline,
+    progress_deadline,
+    progress_grace,
+)
+from swarmlet.control.outcomes.updates import SlotFindings, UpdateJudge
 from swarmlet.control.sidecars import versions
 from swarmlet.control.sidecars.status import awaits_update
 from swarmlet.control.slot_status import is_running
@@ -59,11 +69,11 @@ class _Pair:
             task
             for task in self.tasks
             if task.spec_version == sidecar.spec_version
-            and (task.is_active or updater.decided_at(task, now))
+            and (task.is_active or decided_at(task, now))
         ]
-        #: The update's deciding attempt (:mod:`swarmlet.control.updater`).
-        self.attempt = updater.deciding_attempt(self.attempts, now)
-        self.decided_at = updater.decided_at(self.attempt, now) if self.attempt else None
+        #: The update's deciding attempt (:mod:`swarmlet.control.outcomes.attempts`).
+        self.attempt = deciding_attempt(self.attempts, now)
+        self.decided_at = decided_at(self.attempt, now) if self.attempt else None
 
 
 class _SidecarReconciler:
@@ -86,8 +96,6 @@ class _SidecarReconciler:
         self._template = TaskTemplate(view, service)
         self._policy = updater.active_policy(service)
         self._is_paused = service.is_paused
-        #: Its update has failed tasks, and stands still because an outage may be their cause.
-        self._is_in_grace = False
         self._fallback = fallback.available(view, service)
         #: The IDs of the main tasks that keep the old version until they are replaced.
         self._old_groups = set[str]()
@@ -115,11 +123,10 @@ class _SidecarReconciler:
         if self._main is not None:
             if command := self._follow_main(self._main, pairs):
                 return Decision((command,))
-        if failures := self._check_failures(pairs):
-            is_rollback = isinstance(failures[0], PutService)
-            if is_rollback:
-                return Decision(tuple(failures))  # the next decision collects the changes again
-            return Decision((*change_commands(self._changes), *failures))
+        judge = self._judge_of(pairs)
+        halt = judge.halt() if judge else None
+        if halt and halt.command:
+            return self._halting(halt.command, halt.failed_by)
 
         # A group that lacks its sidecar gets no clients, so it is mended even while updates wait.
         update_ahead = self._update_ahead()
@@ -128,13 +135,15 @@ class _SidecarReconciler:
                 self._keep_group_whole(pair)
         # Replacing a sidecar takes its group out of service. Beside another update of the same
         # groups, more of them would be out than either parallelism allows.
-        if not (self._is_paused or self._is_in_grace) and update_ahead is None:
+        if not (self._is_paused or halt) and update_ahead is None:
             self._advance_update([p for p in pairs if p.main.id not in self._old_groups], limit)
 
         commands = self._task_commands()
-        if not commands:  # otherwise the status would be judged by tasks that are about to change
-            if status := self._next_status(pairs, update_ahead):
+        # With commands, the status would be judged by tasks that are about to change.
+        if judge and not (halt or commands):
+            if status := self._next_status(judge, pairs, update_ahead):
                 commands.append(status)
+        self._wake_at = earlier(self._wake_at, judge.wake_at if judge else None)
         return Decision(tuple(commands), self._wake_at)
 
     def _placed_main_tasks(self) -> dict[str, Task]:
@@ -188,7 +197,7 @@ class _SidecarReconciler:
 
     def _is_useless(self, pair: _Pair, starting: Task, version: Service) -> bool:
         """Whether a starting task should be stopped: it is late, outdated or no longer needed."""
-        is_late = updater.missed_deadline(starting, self._now)
+        is_late = missed_deadline(starting, self._now)
         if pair.running is not None and (
             is_late or self._is_paused or self._template.is_up_to_date(pair.running)
         ):
@@ -241,12 +250,12 @@ class _SidecarReconciler:
         """Enforce an update's timeout on a task that may start."""
         if not self._service.is_updating:
             return
-        deadline = updater.progress_deadline(self._service, starting)
+        deadline = progress_deadline(self._service, starting)
         is_prepared = starting.status.state is starting.desired is TaskState.READY
         if starting.late_at:
             self._is_due(starting.late_at)
         elif deadline is not None and not is_prepared and self._is_due(deadline):
-            grace = updater.progress_grace(self._service, starting)
+            grace = progress_grace(self._service, starting)
             self._change_task(TaskChange(id=starting.id, late_at=Instant(self._now + grace)))
 
     def _give_up_group(self, pair: _Pair, version: Service) -> None:
@@ -332,7 +341,7 @@ class _SidecarReconciler:
             and main.is_canary(pair.main)
         ):
             return attempt  # as for a canary, a late failure counts too
-        return updater.failed_attempt(self._service, pair.attempts, self._now)
+        return failed_attempt(self._service, pair.attempts, self._policy.monitor, self._now)
 
     def _is_busy(self, pair: _Pair) -> bool:
         """Whether a group counts for the parallelism: being replaced, down, or in its delay."""
@@ -387,81 +396,49 @@ class _SidecarReconciler:
         )
         return needs_same or new.status.state >= TaskState.READY
 
-    def _check_failures(self, pairs: list[_Pair]) -> list[AnyCommand]:
-        """The commands that pause or roll back the update, if too many groups have failed."""
-        is_on_trial = self._service.is_on_trial
-        if not (self._service.is_updating or is_on_trial):
-            return []
-        step = updater.UpdateStep(self._service, self._now, view=self._view)
-        failed = list(filter(None, map(self._failed_attempt, pairs)))
-        if is_on_trial and not self._has_news(failed):
-            return []
-        total = sum(pair.attempt is not None or self._is_outdated(pair) for pair in pairs)
-        if not step.is_failed(len(failed), total):
-            return []
-        if grace := outage_grace.find(
-            self._view, self._service, failed, self._now, self._steady_since
-        ):
-            self._is_in_grace = True
-            self._wake_at = earlier(self._wake_at, grace.due_at)
-            command = grace.command or step.report_grace()
-            return [command] if command else []
-        own = step.check_failures(failed[-1])
-        is_joint = self._main and versions.is_tried_with(self._service, self._main)
-        if self._main and is_joint and not isinstance(own, PutService):
-            return [own, *versions.fail_main(self._view, self._main, failed[-1], self._now)]
-        return [own]
-
-    def _has_news(self, failed: list[Task]) -> bool:
-        """Whether one of the failed tasks can fail an update that has completed."""
-        is_missed = bool(failed) and proof.is_missed(self._service, self._find_proof(failed))
-        return any(trial.is_news(self._service, task, is_proof_missed=is_missed) for task in failed)
-
-    def _find_proof(self, failed: Iterable[Task]) -> proof.Proof:
-        slots = {task.slot_key for task in failed}
-        return proof.find(self._view, self._service, slots, self._now, self._steady_since)
-
-    def _next_status(self, pairs: list[_Pair], update_ahead: Service | None) -> AnyCommand | None:
-        """The command that completes the update, or names what it waits for."""
-        if self._is_in_grace or not (self._service.is_updating or self._service.is_on_trial):
+    def _judge_of(self, pairs: list[_Pair]) -> UpdateJudge | None:
+        """The judge of the sidecar's update; None if it has none that can fail or succeed."""
+        service = self._service
+        if not (service.is_updating or service.is_on_trial):
             return None
-        found = self._find_proof(filter(None, map(self._failed_attempt, pairs)))
-        if found.is_given:
-            return proof.record(self._service)
-        awaits_proof = found.due_at is not None and not self._is_due(found.due_at)
+        findings = SlotFindings(
+            failed=list(filter(None, map(self._failed_attempt, pairs))),
+            total=sum(pair.attempt is not None or self._is_outdated(pair) for pair in pairs),
+            is_changing_tasks=lambda: False,  # the status is not judged in such a decision
+            awaited_member=partial(versions.awaited_member, self._view, service, self._now),
+        )
+        return UpdateJudge(self._view, service, findings, self._now, self._steady_since)
+
+    def _halting(self, own: AnyCommand, failed_by: Task | None) -> Decision:
+        """The decision that halts the update, and a main service's that is tried with it."""
+        if isinstance(own, PutService):
+            return Decision((own,))  # a rollback: the next decision collects the changes again
+        commands = [*change_commands(self._changes), own]
+        if failed_by and self._main and versions.is_tried_with(self._service, self._main):
+            commands += versions.fail_main(self._view, self._main, failed_by, self._now)
+        return Decision(tuple(commands))
+
+    def _next_status(
+        self, judge: UpdateJudge, pairs: list[_Pair], update_ahead: Service | None
+    ) -> AnyCommand | None:
+        """The command that completes the update, or names what it waits for."""
         if self._service.is_on_trial:
-            is_over = self._is_due(trial.ends_at(self._service, self._now))
-            is_final = is_over and not awaits_proof and self._awaited_member() is None
-            return trial.end(self._service) if is_final else None
-        step = updater.UpdateStep(self._service, self._now, view=self._view)
+            return judge.end_trial()
         if update_ahead is not None:
-            return step.report_reason(WaitCause.GROUP, f"the update of {update_ahead.spec.name}")
+            return judge.go_on_after(WaitCause.GROUP, f"the update of {update_ahead.spec.name}")
         if self._waits_for:
-            return step.report_reason(*self._waits_for)
+            return judge.go_on_after(*self._waits_for)
         if not pairs and self._main and may_sleep(self._main.spec):
             # The new version must run once. Otherwise the first client would be the one to test
             # it, when the update is over and nothing rolls it back.
-            return step.report_reason(WaitCause.GROUP, f"{self._main.spec.name} to wake")
+            return judge.go_on_after(WaitCause.GROUP, f"{self._main.spec.name} to wake")
         if any(map(self._awaits_result, pairs)):
-            return step.report_waiting(_held_up_task(pairs))
+            return judge.go_on(_held_up_task(pairs))
         # A task that crashes soon after its start must still be able to fail the update.
         last_result_at = max((pair.decided_at or 0 for pair in pairs), default=0)
         if not self._is_over(last_result_at, self._policy.monitor):
-            return step.report_waiting(None)
-        if awaits_proof and not trial.applies_to(self._service.spec):
-            return step.report_reason(WaitCause.TASK, proof.awaited_run(self._service))
-        if not trial.applies_to(self._service.spec) and (member := self._awaited_member()):
-            return step.report_reason(WaitCause.GROUP, f"the update of {member.spec.name}")
-        return step.check_completion((), 0)
-
-    def _awaited_member(self) -> Service | None:
-        """The main service or another sidecar, if its rollback may still undo this update."""
-        if self._main is None:
-            return None
-        member = versions.awaited_member(self._view, self._service, self._main, self._now)
-        if member is not None:
-            self._is_due(self._now + proof.REPORT_TIME)
-        return member
+            return judge.go_on(None)
+        return judge.complete()
 
     def _awaits_result(self, pair: _Pair) -> bool:
         """Whether the sidecar's update is still undecided beside this main task."""

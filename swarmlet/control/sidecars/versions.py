@@ -8,7 +8,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import outage_grace, proof, restart, updater
+from swarmlet.control import restart, updater
+from swarmlet.control.outcomes import outage_grace, proof
+from swarmlet.control.outcomes.updates import is_too_many
 from swarmlet.control.releases.status import steps_of
 from swarmlet.model import capabilities
 from swarmlet.model.deployment_states import DeploymentState
@@ -103,13 +105,12 @@ def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> An
     return updater.UpdateStep(main, now, view=view).roll_back_with(sidecar) if follows else None
 
 
-def awaited_member(
-    view: StoreView, service: Service, main: Service, now: Instant
-) -> Service | None:
+def awaited_member(view: StoreView, service: Service, now: Instant) -> Service | None:
     """Another service of the group, if its rollback may still undo the update of ``service``.
 
-    ``service`` is ``main`` or one of its sidecars. Its update must stay open meanwhile.
+    ``service`` is a main service or a sidecar. Its update must stay open meanwhile.
     """
+    main = main_of(view, service) or service
     is_sidecar = service.id != main.id
     if is_sidecar and not is_tried_with(service, main):
         return None
@@ -138,7 +139,7 @@ def fail_main(view: StoreView, main: Service, failed: Task, now: Instant) -> lis
     previous = step.service.previous_spec
     if previous and is_same_version(previous, main.spec):
         step.policy = replace(step.policy, failure_action="rollback")  # only the sidecar changed
-    return [step.check_failures(failed)] if step.is_failed(1, 1) else []
+    return [step.fail(failed)] if is_too_many(step.policy, 1, 1) else []
 
 
 def is_broken(view: StoreView, sidecar: Service) -> bool:

@@ -6,8 +6,7 @@ pass, and a rollback would take the crashing version for one that has worked.
 
 from collections.abc import Iterable
 
-from swarmlet.control import trial
-from swarmlet.control.outcomes import incidents
+from swarmlet.control.outcomes import incidents, trial
 from swarmlet.control.stacks.verdict import Readiness, Verdict, is_new_version
 from swarmlet.model.defaults import MONITOR
 from swarmlet.model.deployment_states import DeploymentState

@@ -4,8 +4,9 @@ import enum
 from collections.abc import Container
 from typing import Final, NamedTuple
 
-from swarmlet.control import failure_texts, trial, updater
+from swarmlet.control import failure_texts, updater
 from swarmlet.control.health import ServiceHealth, health_of
+from swarmlet.control.outcomes import trial
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.model import older_texts
 from swarmlet.model.deployment_states import DeploymentState

@@ -13,7 +13,7 @@ from swarmlet.api.backend import InitRequest, LocalState
 from swarmlet.api.core import bodies, messages
 from swarmlet.api.server import Api
 from swarmlet.consensus.interface import NoSuccessor
-from swarmlet.control import trial
+from swarmlet.control.outcomes import trial
 from swarmlet.control.roles import role_change_pending
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient

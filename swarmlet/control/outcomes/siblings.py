@@ -7,7 +7,8 @@ known to be on its way up.
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from swarmlet.control import restart, trial
+from swarmlet.control import restart
+from swarmlet.control.outcomes import trial
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.serving import readiness_check

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import proof, siblings, trial
+from swarmlet.control.outcomes import proof, siblings, trial
 from swarmlet.model import capabilities
 from swarmlet.model.defaults import progress_timeout
 from swarmlet.model.objects import Service, Task

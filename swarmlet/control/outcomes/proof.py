@@ -11,9 +11,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import restart, trial
+from swarmlet.control import restart
 from swarmlet.control.decision import is_far_ahead
 from swarmlet.control.enforcer import keeps_tasks
+from swarmlet.control.outcomes import trial
 from swarmlet.model.defaults import restart_policy, update_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.quantities import format_duration
