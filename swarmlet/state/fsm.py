@@ -66,7 +66,7 @@ from swarmlet.state import (
 from swarmlet.state.attachments import allocate_attachments
 from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
 from swarmlet.state.https import certificates, routes
-from swarmlet.state.stacks import deployments, plan_commands
+from swarmlet.state.stacks import deployments, plan_commands, standing
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 from swarmlet.state.tables import NamedTable
@@ -113,6 +113,8 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
         routes.apply_options(store)
     elif store.format < formats.V0_5 <= batch.format:
         routes.apply_options(store)
+    if store.format < formats.V0_7 <= batch.format:
+        standing.record_earlier(store)
     store.format = max(store.format, batch.format)
     # The commands after a refused stop may build on it, so they are refused too.
     allowed = takewhile(lambda command: not budgets.overdraws(store, command), batch.commands)

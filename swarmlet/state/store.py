@@ -47,6 +47,7 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.since import Introduced, knows
 from swarmlet.model.specs import Labels, PortConfig, Role
 from swarmlet.model.stack_plans import Plan
+from swarmlet.model.stack_standing import StackStanding
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
@@ -200,6 +201,8 @@ class StoreView:
         self.encryption_changes = KeyedTable(EncryptionChange, since=formats.V0_6)
         #: By service. Read it through :func:`swarmlet.control.outcomes.judge.outcome_of`.
         self.outcomes = KeyedTable(VersionOutcome, since=formats.V0_7)
+        #: The wanted and the proven versions of each stack (:mod:`.stacks.standing`).
+        self.standings = KeyedTable(StackStanding, since=formats.V0_7, watched=False)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():

@@ -165,6 +165,7 @@ class ScopedView(StoreView):
             "schedules": self._row_of_service,
             "deployments": self._deployments,
             "plans": self._plans,
+            "standings": lambda stack, row: row if self._caller.sees_stack(stack) else None,
             "held_for_jobs": self._row_of_service,
             "outcomes": self._row_of_service,
             "certificates": self._certificate,

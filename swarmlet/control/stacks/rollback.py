@@ -26,7 +26,7 @@ from swarmlet.model.https.routes import (
     with_guards_of,
 )
 from swarmlet.model.objects import THE_CLUSTER, Config, Secret, Service
-from swarmlet.model.releases import PROMOTE, STEPS
+from swarmlet.model.releases import PROMOTE
 from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
@@ -35,7 +35,7 @@ from swarmlet.model.stack_planning.running import ServiceTarget, WantedState
 from swarmlet.model.stack_plans import StepAction
 from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.model.validate.specs import service_change_problems
-from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import allocator
 from swarmlet.state.access import grants_of
 from swarmlet.state.commands import DeleteService, PutService, ServiceWrite
@@ -50,10 +50,6 @@ from swarmlet.state.task_claims import has_completed
 _T = TypeVar("_T")
 
 Needs = Mapping[str, Sequence[Dependency]]
-
-#: A deployment that has been open this long is in use, and a later one does not roll it back.
-ESTABLISHED_AFTER: Final = 300 * SECOND
-
 
 #: The actions that write a job without running it, and all that write a service.
 JOB_WRITES: Final = frozenset({Action.STOP_JOB, Action.RESTORE_JOB})
@@ -86,30 +82,6 @@ def require_version(stack: str, history: Sequence[Deployment], number: int) -> N
             f"version {number} of stack {stack} is not in its history",
             advice=f"swarmlet stack history {stack} lists the versions",
         )
-
-
-def version_before(history: Sequence[Deployment]) -> int:
-    """The stack version from before the newest deployment and any it interrupted; 0 for none."""
-    earlier = history[:-1]
-    ended = [d.number for d in earlier if not _was_interrupted(d) and not d.needs_rollback]
-    if ended:
-        return ended[-1]
-    return earlier[0].number if earlier else 0
-
-
-def _was_interrupted(deployment: Deployment) -> bool:
-    if deployment.state is not DeploymentState.SUPERSEDED:
-        return False
-    # An atomic deployment stays open for long only in a release. Otherwise it never ran as a
-    # whole, and a jump of the clock must not make it the version to return to.
-    if deployment.atomic and not _has_release_steps(deployment):
-        return True
-    return deployment.ended_at - deployment.written_at < ESTABLISHED_AFTER
-
-
-def _has_release_steps(deployment: Deployment) -> bool:
-    specs = (decode_spec(change.after) for change in deployment.changes.values())
-    return any(spec is not None and STEPS.name in spec.labels for spec in specs)
 
 
 # --- the plan -----------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.repetition import unproven_recovery
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_plan import REST_AFTER_WRITE
-from swarmlet.control.stacks.rollback_target import history_as_reported
+from swarmlet.control.stacks.rollback_target import automatic_target
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model import capabilities
 from swarmlet.model.defaults import MONITOR, longest_monitor
@@ -143,7 +143,7 @@ class DeploymentSupervisor:
     def _begin_automatic_rollback(
         self, view: StoreView, stack: str, history: Sequence[Deployment]
     ) -> AnyCommand:
-        target = rollback.version_before(history_as_reported(view, stack))
+        target = automatic_target(view, stack)
         steps = rollback.plan(view, stack, history, target, automatic=True)
         return begin_rollback(
             stack,

@@ -7,20 +7,20 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from swarmlet.control.stacks import cleanup, rollback, verdict
-from swarmlet.control.stacks.rollback_target import last_good_before, released_in
-from swarmlet.model.deployment_states import DeploymentState
+from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import decode_spec
-from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction, StepEffect
+from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepEffect
+from swarmlet.model.stack_standing import WantedVersion
 from swarmlet.model.stacks import Deployment
-from swarmlet.state.plans import KEPT
+from swarmlet.state.plans import running_plan
 from swarmlet.state.stacks.deployments import (
     changed_since,
     is_same_version,
-    last_announced,
     stack_services,
 )
+from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
@@ -54,17 +54,7 @@ def undoing_of(history: Sequence[Deployment], version: Deployment) -> Deployment
 
 def _candidates(view: StoreView, stack: str) -> Iterator[Remainder]:
     plans = view.plans.get(stack, ())
-    history = view.deployments.get(stack, ())
-    by_id = {plan.id: plan for plan in plans}
-    for version in reversed(history):
-        if version.state not in {DeploymentState.FAILED, DeploymentState.SUPERSEDED}:
-            continue
-        if len(plans) >= KEPT and version.started_at < min(plan.began_at for plan in plans):
-            break  # the plan that has mended it may be forgotten
-        if version.is_rollback:
-            yield from _of_rollback(view, stack, version)
-        elif not _is_taken_back(history, version):
-            yield from _of_deployment(view, stack, version, by_id.get(version.id))
+    yield from _of_wanted_versions(view, stack)
     for plan in reversed(plans):
         # After half a restart, all services run as they should.
         if plan.failure and plan.kind in {PlanKind.START, PlanKind.STOP, PlanKind.REMOVAL}:
@@ -76,87 +66,63 @@ def _candidates(view: StoreView, stack: str) -> Iterator[Remainder]:
 # --- deployments and rollbacks --------------------------------------------------------------------
 
 
-def _is_taken_back(history: Sequence[Deployment], version: Deployment) -> bool:
-    """Whether a rollback has undone a version, or is about to.
+def _of_wanted_versions(view: StoreView, stack: str) -> Iterator[Remainder]:
+    history = view.deployments.get(stack, ())
+    cut_short = {DeploymentState.FAILED, DeploymentState.SUPERSEDED}
+    versions = {version.number: version for version in history if version.state in cut_short}
+    if not versions:
+        return
+    standing = standing_of(view, stack)
+    last = history[-1]
+    for wanted in reversed(standing.wanted):
+        version = versions.get(wanted.number)
+        if version is None or _is_being_taken_back(version, last):
+            continue
+        if version.is_rollback:
+            yield _of_rollback(view, stack, version, wanted)
+        elif _has_broken_off(view, stack, version, wanted):
+            yield _of_deployment(
+                view, stack, version, wanted, standing.proven_before(wanted.number)
+            )
 
-    What that rollback leaves undone is reported for the rollback itself.
-    """
-    if version.needs_rollback and version.id == history[-1].id:
-        return True
-    return any(
-        later.changes or later.state != DeploymentState.FAILED
-        for later in history
-        if later.returns_to is not None and later.returns_to < version.number < later.number
-    )
+
+def _is_being_taken_back(version: Deployment, last: Deployment) -> bool:
+    if last.returns_to is None:
+        return last.needs_rollback and last is version
+    return last.state.is_open and last.returns_to < version.number
+
+
+def _has_broken_off(
+    view: StoreView, stack: str, version: Deployment, wanted: WantedVersion
+) -> bool:
+    if wanted.is_uncertain:
+        # Had a service failed, that service's problem would tell, and this would be a second one.
+        return not verdict.failed_service(version)
+    plan = running_plan(view, stack)
+    return plan is None or plan.id != version.id
 
 
 def _of_deployment(
-    view: StoreView, stack: str, version: Deployment, plan: Plan | None
-) -> Iterator[Remainder]:
-    """Yield the services that an interrupted deployment changed, and those still unchanged."""
-    untaken = _untaken_steps(version, plan)
-    if not untaken:
-        return
-    reached, completed = _deployed_since(view, stack, version)
-    # A version also records what others have written to the services of its remaining steps.
-    # That may mend a step, but must not pass for this deployment's own work.
-    reached.update(released_in(version))
-    unmended = [step for step in untaken if step.service not in reached]
-    if not unmended:
-        return
-    unwritten = {step.service for step in untaken}
-    written = (name for name in version.changes if name not in unwritten)
+    view: StoreView, stack: str, version: Deployment, wanted: WantedVersion, proven: int
+) -> Remainder:
+    """The services that an interrupted deployment has changed, and those still unchanged."""
+    written = (name for name in version.changes if name not in wanted.left)
     done = [name for name in written if _is_changed(view, version, name)]
-    is_redeployed = completed.issuperset(done)
-    missed = (step for step in unmended if _is_missed(view, step, is_redeployed=is_redeployed))
-    left = [step.service for step in missed]
+    is_redeployed = set(wanted.redeployed).issuperset(done)
+    left = []
+    for name, action in wanted.left.items():
+        exists = view.service_by_name(name) is not None
+        is_missed = exists or action is Action.CREATE
+        # The files of a later deployment may have dropped a new service, or it may not prune.
+        is_given_up = is_redeployed and (action is Action.REMOVE or not exists)
+        if is_missed and not is_given_up:
+            left.append(name)
     advice = "deploy it again"
-    if target := last_good_before(view, stack, version.number):
+    if proven:
         # Without --to, a rollback after further changes would return to the mix.
-        undo = f"swarmlet stack rollback --to {target} {stack}"
+        undo = f"swarmlet stack rollback --to {proven} {stack}"
         advice += f"; or, if the earlier version suits its data: {undo}"
-    yield Remainder(version.id, "changed", done, left, advice, is_uncertain=plan is None)
-
-
-def _untaken_steps(version: Deployment, plan: Plan | None) -> list[PlanStep]:
-    """The changes that a failed deployment has not made. Without its plan, they are a guess."""
-    if plan is not None:
-        if not plan.failure:
-            return []
-        return [step for step in plan.pending() if step.changes_service]
-    # Had a service failed, that service's problem would tell, and this would be a second one.
-    has_client_left = version.state is DeploymentState.FAILED and not verdict.failed_service(
-        version
-    )
-    if not has_client_left:
-        return []
-    return [PlanStep(service=name) for name in version.services if name not in version.changes]
-
-
-def _deployed_since(view: StoreView, stack: str, version: Deployment) -> tuple[set[str], set[str]]:
-    """Two sets of services: those that later deployments reached, and those they completed."""
-    reached: set[str] = set()
-    completed: set[str] = set()
-    plans = {plan.id: plan for plan in view.plans.get(stack, ())}
-    for plan in plans.values():
-        is_later = plan.id != version.id and plan.began_at >= version.started_at
-        if is_later and plan.kind is PlanKind.DEPLOYMENT:
-            reached |= plan.deployed()
-            if not any(plan.pending()):
-                completed |= plan.deployed()
-    for later in view.deployments[stack]:
-        if later.number <= version.number or later.is_rollback:
-            continue
-        if later.id in plans:
-            continue  # counted above; only its plan knows which services kept their settings
-        if later.inferred:
-            # A variable that was set by hand must not pass for the missing release.
-            reached.update(released_in(later))
-        else:
-            reached.update(later.changes)
-        if later.state is DeploymentState.SUCCEEDED:
-            completed.update(later.services)
-    return reached | completed, completed
+    return Remainder(version.id, "changed", done, left, advice, wanted.is_uncertain)
 
 
 def _is_changed(view: StoreView, version: Deployment, name: str) -> bool:
@@ -169,52 +135,22 @@ def _is_changed(view: StoreView, version: Deployment, name: str) -> bool:
     return before is None or not is_same_version(before, service.spec)
 
 
-def _is_missed(view: StoreView, step: PlanStep, *, is_redeployed: bool) -> bool:
-    exists = view.service_by_name(step.service) is not None
-    if step.service_id and not exists:
-        return False
-    if exists and step.action is not StepAction.REMOVE:
-        return True
-    # The files of a later deployment may have dropped a new service, or it may not prune.
-    return not is_redeployed
-
-
-def _of_rollback(view: StoreView, stack: str, version: Deployment) -> Iterator[Remainder]:
-    """Yield the services that an interrupted rollback restored, and those that it did not."""
-    history = view.deployments[stack]
-    earlier = [each for each in history if each.number < version.number]
-    target = version.returns_to
-    if target is None or not earlier:
-        return
-    if version != last_announced(history):
-        return  # to try again would undo a later deployment or rollback
+def _of_rollback(
+    view: StoreView, stack: str, version: Deployment, wanted: WantedVersion
+) -> Remainder:
+    """The services that an interrupted rollback has restored, and those that it has not."""
     changed = changed_since(view, stack, version)
     done = [name for name in version.changes if name not in changed]
-    if not done:
-        return
-    steps = rollback.untaken_steps(view, stack, version)
-    reached, completed = _deployed_since(view, stack, version)
-    # A service whose variable or port somebody has set still runs the program that was undone.
-    mended = completed | (reached - changed) | set(_with_other_image(history, version))
-    writes = (step.name for step in steps if step.action in rollback.WRITES)
-    left = [name for name in writes if name not in mended]
+    steps = rollback.untaken_steps(view, stack, version) if done else []
+    left = [s.name for s in steps if s.action in rollback.WRITES and s.name in wanted.left]
     advice = "deploy the version that you want"
-    if target:
-        advice += f"; or try again: swarmlet stack rollback --to {target} {stack}"
-    # The cluster's own rollback is listed as a part of the deployment that has failed.
-    is_automatic = version.author == THE_CLUSTER
-    ident = earlier[-1].id if is_automatic else version.id
-    yield Remainder(ident, "taken back", done, left, advice)
-
-
-def _with_other_image(history: Sequence[Deployment], since: Deployment) -> Iterator[str]:
-    """The services that later versions have created, removed or given another image."""
-    for later in (each for each in history if each.number > since.number):
-        for name, change in later.changes.items():
-            specs = map(decode_spec, (change.before, change.after))
-            before, after = (spec.task_template.container.image if spec else "" for spec in specs)
-            if before != after:
-                yield name
+    if version.returns_to:
+        advice += f"; or try again: swarmlet stack rollback --to {version.returns_to} {stack}"
+    ident = version.id
+    if version.author == THE_CLUSTER:  # it is listed as a part of the deployment that has failed
+        failed = (each for each in view.deployments[stack] if each.number == version.number - 1)
+        ident = next(failed, version).id
+    return Remainder(ident, "taken back", done, left, advice)
 
 
 # --- starts, stops and removals -------------------------------------------------------------------

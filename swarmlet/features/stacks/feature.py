@@ -20,7 +20,7 @@ from swarmlet.control.stacks.export import stack_export
 from swarmlet.control.stacks.files import needed_files
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_plan import RunningRollback
-from swarmlet.control.stacks.rollback_target import default_target, halfway_versions
+from swarmlet.control.stacks.rollback_target import default_target
 from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import (
     Readiness,
@@ -62,6 +62,7 @@ from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
 from swarmlet.state.stacks.deployments import earlier_specs, is_removed, stack_services
+from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import policy_of
@@ -104,7 +105,7 @@ def _require_supported(view: StoreView) -> None:
 def _entries(
     view: StoreView, stack: str, history: Sequence[Deployment]
 ) -> Iterator[HistoryEntry | None]:
-    halfway = halfway_versions(view, stack)
+    halfway = standing_of(view, stack).mixed
     for deployment in reversed(history):
         changes = []
         for name, change in deployment.changes.items():

@@ -35,6 +35,7 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.https.routes import as_format_reads, is_leftover, settle_routes
 from swarmlet.state.plans import close_plan, running_plan
+from swarmlet.state.stacks import standing, standing_rules
 from swarmlet.state.stacks.origins import record_origins, with_inherited_origins
 from swarmlet.state.store import Store, StoreView, applies
 
@@ -157,9 +158,12 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
         return STALE  # decided before a change by hand, after which the rollback is not whole
     earlier = store.deployments[stack][:-1]
     follows_success = bool(earlier) and earlier[-1].state is DeploymentState.SUCCEEDED
+    if not new.state.is_open:
+        standing.record(store, stack, standing_rules.version_ended, new)
     if new.state is DeploymentState.SUCCEEDED and follows_success and not new.has_changes:
         # Repeated deployments must not push out real versions.
         _put_history(store, stack, earlier)
+        standing.record(store, stack, standing_rules.history_trimmed)
         record_origins(store, stack, new.service_origins)
     else:
         _replace_version(store, stack, new)
@@ -201,6 +205,7 @@ def _fail_earlier(store: Store, command: SetDeploymentState, now: Instant) -> Ou
         return STALE
     new = _with_state(old, command, now)
     _replace_version(store, command.stack, new)
+    standing.record(store, command.stack, standing_rules.version_ended, new)
     _announce_failure(store, command.stack, new)
     return None
 
@@ -230,10 +235,13 @@ def _append_deployment(
 ) -> None:
     """Add a deployment, and end the previous one. ``existed``: the stack has services already."""
     history = list(store.deployments.get(stack, ()))
+    ended = []
     if history and history[-1].inferred and not existed:
         history = []  # that stack was removed; this is a new one of the same name
+        store.delete(store.standings, stack)
     elif not history and existed:
         history.append(Deployment(id="", number=1, state=DeploymentState.UNRECORDED))
+        ended.append(history[0])
     # A change by hand that ended a rollback would leave the other services on the bad version.
     going_on = _rollback_under_way(store, stack) if new.inferred else None
     for index, old in enumerate(history):
@@ -241,10 +249,15 @@ def _append_deployment(
             ran = old.state is DeploymentState.MONITORING and not old.obsolete
             state = DeploymentState.SUCCEEDED if ran else DeploymentState.SUPERSEDED
             history[index] = replace(old, state=state, ended_at=now)
+            ended.append(history[index])
     number = history[-1].number + 1 if history else 1
     new = with_inherited_origins(new, history)
     new = replace(new, number=number, version=store.index, started_at=now, written_at=now)
     _put_history(store, stack, (*_trimmed_history(history, (going_on or new).returns_to), new))
+    standing.record(store, stack, standing_rules.history_trimmed)
+    for old in ended:
+        standing.record(store, stack, standing_rules.version_ended, old)
+    standing.record(store, stack, standing_rules.version_begun)
 
 
 def _trimmed_history(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
@@ -279,6 +292,7 @@ def _put_history(store: Store, stack: str, history: tuple[Deployment, ...]) -> N
         store.put(store.deployments, stack, history)
     else:
         store.delete(store.deployments, stack)
+        store.delete(store.standings, stack)
     if before is not None and before.state is DeploymentState.APPLYING:
         after = current(store, stack)
         if after is None or (after.id, after.state) != (before.id, before.state):
@@ -423,6 +437,7 @@ def _add_change(
         change = replace(change, after=change.before)
     last = replace(last, changes=last.changes | {name: change}, written_at=store.at)
     if last.inferred:
+        standing.record(store, stack, standing_rules.version_reopened, last)
         last = replace(
             last,
             state=DeploymentState.CONVERGING,
@@ -432,6 +447,7 @@ def _add_change(
             ended_at=Instant(0),
         )
     _replace_version(store, stack, last)
+    standing.record(store, stack, standing_rules.service_written, last, name)
 
 
 def _initial_change(store: Store, old: Service | None) -> ServiceChange:

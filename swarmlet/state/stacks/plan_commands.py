@@ -33,6 +33,7 @@ from swarmlet.state.commands import (
     TakeSteps,
 )
 from swarmlet.state.plans import close_plan, find_plan, open_plans, running_plan, store_plan
+from swarmlet.state.stacks import standing, standing_rules
 from swarmlet.state.stacks.deployments import (
     current,
     latest,
@@ -107,6 +108,7 @@ def _begin_plan(store: Store, command: BeginPlan, _now: Instant) -> Outcome:
         _apply(store, BeginDeployment(stack=stack, deployment=command.deployment))
     record_origins(store, stack, origins)
     _add(store, stack, plan, PlanState.RUNNING)
+    standing.record(store, stack, standing_rules.plan_begun, plan)
     return None
 
 
@@ -179,6 +181,7 @@ def _take_steps(store: Store, command: TakeSteps, _now: Instant) -> Outcome:
             return None
     plan = replace(plan, taken=plan.taken + command.taken)
     store_plan(store, stack, plan)
+    standing.record(store, stack, standing_rules.plan_advanced, plan)
     if not any(plan.pending()):
         _set_version_state(store, stack, plan, DeploymentState.CONVERGING)
     return None
@@ -227,6 +230,8 @@ def _end_plan(store: Store, command: EndPlan, _now: Instant) -> Outcome:
         plan, unsettled=command.unsettled, is_unproven=command.is_unproven, cleaned=tuple(cleaned)
     )
     close_plan(store, command.stack, plan, command.failure)
+    if command.failure is None:
+        standing.record(store, command.stack, standing_rules.plan_succeeded, plan)
     return None
 
 

@@ -270,7 +270,6 @@ def test_an_unfinished_deployment_stays_a_problem_after_many_deployments_of_othe
     site, monkeypatch
 ):
     monkeypatch.setattr("swarmlet.state.plans.KEPT", 2)
-    monkeypatch.setattr("swarmlet.control.work.remainders.KEPT", 2)
     site.migrating(2).kill()
     site.run("work cancel shop")
     site.end_migration()

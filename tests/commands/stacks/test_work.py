@@ -228,18 +228,19 @@ def test_a_deployment_that_lasts_for_hours_is_a_warning(shop):
 def test_an_unfinished_start_stop_or_removal_is_a_problem_only_until_it_is_completed(
     shop, kind, action, cure
 ):
-    shop.deploy(
-        "services: {a: {image: 'app:1'}, b: {image: 'app:1'}, c: {image: 'app:1'}}",
-        "--as-compose",
-        "--detach",
-    )
+    app = {"image": "app:1"}
+    services = {"a": app | {"volumes": ["data:/data"]}, "b": app, "c": app}
+    shop.deploy({"services": services, "volumes": {"data": {}}}, "--as-compose", "--detach")
+    shop.cluster.until(lambda: shop.running() == ["a", "b", "c"])
     if kind == "start":
         shop.run("stop shop_a shop_b")
-    never = Dependency("shop_c", DependencyCondition.COMPLETED)
+    # The second step waits for a service that never completes, or for one that is slow to end.
+    shop.engine.shutdown_seconds = (5, 5)
+    late = Dependency("shop_c" if kind == "start" else "shop_a", DependencyCondition.COMPLETED)
     steps = (
         StepRequest(service="shop_a", action=action),
-        StepRequest(service="shop_c"),
-        StepRequest(service="shop_b", action=action, after=(never,)),
+        *([StepRequest(service="shop_c")] if kind == "start" else []),
+        StepRequest(service="shop_b", action=action, after=(late,)),
     )
     shop.cluster.post(
         "/swarmlet/stacks/shop/plans/p1", msgspec.to_builtins(PlanRequest(kind=kind, steps=steps))

@@ -26,7 +26,7 @@ from swarmlet.control.problems import services as service_problems
 from swarmlet.control.releases.analysis import ReleaseAnalysis
 from swarmlet.control.schedules.runs import RunReconciler
 from swarmlet.control.sidecars import versions
-from swarmlet.control.stacks import plan_steps, rollback, turns
+from swarmlet.control.stacks import plan_steps, turns
 from swarmlet.control.volumes import (
     checks,
     databases,
@@ -61,6 +61,7 @@ from swarmlet.security.dates import CertificateDates
 from swarmlet.state import allocator, budgets
 from swarmlet.state import volumes as volume_state
 from swarmlet.state.https import routes as http_routes
+from swarmlet.state.stacks import standing_rules
 from swarmlet.state.store import Store
 
 _install = CertificateRenewer._install
@@ -258,7 +259,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "step-without-evidence": [(ReleaseAnalysis, "_missing_evidence", lambda *_: "")],
     "run-without-time-limit": [(RunReconciler, "_apply_time_limit", lambda _, run: run)],
     "waiting-run-keeps-its-spec": [(RunReconciler, "_is_outdated", lambda *_: False)],
-    "return-to-interrupted-deployment": [(rollback, "version_before", lambda h: h[-1].number - 1)],
+    "return-to-interrupted-deployment": [(standing_rules, "_may_be_built_on", lambda *_: True)],
     "plan-ignores-running-jobs": [
         (module, "is_at_work", lambda *_: False) for module in (turns, plan_steps)
     ],
