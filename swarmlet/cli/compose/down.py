@@ -34,7 +34,7 @@ from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import Mount, ServiceSpec
 from swarmlet.model.stack_plans import Cleanup
 from swarmlet.model.volumes.anchors import is_anchor
-from swarmlet.stack.compose.outline import ending_stages, with_dependents
+from swarmlet.stack.compose.outline import with_dependents
 from swarmlet.stack.compose.paths import is_path_volume
 
 
@@ -61,11 +61,20 @@ def stop_in_order(app: App, project: ComposeProject, names: Iterable[str]) -> No
     if not own:
         app.note(f"{project.name}: no service to stop")
     app.prints_data = False
-    in_files = ending_stages(project.outline, own) if project.outline else []
-    stages = [[chosen[name].spec.name for name in stage] for stage in in_files]
-    lifecycle.stop_services(app, [chosen[name] for name in own], Waiting(), stages)
+    depends_on = _needs_in_files(project, own) if project.outline else None
+    lifecycle.stop_services(app, [chosen[name] for name in own], Waiting(), depends_on)
     report_stops(app, project, chosen)
     _warn_of_failed_hooks(app, [each for each in chosen.values() if not each.stopped])
+
+
+def _needs_in_files(project: ComposeProject, names: Collection[str]) -> dict[str, tuple[str, ...]]:
+    """Which of these deployed services each of them depends on, by their full names."""
+    full = {name: project.deployed[name].details.spec.name for name in names}
+    return {
+        full[name]: tuple(full[need] for need in service.needs if need in full)
+        for name, service in project.outline.items()
+        if name in full
+    }
 
 
 def _warn_of_failed_hooks(app: App, services: Iterable[ApiService]) -> None:
@@ -229,9 +238,9 @@ def _prepare(app: App, project: ComposeProject, choice: _Choice) -> Removal:
         app.note(f"{stack}: no service to remove")
     leaving = [details[name].spec for name in choice.leaving]
     warn_of_loosened_guards(app, leaving, [], when="after this removal, ")
-    stages = ending_stages(project.outline, choice.leaving)
     cleanup = Cleanup(is_whole=choice.is_whole, kept_configs=kept, volumes=tuple(choice.volumes))
-    return Removal([[details[name] for name in stage] for stage in stages], cleanup)
+    services = [details[name] for name in choice.leaving]
+    return Removal(services, cleanup, _needs_in_files(project, choice.leaving))
 
 
 # --- volumes ------------------------------------------------------------------------------------

@@ -61,3 +61,10 @@ def name_what_stays(app: App, before: Sequence[StackData], after: Sequence[Stack
     lines = (_ELSEWHERE[data.kind].format(data.name) for data in before if data.kind in _ELSEWHERE)
     for line in dict.fromkeys(lines):
         app.note(line)
+
+
+def volume_advice(stack: str, *, is_all: bool) -> str:
+    """What to do about volumes that a removal has left."""
+    if is_all:
+        return f"solve that, then repeat: swarmlet stack rm --yes --volumes {stack}"
+    return "solve that, then repeat the command"

@@ -5,6 +5,7 @@ from functools import partial
 from typing import Final
 
 import click
+from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import targets
@@ -23,12 +24,13 @@ from swarmlet.cli.stacks.turn import Turn
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.grants import Changes
-from swarmlet.model.api.plan_routes import PlanRequest
-from swarmlet.model.dependencies import deployment_stages
+from swarmlet.model.api.wanted_stacks import LifecycleRequest
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import stack_of
-from swarmlet.model.stack_plans import PlanKind, StepAction
+from swarmlet.model.stack_planning.lifecycle import ending_stages
+from swarmlet.model.stack_planning.running import RunningStack
+from swarmlet.model.stack_plans import PlanKind
 
 _FOLLOW: Final = "swarmlet service ls"
 
@@ -62,25 +64,27 @@ def _by_stack(
         yield turn, stacks[stack]
 
 
-def _carry_out(app: App, turn: Turn, plan: PlanRequest, waiting: Waiting) -> None:
-    wait.print_results(app, ordered.carry_out(app, turn, plan, waiting, app.out))
+def _request(kind: PlanKind, services: Sequence[ApiService]) -> LifecycleRequest:
+    return LifecycleRequest(kind=kind, services=tuple(service.spec.name for service in services))
+
+
+def _carry_out(app: App, turn: Turn, wanted: LifecycleRequest, waiting: Waiting) -> None:
+    wait.print_results(app, ordered.carry_out(app, turn, wanted, waiting))
 
 
 def stop_services(
-    app: App, services: Sequence[ApiService], waiting: Waiting, stages: Sequence[Sequence[str]] = ()
+    app: App,
+    services: Sequence[ApiService],
+    waiting: Waiting,
+    depends_on: dict[str, tuple[str, ...]] | None = None,
 ) -> None:
-    """Stop services, each before those that it needs, or else in these ``stages`` of names."""
+    """Stop services, each before those that it needs by ``depends_on``, or else by its labels."""
     for turn, members in _by_stack(app, services, PlanKind.STOP):
-        needs = ordered.stored_needs(members)
-        order = stages or deployment_stages([*needs], needs)[::-1]
+        wanted = replace(_request(PlanKind.STOP, members), depends_on=depends_on)
         if turn is not None:
-            steps = tuple(ordered.ending_steps(order, StepAction.STOP))
-            replaces = ordered.ends_all(app, turn, needs)
-            _carry_out(
-                app, turn, PlanRequest(kind=turn.kind, steps=steps, replaces=replaces), waiting
-            )
+            _carry_out(app, turn, wanted, waiting)
             continue
-        for stage in stages or [[*needs]]:
+        for stage in ending_stages(wanted, RunningStack({})):
             together = [service for service in members if service.spec.name in stage]
             _set_all(app, together, stopped=True)
             if not waiting.detach:
@@ -115,9 +119,8 @@ def start_services(
         if turn is None:
             _start_together(app, members, waiting, force=force)
         else:
-            steps = tuple(ordered.starting_steps(ordered.stored_needs(members)))
-            plan = PlanRequest(kind=turn.kind, steps=steps, starts_without_data=force)
-            _carry_out(app, turn, plan, waiting)
+            wanted = replace(_request(turn.kind, members), starts_without_data=force)
+            _carry_out(app, turn, wanted, waiting)
 
 
 def _start_together(
@@ -143,15 +146,14 @@ def restart_services(app: App, services: Sequence[ApiService], waiting: Waiting)
         )
     require_startable(app, stopped)
     for turn, members in _by_stack(app, [*stopped, *running], PlanKind.RESTART):
-        to_start = [service for service in members if service.stopped]
-        to_replace = [service for service in members if not service.stopped]
         if turn is None:
+            to_start = [service for service in members if service.stopped]
+            to_replace = [service for service in members if not service.stopped]
             _restart_one_by_one(app, to_start, to_replace, waiting)
         else:
             # The deployment before it may leave a canary, which a restart would promote.
-            turn.check_again = partial(_to_replace, app, to_replace)
-            steps = tuple(ordered.restarting_steps(to_start, to_replace))
-            _carry_out(app, turn, PlanRequest(kind=turn.kind, steps=steps), waiting)
+            turn.check_again = partial(_to_replace, app, members)
+            _carry_out(app, turn, _request(turn.kind, members), waiting)
 
 
 def _restart_one_by_one(
@@ -186,6 +188,8 @@ def _to_replace(app: App, services: Sequence[ApiService]) -> list[ApiService]:
         if main_name_in(service.spec.labels) in names:
             continue  # each new main task gets new sidecars
         _, status = fetch_progress(app.client, service.id)
+        if status.stopped:
+            continue
         if status.job or status.scheduled:
             app.note(f"service {status.name}: a job, which does not run again")
             continue

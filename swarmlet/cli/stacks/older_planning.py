@@ -6,15 +6,17 @@ from msgspec.structs import replace
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.older_managers import has_older_manager, manager_lacks
-from swarmlet.cli.common.services import list_exposed_services
+from swarmlet.cli.common.services import list_exposed_services, list_stack_services
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.service.convergence import fetch_all_progress
 from swarmlet.model.api.docker.services import ApiService, EditableService
-from swarmlet.model.api.wanted_stacks import WantedStack
+from swarmlet.model.api.plan_routes import PlanRequest
+from swarmlet.model.api.wanted_stacks import LifecycleRequest, WantedStack
 from swarmlet.model.https.routes import RouteRecord, declared_routes
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_planning.deployment import PlannedDeployment, plan_deployment
+from swarmlet.model.stack_planning.lifecycle import plan_lifecycle
 from swarmlet.model.stack_planning.ports import gets_new_port
 from swarmlet.model.stack_planning.routes import changes_routes
 from swarmlet.model.stack_planning.running import RunningService, RunningStack
@@ -53,6 +55,12 @@ def plan_here(
         jobs_run=jobs_run,
         records_sharers=has_volumes and not manager_lacks(app, writers.SHARES),
     )
+
+
+def plan_lifecycle_here(app: App, stack: str, wanted: LifecycleRequest) -> PlanRequest:
+    """Read a stack's services, and plan their stop, start, restart or removal."""
+    members = {each.spec.name: _running(each) for each in list_stack_services(app, stack)}
+    return plan_lifecycle(wanted, RunningStack(members))
 
 
 def _running(service: ApiService) -> RunningService:

@@ -8,6 +8,7 @@ from swarmlet.cli.common import polling
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import DidNotConverge, PartialFailure
 from swarmlet.cli.stacks import idempotent, networks, secrets
+from swarmlet.cli.stacks.data import volume_advice
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.client.api import quote_segment
 from swarmlet.client.typed import ask
@@ -15,16 +16,21 @@ from swarmlet.model.api.docker.base import ApiObject
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.stacks import DELETE_HISTORY
 from swarmlet.model.api.volumes import REMOVE_STACK_VOLUME, REMOVE_STACK_VOLUMES, StackVolumesQuery
+from swarmlet.model.api.wanted_stacks import LifecycleRequest
+from swarmlet.model.stack_planning.lifecycle import ending_stages
+from swarmlet.model.stack_planning.running import RunningStack
 from swarmlet.model.stack_plans import Cleanup
 from swarmlet.model.volumes.reports import VOLUME_REMOVAL_TIMEOUT, VolumeRemoval, describe_left
 
 
 def remove(
-    app: App, stack: str, stages: Sequence[Sequence[ApiService]], cleanup: Cleanup, waiting: Waiting
+    app: App, stack: str, services: Sequence[ApiService], wanted: LifecycleRequest, waiting: Waiting
 ) -> None:
+    cleanup = wanted.cleanup or Cleanup()
     files = secrets.list_stack_files(app, stack) if cleanup.is_whole else []
     files = [file for file in files if file.name not in cleanup.kept_configs]
-    for stage in stages:
+    for names in ending_stages(wanted, RunningStack({})):
+        stage = [service for service in services if service.spec.name in names]
         _remove_services(app, stage)
         if not waiting.detach:
             _wait_for_removal(app, [service.id for service in stage], stack, waiting.timeout)
@@ -94,9 +100,3 @@ def _remove_volumes(
     if failed:
         message, why = describe_left(stack, failed)
         raise PartialFailure(message, why=why, advice=volume_advice(stack, is_all=not only))
-
-
-def volume_advice(stack: str, *, is_all: bool) -> str:
-    if is_all:
-        return f"solve that, then repeat: swarmlet stack rm --yes --volumes {stack}"
-    return "solve that, then repeat the command"

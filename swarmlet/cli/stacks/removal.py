@@ -1,6 +1,6 @@
 """Has the leader remove services of a stack and what they leave behind, and prints what goes."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
@@ -8,13 +8,15 @@ from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.errors import DidNotConverge, PartialFailure
 from swarmlet.cli.stacks import older_removal
-from swarmlet.cli.stacks.ordered import Waiting, ending_steps
+from swarmlet.cli.stacks.data import volume_advice
+from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import going_on_alone
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
 from swarmlet.model.api import plan_routes
 from swarmlet.model.api.docker.services import ApiService
-from swarmlet.model.api.plan_routes import FailureReport, PlanProgress, PlanRequest, ProgressQuery
+from swarmlet.model.api.plan_routes import FailureReport, PlanProgress, ProgressQuery
+from swarmlet.model.api.wanted_stacks import LifecycleRequest
 from swarmlet.model.origins import dotenv_config
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.stack_plans import (
@@ -22,18 +24,28 @@ from swarmlet.model.stack_plans import (
     FailureCause,
     PlanKind,
     PlanState,
-    StepAction,
     StepEffect,
 )
 
 
 class Removal(NamedTuple):
-    """The services to remove, stage by stage, and what to clean up after them."""
+    """The services to remove, and what to clean up after them."""
 
-    stages: Sequence[Sequence[ApiService]]
+    services: Sequence[ApiService]
     cleanup: Cleanup
+    #: Each service goes before those that it needs; without any, all go at once.
+    depends_on: Mapping[str, tuple[str, ...]] = {}
     #: Even with ``--detach``, the exit status says whether networks and files could be removed.
     has_leftovers: bool = True
+
+    def request(self, waiting: Waiting) -> LifecycleRequest:
+        return LifecycleRequest(
+            kind=PlanKind.REMOVAL,
+            services=tuple(service.spec.name for service in self.services),
+            depends_on=dict(self.depends_on),
+            cleanup=self.cleanup,
+            timeout=0 if waiting.detach else int((waiting.timeout or 0) * NANOS),
+        )
 
 
 def remove(
@@ -46,25 +58,16 @@ def remove(
     """
     turn = Turn.ask_for(app, stack, PlanKind.REMOVAL)
     if turn is None:
-        older_removal.remove(app, stack, asked.stages, asked.cleanup, waiting)
+        older_removal.remove(app, stack, asked.services, asked.request(waiting), waiting)
         return
     # The removal of a part waits, or it would leave half a deployment.
     replaces = asked.cleanup.is_whole and bool(turn.ahead) and not turn.follows_removal
 
-    def work_out() -> PlanRequest:
-        stages, cleanup, _ = look_again() if turn.has_waited and not replaces else asked
-        names = [[service.spec.name for service in stage] for stage in stages]
-        timeout = 0 if waiting.detach else int((waiting.timeout or 0) * NANOS)
-        return PlanRequest(
-            kind=PlanKind.REMOVAL,
-            steps=tuple(ending_steps(names, StepAction.REMOVE)),
-            cleanup=cleanup,
-            timeout=timeout,
-            is_default_timeout=not timeout,
-            replaces=replaces,
-        )
+    def wanted() -> LifecycleRequest:
+        removal = look_again() if turn.has_waited and not replaces else asked
+        return removal.request(waiting)
 
-    first = turn.hand_over(work_out, replaces=replaces, timeout=waiting.timeout)
+    first = turn.change_lifecycle(wanted, replaces=replaces, timeout=waiting.timeout)
     for other in turn.ahead if replaces else ():
         app.warn(f"this ends {describe(other)}")
     with going_on_alone(app, turn):
@@ -106,7 +109,7 @@ def _error_of(stack: str, cleanup: Cleanup, failure: FailureReport, stopping: in
     if failure.cause == FailureCause.REFUSED:
         return REFUSALS.get(failure.code, FailedPrecondition)(failure.message)
     if failure.cause == FailureCause.VOLUMES:
-        advice = older_removal.volume_advice(stack, is_all=cleanup.all_volumes)
+        advice = volume_advice(stack, is_all=cleanup.all_volumes)
         return PartialFailure(failure.message, advice=advice)
     if failure.cause == FailureCause.TIMEOUT and stopping:
         return DidNotConverge(f"{stack} still has {stopping} tasks", advice="swarmlet task ls")

@@ -64,7 +64,7 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: Unpack[_RemoveO
         had = data.list_data(app, name) if how["volumes"] else []
         restored = sorted({each.name for each in had if each.kind is DataKind.RESTORED})
         cleanup = Cleanup(is_whole=True, volumes=tuple(restored), all_volumes=how["volumes"])
-        asked = removal.Removal([stack_services], cleanup, has_leftovers=bool(nets or files))
+        asked = removal.Removal(stack_services, cleanup, has_leftovers=bool(nets or files))
         waiting = Waiting(detach=not (how["wait"] or how["volumes"]), timeout=limit)
         removal.remove(app, name, asked, waiting, lambda: asked)
         if how["volumes"]:

@@ -24,7 +24,13 @@ from swarmlet.model.api.plan_routes import (
     StackTurns,
     TurnRequest,
 )
-from swarmlet.model.api.wanted_stacks import DEPLOY_STACK, BegunPlan, DeployRequest
+from swarmlet.model.api.wanted_stacks import (
+    CHANGE_LIFECYCLE,
+    DEPLOY_STACK,
+    BegunPlan,
+    DeployRequest,
+    LifecycleRequest,
+)
 from swarmlet.model.api.work import WorkSubject, work_id
 from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
 from swarmlet.model.origins import has_read_stored_dotenv
@@ -65,6 +71,7 @@ class Turn:
         self.kind = kind
         self.id = turns.next_id
         self.ahead = turns.ahead
+        self.manager_plans = turns.computes_plans
         #: The wanted version or the running one has values from the cluster's ``.env``.
         self.has_stored_dotenv = turns.dotenv is not None or has_read_stored_dotenv(
             turns.origins.values()
@@ -112,6 +119,23 @@ class Turn:
             return replace(prepare(), id=self.id, asked_at=self._asked_at)
 
         return self._take(DEPLOY_STACK, request, replaces=replaces, timeout=timeout)
+
+    def change_lifecycle(
+        self, wanted: Callable[[], LifecycleRequest], *, replaces: bool, timeout: float | None
+    ) -> PlanProgress:
+        """As :meth:`deploy`, for a stop, start, restart or removal."""
+
+        def request() -> LifecycleRequest:
+            return replace(wanted(), id=self.id, asked_at=self._asked_at, replaces=replaces)
+
+        if self.manager_plans:
+            return self._take(CHANGE_LIFECYCLE, request, replaces=replaces, timeout=timeout)
+        from swarmlet.cli.stacks import older_planning  # noqa: PLC0415 - few commands need it
+
+        def plan() -> PlanRequest:
+            return older_planning.plan_lifecycle_here(self._app, self.stack, request())
+
+        return self.hand_over(plan, replaces=replaces, timeout=timeout)
 
     def _take(
         self,

@@ -123,7 +123,7 @@ class ProjectWayBack(ending.DataWayBack[ProjectSides]):
     def _remove_stack(self) -> None:
         app, name = self._app, self._sides.name
         members = [service.details for service in commands.editable_services(app, name).values()]
-        asked = removal.Removal([members], Cleanup(is_whole=True))
+        asked = removal.Removal(members, Cleanup(is_whole=True))
         try:
             removal.remove(app, name, asked, Waiting(timeout=self._sides.limit), lambda: asked)
         except SwarmletError as error:

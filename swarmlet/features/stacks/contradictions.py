@@ -7,7 +7,7 @@ from typing import Final
 
 from swarmlet.errors import InvalidInput
 from swarmlet.model.api.plan_routes import PlanRequest
-from swarmlet.model.api.wanted_stacks import Treatment, WantedStack
+from swarmlet.model.api.wanted_stacks import LifecycleRequest, Treatment, WantedStack
 from swarmlet.model.stack_plans import PlanKind, StepAction
 
 _ENDING_KINDS: Final = frozenset({PlanKind.STOP, PlanKind.REMOVAL})
@@ -41,3 +41,15 @@ def require_fitting_treatments(wanted: WantedStack) -> None:
             "Services: this restart would restart none of them",
             advice="give them the Treatment restart",
         )
+
+
+def require_fitting_lifecycle(request: LifecycleRequest) -> None:
+    """Raises InvalidInput."""
+    if request.kind is PlanKind.DEPLOYMENT:
+        raise InvalidInput(
+            "Kind: a deployment needs specs", advice="use POST /swarmlet/stacks/{name}/deploy"
+        )
+    if not request.services and request.cleanup is None:
+        raise InvalidInput(f"Services: there is none, so this {request.kind} would do nothing")
+    if unknown := sorted(set(request.depends_on or ()) - set(request.services)):
+        raise InvalidInput(f"DependsOn: {unknown[0]} is not among the Services")

@@ -31,7 +31,7 @@ from swarmlet.control.stacks.verdict import (
 )
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
 from swarmlet.features.base import Feature
-from swarmlet.features.stacks import plans, wanted
+from swarmlet.features.stacks import lifecycle, plans, wanted
 from swarmlet.features.stacks.host_paths import PathFinder, check_paths
 from swarmlet.model import capabilities
 from swarmlet.model.api import stacks as declared
@@ -413,4 +413,6 @@ ROUTES: Final = routes(
     typed_route(declared.CHECK_PATHS, check_paths),
 )
 
-STACKS: Final = Feature(routes=(*ROUTES, *plans.ROUTES, *wanted.ROUTES), parts=(PathFinder,))
+STACKS: Final = Feature(
+    routes=(*ROUTES, *plans.ROUTES, *wanted.ROUTES, *lifecycle.ROUTES), parts=(PathFinder,)
+)

@@ -116,6 +116,11 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
     return await begin_plan(call, request)
 
 
+def for_plan(call: ApiCall, ident: str) -> ApiCall:
+    """A call whose body names its plan, as if its path did. Without an ID, the plan is new."""
+    return replace(call, params={**call.params, "id": ident or call.backend.new_id()})
+
+
 async def repeated_plan(call: ApiCall) -> Plan | None:
     """The plan that this request has begun before, if its answer was lost."""
     view = await supported_view(call)

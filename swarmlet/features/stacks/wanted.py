@@ -60,7 +60,7 @@ async def deploy_stack(call: ApiCall, request: DeployRequest) -> BegunPlan:
     It is a conflict if another plan comes first. Then wait in line, or set ``Replaces``.
     """
     stack = call.params["name"]
-    call = replace(call, params={**call.params, "id": request.id or call.backend.new_id()})
+    call = plans.for_plan(call, request.id)
     if begun := await plans.repeated_plan(call):
         return _repeated(call.backend.view(), stack, begun, await plans.report(call))
     view = call.backend.view()

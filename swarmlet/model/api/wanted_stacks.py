@@ -1,4 +1,4 @@
-"""The route that takes what a stack is to be. The manager then computes the plan, and begins it."""
+"""The routes that take what a stack is to be. The manager computes the plan, and begins it."""
 
 import enum
 from typing import Annotated, Final
@@ -15,7 +15,7 @@ from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.origins import Origin
 from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stack_plans import Goal, PlanKind, StepAction
+from swarmlet.model.stack_plans import Cleanup, Goal, PlanKind, StepAction
 from swarmlet.model.stacks import DEFAULT_TIMEOUT
 
 #: The largest request with all specs of a stack.
@@ -105,6 +105,29 @@ class PreviewRequest(WantedStack, frozen=True, kw_only=True, omit_defaults=True)
     new_networks: tuple[NetworkSpec, ...] = ()
 
 
+class LifecycleRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+    """Services of a stack that are to be stopped, started, restarted or removed."""
+
+    #: Any but ``deployment``. A restart starts stopped services, and runs no job again.
+    kind: PlanKind
+    #: Their full names.
+    services: tuple[str, ...]
+    #: What each of them needs. Default: the services in its label ``swarmlet.depends-on``.
+    depends_on: dict[str, tuple[str, ...]] | None = None
+    #: The plan's ID: up to 64 lower-case letters and digits. With it, a repetition is harmless.
+    id: str = ""
+    #: In nanoseconds; 0 for none.
+    timeout: _Nanoseconds = 0
+    #: It ends the plans that run or wait, in place of being refused for them.
+    replaces: bool = False
+    #: ``Now`` of ``GET …/plans`` when the command began. It does not undo a later command's work.
+    asked_at: _Nanoseconds = 0
+    #: Only for a removal.
+    cleanup: Cleanup | None = None
+    #: Services start also without the data that a recovery could not bring back.
+    starts_without_data: bool = False
+
+
 class ServiceEffect(enum.StrEnum):
     CREATE = "create"
     UPDATE = "update"
@@ -169,4 +192,13 @@ PREVIEW_STACK: Final = TypedRoute(
     "0.7",
     audit=Audit("stack.preview", keeps=Recording.REFUSALS),
     max_bytes=MAX_WANTED_BYTES,
+)
+CHANGE_LIFECYCLE: Final = TypedRoute(
+    "POST",
+    "/swarmlet/stacks/{name}/lifecycle",
+    Permission.DEPLOY,
+    LifecycleRequest,
+    PlanProgress,
+    "0.7",
+    audit=Audit("stack.deploy", shows=("Kind", "Replaces")),
 )

@@ -4,10 +4,9 @@
 """
 
 from collections.abc import Collection, Iterable, Mapping
-from graphlib import CycleError
 from typing import NamedTuple
 
-from swarmlet.model.dependencies import Dependency, deployment_stages, reachable
+from swarmlet.model.dependencies import reachable
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.load import YamlNode
@@ -94,12 +93,3 @@ def _closure(edges: Mapping[str, Collection[str]], names: Iterable[str]) -> list
     """The given names and all that ``edges`` lead to from them, in the order of the file."""
     reached = set(reachable(names, lambda name: edges.get(name, ())))
     return [name for name in edges if name in reached]
-
-
-def ending_stages(outline: Outline, names: Collection[str]) -> list[list[str]]:
-    """Group services so that each ends before those that it needs, and can save its work there."""
-    after = {name: list(map(Dependency, service.needs)) for name, service in outline.items()}
-    try:
-        return deployment_stages([*names], after)[::-1]
-    except CycleError:
-        return [[*names]]
