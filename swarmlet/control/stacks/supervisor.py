@@ -1,18 +1,18 @@
 """Records how the versions of stacks end, and begins the rollback of a failed atomic one.
 
-It writes no service. It only removes those that had to outlast a version's success.
+It changes no service itself, but says when a version's :mod:`.last_steps` are due.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 from swarmlet.control import restart
-from swarmlet.control.access.denials import describe
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
-from swarmlet.control.sidecars.versions import is_broken
 from swarmlet.control.stacks import giving_way, rollback, verdict
 from swarmlet.control.stacks.conditions import is_at_work
+from swarmlet.control.stacks.last_steps import LastSteps
 from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.repetition import unproven_recovery
 from swarmlet.control.stacks.rollback import Step
@@ -22,11 +22,11 @@ from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model import capabilities
 from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.deployment_states import Action, DeploymentState
-from swarmlet.model.objects import THE_CLUSTER, Author
+from swarmlet.model.objects import THE_CLUSTER, Author, Service
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import format_duration
-from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
+from swarmlet.model.stack_plans import PlanFailure
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
@@ -136,7 +136,7 @@ class DeploymentSupervisor:
             if timers.version != history[-1].version:
                 timers.version = history[-1].version
                 timers.written = now
-            commands += _OpenDeployment(view, stack, timers, now, self._new_id).decide()
+            commands += _OpenDeployment(view, stack, timers, now).decide()
             wakeups[stack] = Instant(now + CHECK_INTERVAL)
         return build_decision(commands, wakeups)
 
@@ -159,9 +159,7 @@ class DeploymentSupervisor:
 class _OpenDeployment:
     """Computes the next commands for a stack deployment that has not ended yet."""
 
-    def __init__(
-        self, view: StoreView, stack: str, timers: _Timers, now: Instant, new_id: Callable[[], str]
-    ) -> None:
+    def __init__(self, view: StoreView, stack: str, timers: _Timers, now: Instant) -> None:
         self._view = view
         self._stack = stack
         self._deployment = next(d for d in reversed(view.deployments[stack]) if d.id == timers.id)
@@ -169,7 +167,6 @@ class _OpenDeployment:
         self._spared = changed_since(view, stack, self._deployment)
         self._timers = timers
         self._now = now
-        self._new_id = new_id
 
     def decide(self) -> list[AnyCommand]:
         if is_removed(self._view, self._stack):
@@ -184,7 +181,7 @@ class _OpenDeployment:
             self._timers.started = self._now
             return []
         if self._spared:
-            if is_written and not self._rollback_removals():
+            if is_written and not self._last_steps.leaving:
                 return self._give_way()
             if self._now - self._timers.written < REST_AFTER_WRITE:
                 return []
@@ -215,9 +212,8 @@ class _OpenDeployment:
         timers = self._timers
         now = self._now
         # Other removals come last. But the deployment would wait for these in vain.
-        removals = self._rollback_removals() + self._obsolete_removals()
-        if blocking := list(filter(self._holds_groups_back, removals)):
-            return self._remove(blocking)
+        if in_the_way := self._last_steps.in_the_way():
+            return self._take_last_step(in_the_way)
 
         worst = verdict.judge(self._view, self._stack, self._deployment)
         if worst.progress is Readiness.RUNNING:
@@ -276,40 +272,23 @@ class _OpenDeployment:
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""
-        if removals := self._rollback_removals():
-            return self._remove(removals)
+        leaving = self._last_steps.leaving
+        # A deployment's obsolete services must outlast its monitoring, in case it is taken back.
+        if leaving and (is_monitored or self._deployment.is_rollback):
+            return self._take_last_step(leaving)
         if not is_monitored:
             return self._set_state(DeploymentState.MONITORING)
-        return self._remove(self._obsolete_removals()) or self._set_state(DeploymentState.SUCCEEDED)
+        return self._set_state(DeploymentState.SUCCEEDED)
 
-    def _rollback_removals(self) -> "list[Step]":
-        steps = rollback.remaining_steps(self._view, self._stack, self._deployment)
-        return [step for step in steps if step.action is Action.REMOVE]
+    @cached_property
+    def _last_steps(self) -> LastSteps:
+        return LastSteps(self._view, self._stack, self._deployment, self._now)
 
-    def _obsolete_removals(self) -> "list[Step]":
-        last = self._deployment
-        return [
-            rollback.Step(service.spec.name, Action.REMOVE, service)
-            for service in filter(None, map(self._view.service_by_name, last.obsolete))
-            if stack_of(service.spec) == self._stack
-        ]
-
-    def _holds_groups_back(self, removal: Step) -> bool:
-        """Whether a step removes a broken sidecar. It goes first: new main tasks wait for it."""
-        service = removal.service
-        return service is not None and is_sidecar(service.spec) and is_broken(self._view, service)
-
-    def _remove(self, steps: "Sequence[Step]") -> list[AnyCommand]:
-        return self._fail_if_denied(steps) or list(map(self._command, steps))
-
-    def _fail_if_denied(self, steps: "Sequence[Step]") -> list[AnyCommand]:
-        """Fail a deployer's deployment if the stack's present grants do not allow these steps."""
-        if not self._deployment.by_deployer:
-            return []
-        denials = rollback.denials(self._view, self._stack, steps, self._now)
-        if not denials:
-            return []
-        return self._fail(_failure(describe(denials[:1]), denials[0].subject))
+    def _take_last_step(self, services: Sequence[Service]) -> list[AnyCommand]:
+        result = self._last_steps.take(services)
+        if isinstance(result, PlanFailure):
+            return self._fail(_failure(result.message, result.service))
+        return [*result]
 
     def _monitor_period(self) -> int:
         services = filter(None, map(self._view.service_by_name, self._deployment.changes))
@@ -320,9 +299,6 @@ class _OpenDeployment:
         if not limit or self._now - self._timers.started <= limit:
             return []
         return self._fail(awaited.with_ending(f", after {format_duration(limit)}"))
-
-    def _command(self, step: "Step") -> AnyCommand:
-        return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)
 
     def _fail(self, failure: Verdict) -> list[AnyCommand]:
         return [_fail_command(self._stack, self._deployment, failure)]
