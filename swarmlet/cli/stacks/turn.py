@@ -11,6 +11,7 @@ from swarmlet.cli.common import ago
 from swarmlet.cli.common.polling import ATTEMPTS, poll
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
+from swarmlet.cli.stacks.uploads import send_excess
 from swarmlet.client.api import RemoteError
 from swarmlet.client.typed import ask, ask_if_supported
 from swarmlet.display.changes import author_cells
@@ -116,7 +117,9 @@ class Turn:
         """As :meth:`hand_over`, but send the wanted specs, for which the manager makes the plan."""
 
         def request() -> DeployRequest:
-            return replace(prepare(), id=self.id, asked_at=self._asked_at)
+            whole = replace(prepare(), id=self.id, asked_at=self._asked_at)
+            with patient_client(self._app):
+                return send_excess(self._app, self.stack, whole)
 
         return self._take(DEPLOY_STACK, request, replaces=replaces, timeout=timeout)
 

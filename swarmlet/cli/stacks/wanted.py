@@ -6,9 +6,11 @@ from typing import NamedTuple
 from msgspec.structs import asdict
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.turn import patient_client
+from swarmlet.cli.stacks.uploads import send_excess
 from swarmlet.client.typed import ask
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.wanted_stacks import (
@@ -62,8 +64,12 @@ def preview(
     """The plan that a deployment would get. Raises SwarmletError if it would be refused."""
     if options.manager_plans:
         request = PreviewRequest(**asdict(wanted), new_networks=tuple(new_networks))
+
+        def send() -> PlanPreview:
+            return ask(app.client, PREVIEW_STACK, send_excess(app, stack, request), name=stack)
+
         with patient_client(app):
-            return ask(app.client, PREVIEW_STACK, request, name=stack)
+            return retry_on_conflict(send)  # the manager may have lost a part
     from swarmlet.cli.stacks import older_planning  # noqa: PLC0415 - few deployments need it
 
     planned = older_planning.plan_here(app, stack, wanted, existing)

@@ -31,7 +31,7 @@ from swarmlet.control.stacks.verdict import (
 )
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
 from swarmlet.features.base import Feature
-from swarmlet.features.stacks import lifecycle, plans, wanted
+from swarmlet.features.stacks import lifecycle, plans, uploads, wanted
 from swarmlet.features.stacks.host_paths import PathFinder, check_paths
 from swarmlet.model import capabilities
 from swarmlet.model.api import stacks as declared
@@ -414,5 +414,6 @@ ROUTES: Final = routes(
 )
 
 STACKS: Final = Feature(
-    routes=(*ROUTES, *plans.ROUTES, *wanted.ROUTES, *lifecycle.ROUTES), parts=(PathFinder,)
+    routes=(*ROUTES, *plans.ROUTES, *wanted.ROUTES, *uploads.ROUTES, *lifecycle.ROUTES),
+    parts=(PathFinder, uploads.PartHolder),
 )

@@ -17,7 +17,7 @@ from swarmlet.control.stacks.addresses import require_addresses
 from swarmlet.control.stacks.rollback import with_present_files
 from swarmlet.control.stacks.running import running_stack
 from swarmlet.errors import InvalidInput
-from swarmlet.features.stacks import plans
+from swarmlet.features.stacks import plans, uploads
 from swarmlet.features.stacks.contradictions import require_fitting_treatments
 from swarmlet.model.api.docker.base import Editable
 from swarmlet.model.api.docker.services import ApiService, EditableService
@@ -63,6 +63,7 @@ async def deploy_stack(call: ApiCall, request: DeployRequest) -> BegunPlan:
     call = plans.for_plan(call, request.id)
     if begun := await plans.repeated_plan(call):
         return _repeated(call.backend.view(), stack, begun, await plans.report(call))
+    request = await uploads.with_parts(call, request)
     view = call.backend.view()
     if request.seen is None:
         request = replace(request, seen=service_versions(view, stack))
@@ -82,7 +83,7 @@ async def preview_stack(call: ApiCall, request: PreviewRequest) -> PlanPreview:
     stack = call.params["name"]
     require_own_stack(call.caller, stack)
     await plans.supported_view(call)
-    request = await _resolved(call, request)
+    request = await _resolved(call, await uploads.with_parts(call, request))
     planned = await _plan(call, request, ())
     steps = [PlanStep(service=name, action=StepAction.REMOVE) for name in planned.report.obsolete]
     for step in planned.steps:

@@ -18,7 +18,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Cleanup, Goal, PlanKind, StepAction
 from swarmlet.model.stacks import DEFAULT_TIMEOUT
 
-#: The largest request with all specs of a stack.
+#: The largest request with specs of a stack. Further ones are sent ahead, in parts.
 MAX_WANTED_BYTES: Final = 32 * 1024 * 1024
 
 _Spec = Annotated[Json, documented_as(ServiceSpec)]
@@ -64,6 +64,17 @@ class WantedService(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     is_unbuilt: bool = False
 
 
+class WantedPart(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+    """Further ``Services`` and ``LeftOut`` of a request that would be too large with them."""
+
+    services: tuple[WantedService, ...] = ()
+    left_out: Annotated[tuple[Json, ...], documented_as(list[ServiceSpec])] = ()
+
+
+class HeldPart(ApiBody, frozen=True):
+    id: str
+
+
 class WantedStack(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     """The services that a stack is to have."""
 
@@ -77,6 +88,8 @@ class WantedStack(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     left_out: Annotated[tuple[Json, ...], documented_as(list[ServiceSpec])] = ()
     #: Whether all services are rolled back if one fails.
     atomic: bool = False
+    #: The IDs of the parts that were sent ahead. Their services follow those of this request.
+    parts: tuple[str, ...] = ()
 
 
 class DeployRequest(WantedStack, frozen=True, kw_only=True, omit_defaults=True):
@@ -191,6 +204,16 @@ PREVIEW_STACK: Final = TypedRoute(
     PlanPreview,
     "0.7",
     audit=Audit("stack.preview", keeps=Recording.REFUSALS),
+    max_bytes=MAX_WANTED_BYTES,
+)
+SEND_PART: Final = TypedRoute(
+    "POST",
+    "/swarmlet/stacks/{name}/parts",
+    Permission.DEPLOY,
+    WantedPart,
+    HeldPart,
+    "0.7",
+    audit=Audit("stack.upload", keeps=Recording.REFUSALS),
     max_bytes=MAX_WANTED_BYTES,
 )
 CHANGE_LIFECYCLE: Final = TypedRoute(

@@ -1,9 +1,18 @@
 """The command sends the specs that it wants, and the manager computes the plan."""
 
+from itertools import count
+
 import pytest
+from swarmlet.cli.stacks import uploads
 from swarmlet.control.stacks import parts
+from swarmlet.features.stacks import uploads as holder
 from swarmlet.model import capabilities
-from swarmlet.model.api.wanted_stacks import DEPLOY_STACK, PREVIEW_STACK
+from swarmlet.model.api.wanted_stacks import (
+    CHANGE_LIFECYCLE,
+    DEPLOY_STACK,
+    PREVIEW_STACK,
+    SEND_PART,
+)
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.stack_plans import PlanState
 from swarmlet.state.store import StoreView
@@ -12,6 +21,8 @@ from tests.commands.stacks.shop import error_of
 
 DEPLOY = DEPLOY_STACK.target(name="shop")
 PREVIEW = PREVIEW_STACK.target(name="shop")
+PARTS = SEND_PART.target(name="shop")
+LIFECYCLE = CHANGE_LIFECYCLE.target(name="shop")
 
 
 def spec_of(name, image="app:1", port=None, needs=""):
@@ -120,3 +131,84 @@ def test_the_command_computes_the_same_plan_for_a_manager_of_0_6(shop):
     command = shop.start_deploying(renamed, "--prune")
     assert (shop.cluster.finish(command).status, shop.running()) == (0, ["new"])
     assert not {DEPLOY, PREVIEW} & {request.path for request in command.requests}
+
+
+# --- requests in parts ---
+
+THREE = {"services": {name: {"image": "app:1"} for name in "abc"}}
+
+
+def test_the_command_sends_a_large_stack_in_parts_and_the_manager_plans_it_whole(shop, monkeypatch):
+    monkeypatch.setattr(uploads, "PART_BYTES", 1)
+    assert "shop_c  would be created" in shop.deploy(THREE, "--dry-run").out
+    command = shop.start_deploying(THREE)
+    assert (shop.cluster.finish(command).status, shop.running()) == (0, ["a", "b", "c"])
+    paths = [request.path for request in command.requests]
+    assert paths[paths.index(DEPLOY) - 2 : paths.index(DEPLOY)] == [PARTS, PARTS]
+
+
+def test_a_request_whose_part_has_expired_is_a_conflict_and_prunes_nothing(shop, monkeypatch):
+    monkeypatch.setattr(holder, "HELD_FOR", 1.0)
+    shop.run("network create net")
+    deploy(shop, spec_of("a"), spec_of("b"))
+    part = shop.cluster.post(PARTS, {"Services": [spec_of("b")]})
+    shop.cluster.sleep(2)
+    with shop.unchanged(), pytest.raises(AssertionError, match="out of sequence"):
+        deploy(shop, spec_of("a"), Parts=[part["ID"]], Prune=True)
+
+
+def test_the_command_sends_its_parts_again_if_the_manager_has_lost_them(shop, monkeypatch):
+    hold = holder.PartHolder.hold
+    numbers = count()
+
+    def lose_some(*arguments):
+        """The first attempts of the preview and of the deployment, with two parts each."""
+        return "lost" if next(numbers) in {0, 4} else hold(*arguments)
+
+    monkeypatch.setattr(uploads, "PART_BYTES", 1)
+    monkeypatch.setattr(holder.PartHolder, "hold", lose_some)
+    shop.deploy(THREE)
+    assert shop.running() == ["a", "b", "c"]
+
+
+def test_a_stack_that_no_manager_could_hold_is_refused_before_a_service_changes(shop, monkeypatch):
+    monkeypatch.setattr(uploads, "PART_BYTES", 1)
+    monkeypatch.setattr(holder, "MAX_HELD_BYTES", 1)
+    assert "split the stack" in shop.deploy(THREE, status=1).err
+    assert shop.services() == []
+
+
+# --- stops, starts, restarts and removals ---
+
+CHAIN = {"services": {"web": {"image": "app:1", "depends_on": ["db"]}, "db": {"image": "app:1"}}}
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.parametrize(
+    ("line", "order"),
+    [("stop shop", ["shop_web", "shop_db"]), ("restart shop", ["shop_db", "shop_web"])],
+)
+def test_the_manager_orders_a_stop_or_restart_and_for_one_of_0_6_the_command_does_the_same(
+    shop, line, order, is_older
+):
+    shop.deploy(CHAIN)
+    if is_older:
+        shop.refuse_specs()
+    command = shop.cluster.start(*line.split())
+    assert shop.cluster.finish(command).out.split() == order
+    assert (LIFECYCLE in {request.path for request in command.requests}) != is_older
+
+
+@pytest.mark.parametrize(
+    ("body", "error"),
+    [
+        ({"Kind": "deployment", "Services": ["shop_db"]}, "needs specs"),
+        ({"Kind": "stop", "Services": []}, "would do nothing"),
+        ({"Kind": "stop", "Services": ["shop_db"], "DependsOn": {"db": []}}, "not among"),
+        ({"Kind": "restart", "Services": ["shop_db", "shop_bd"]}, "shop_bd not found"),
+    ],
+)
+def test_a_stop_or_restart_that_makes_no_sense_changes_nothing(shop, body, error):
+    shop.deploy(CHAIN)
+    with shop.unchanged(), pytest.raises(AssertionError, match=error):
+        shop.cluster.post(LIFECYCLE, body)

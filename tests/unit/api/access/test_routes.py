@@ -66,6 +66,7 @@ VERDICTS = {
         POST /swarmlet/stacks/{name}/deployments/{id}, GET /swarmlet/stacks/{name}/files,
         POST /swarmlet/stacks/{name}/plans/{id}, POST /swarmlet/stacks/{name}/plans/{id}/wait,
         POST /swarmlet/stacks/{name}/plans/{id}/cancel, POST /swarmlet/stacks/{name}/lifecycle,
+        POST /swarmlet/stacks/{name}/parts,
         POST /swarmlet/stacks/{name}/deploy, POST /swarmlet/stacks/{name}/preview,
         POST /swarmlet/stacks/{name}/rollback, GET /swarmlet/volumes/{name}/backups,
         POST /swarmlet/volumes/{name}/move, POST /swarmlet/volumes/{name}/backup,
