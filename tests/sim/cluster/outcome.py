@@ -9,9 +9,12 @@ from tests.sim.cluster.checks import broken_slots, is_broken
 #: Seconds for the cluster and its operator to put everything right.
 SETTLES_WITHIN = 240.0
 
-#: Limits for an idle daemon: its trio tasks, and its connections per node.
+#: Limits for an idle daemon: its trio tasks, and its connections per node. A leader of three
+#: nodes has about 140 tasks, however long it has run, and each further node adds about ten.
 MAX_TASKS = 170
 MAX_STREAMS = 5
+
+CALLS = "swarmlet-bulk/1"
 
 
 async def check_outcome(world) -> None:
@@ -168,7 +171,9 @@ def _leftover(world) -> str:
         streams = [s for s in world.network.streams.values() if s.process is machine.process]
         if containers - tasks or files:
             return f"left over on {machine}: {[*(containers - tasks), *files]}"
-        if len(streams) > MAX_STREAMS * (1 + len(world.machines)):
+        # Those of calls are kept for a minute, and scheduled backups never let them all end.
+        for_calls = sum(stream.protocol == CALLS for stream in streams)
+        if max(for_calls, len(streams) - for_calls) > MAX_STREAMS * (1 + len(world.machines)):
             return f"left over on {machine}: {len(streams)} connections"
         count = _count_tasks(machine.process.nursery)
         if count > MAX_TASKS + 2 * len(containers):

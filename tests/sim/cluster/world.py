@@ -229,6 +229,8 @@ class World:
             self._has_volumes = False
         if seed % CYCLE in WITH_STALLS_ALONE:
             self._actions, self._faults, self._traps = [], ["no_fault"], ["stall"]
+        if self.team:  # whatever else happens, leaders die under the plans
+            self._faults += ("crash", "power_cut")
         if self.newcomer:
             self._actions.append("drain")
             self._faults.append("stall")
