@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER
-from swarmlet.model.stack_changes import changed_programs, make_a_difference
+from swarmlet.model.stack_planning.history import changed_programs, make_a_difference
 from swarmlet.model.stack_standing import StackStanding
 from swarmlet.model.stacks import Deployment
 from swarmlet.state.stacks.deployments import last_announced

@@ -8,9 +8,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.model import stack_changes
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.objects import THE_CLUSTER
+from swarmlet.model.stack_planning.history import (
+    changed_programs,
+    changes_image,
+    has_release_steps,
+    is_release,
+    make_a_difference,
+)
 from swarmlet.model.stack_plans import Goal, Plan, PlanKind, PlanStep, StepAction
 from swarmlet.model.stack_standing import ProvenSettings, StackStanding, WantedVersion
 from swarmlet.model.stacks import Deployment
@@ -60,17 +66,17 @@ def service_written(
     def gets_it(wanted: WantedVersion) -> bool:
         if wanted.number == version.number:
             # A plan's version also records what others write to the services of its later steps.
-            return wanted.is_uncertain or version.is_rollback or stack_changes.is_release(change)
+            return wanted.is_uncertain or version.is_rollback or is_release(change)
         if wanted.number > version.number or version.is_rollback:
             return False
         if _numbered(history, wanted.number).is_rollback:
             # A service whose variable somebody has set still runs the program that was undone.
-            return stack_changes.changes_image(change)
+            return changes_image(change)
         # A variable that was set by hand must not pass for the missing release. And only a plan
         # knows which of its services have kept their settings.
         own = standing.wanted_in(version.number)
         has_no_plan = own is not None and own.is_uncertain
-        return has_no_plan or (version.inferred and stack_changes.is_release(change))
+        return has_no_plan or (version.inferred and is_release(change))
 
     return _caught_up(standing, history, version.number, {name}, gets_it)
 
@@ -163,12 +169,12 @@ def _proven(standing: StackStanding, history: History, version: Deployment) -> S
     # If a failed deployment is repeated with --atomic and fails again, its rollback has nothing to
     # undo. That succeeds, although the failed version still runs.
     is_automatic = version.is_rollback and version.author == THE_CLUSTER
-    if is_automatic and not stack_changes.changed_programs(version):
+    if is_automatic and not changed_programs(version):
         return standing
     if version.returns_to == 0:
         return standing  # it has removed the stack's services
     since = (each for each in history if last < each.number <= number)
-    if not last or stack_changes.make_a_difference(since):
+    if not last or make_a_difference(since):
         return replace(standing, proven=(*standing.proven, ProvenSettings(number, number)))
     *earlier, same = standing.proven
     return replace(standing, proven=(*earlier, replace(same, last=number)))
@@ -189,7 +195,7 @@ def _failed(standing: StackStanding, version: Deployment) -> StackStanding:
     standing = _without_proofs(standing, {version.number})
     if version.needs_rollback and standing.base == version.number:
         standing = replace(standing, base=standing.proven_before(version.number))
-    programs = stack_changes.changed_programs(version)
+    programs = changed_programs(version)
     with_others = {name: version.number for name in version.changes if programs - {name}}
     return replace(standing, failed_in=dict(sorted((with_others | standing.failed_in).items())))
 
@@ -212,7 +218,7 @@ def _may_be_built_on(standing: StackStanding, version: Deployment) -> bool:
         return True
     # An atomic deployment stays open for long only in a release. Otherwise it never ran as a
     # whole, and a jump of the clock must not make it the version to return to.
-    if version.atomic and not stack_changes.has_release_steps(version):
+    if version.atomic and not has_release_steps(version):
         return False
     return version.ended_at - version.written_at >= ESTABLISHED_AFTER
 
@@ -278,7 +284,7 @@ def _turned_to(
             continue
         version = _numbered(history, wanted.number)
         # A deployment that has only run its jobs has left all programs on one release.
-        if not version.is_rollback and stack_changes.changed_programs(version):
+        if not version.is_rollback and changed_programs(version):
             standing = _with_mixed(standing, range(wanted.number, number))
     return standing
 
