@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import networks
 from swarmlet.engine.core.networks import NETWORK_LABEL
-from swarmlet.errors import EngineError, EngineRulesGone, ForwardingFailed
+from swarmlet.errors import EngineError, EngineRulesGone, EngineUnavailable, ForwardingFailed
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.model.json_types import JsonObject
 from swarmlet.net.forwarder import Forwarder
@@ -66,9 +66,10 @@ class BridgeManager:
                 await self._configure(_with_local_mtu(record, network))
                 return str(network["Id"])
             other = get_networks().get(network["Labels"][NETWORK_LABEL])
-            if other is None or other is record:
-                # Its network was removed, and a new one may have the same name and subnet.
+            if other is record:
                 await self._remove(network)
+            elif other is None and networks.network_collides(network, record):
+                await self._remove_predecessor(network)
         if not (await self._engine.dialect()).makes_bridges:
             # An engine may refuse a subnet that the host has, so the bridge comes after the copy.
             # There is a bridge here if a user has removed the copy.
@@ -90,6 +91,18 @@ class BridgeManager:
         self._unconfigured.add(record.id)
         await self._configure(record)
         return created
+
+    async def _remove_predecessor(self, network: JsonObject) -> None:
+        """Remove the copy of a deleted network, whose name or subnet a new one has.
+
+        Its last containers may still be on their way out. A task that failed for that might never
+        be restarted, so this raises EngineUnavailable, and the task waits.
+        """
+        try:
+            await self._remove(network)
+        except EngineError as exc:
+            summary = f"the removed network {network['Name']} is still in use on this node"
+            raise EngineUnavailable(f"{summary}: {exc.message}") from exc
 
     async def _create(self, record: NetworkRecord, bridge: str, mtu: int) -> str:
         """Create a local copy, under another name if a network of the engine has its name."""

@@ -1,5 +1,6 @@
 """Builds and parses the engine's bridge networks that implement overlay networks on a node."""
 
+from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from swarmlet.engine.core.versions import ApiVersion
@@ -65,6 +66,15 @@ def network_matches(network: JsonObject, record: NetworkRecord, bridge: str) -> 
         and pools[0].get("Gateway") == record.gateway
         and options.get("com.docker.network.bridge.name") == bridge
     )
+
+
+def network_collides(network: JsonObject, record: NetworkRecord) -> bool:
+    """Whether the engine's network has the name or addresses that another one needs."""
+    if str(network["Name"]).removesuffix(BESIDE_SWARM) == record.name:
+        return True
+    pools = (network.get("IPAM") or {}).get("Config") or ()
+    wanted = ip_network(record.subnet)
+    return any(wanted.overlaps(ip_network(pool["Subnet"])) for pool in pools)
 
 
 def network_mtu(network: JsonObject) -> str:

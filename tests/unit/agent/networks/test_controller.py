@@ -368,6 +368,22 @@ async def test_a_new_network_can_reuse_the_subnet_of_a_removed_network(node):
     assert node.engine_networks() == {"other": "net9"}
 
 
+async def test_a_removed_network_in_use_holds_up_only_a_task_that_needs_its_subnet(node):
+    def in_use() -> None:
+        raise Refusal(403, "network front has active endpoints")
+
+    node.send_records(FRONT)
+    await node.networking.prepare(attached((FRONT, "10.9.1.5")))
+    heir = replace(FRONT, id="net3", name="heir")
+    with node.engine.fault("DELETE /networks", in_use):
+        node.send_records(BACK, heir)
+        await node.networking.prepare(attached((BACK, "10.9.2.7")))
+        with pytest.raises(EngineUnavailable, match="removed network front is still in use"):
+            await node.networking.prepare(attached((heir, "10.9.1.5")))
+    await node.networking.prepare(attached((heir, "10.9.1.5")))
+    assert node.engine_networks() == {"back": "net2", "heir": "net3"}
+
+
 async def test_a_local_network_gets_another_name_if_a_network_of_compose_has_its_name(node):
     node.engine.networks["x"] = {"Id": "x", "Name": "front", "Labels": {}}
     node.send_records(FRONT)
