@@ -93,7 +93,8 @@ async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | s
         return _path_of_one_off(view, request.method, segments)
     action = "rm" if is_removal else segments[2]
     if (request.method, action) == ("PUT", "archive"):
-        _require_lasting_copy(replica, posixpath.join("/", call.query.get("path", "")))
+        folder = posixpath.join("/", call.query.get("path", ""))
+        _require_lasting_copy(call.unfiltered.view(), replica, folder)
     if action in MAY_ASK["containers"]:
         return f"/containers/{container_of(replica)}/{action}"
     if request.method == "POST" and action in {"stop", "start", "restart"}:
@@ -120,12 +121,11 @@ def _path_of_one_off(view: StoreView, method: str, segments: tuple[str, ...]) ->
     return "/".join(("/containers", one_off.container_id, *segments[2:]))
 
 
-def _require_lasting_copy(replica: NamedReplica, folder: str) -> None:
-    """Refuse a copy into a stopped container, unless it goes into one of its mounts.
-
-    That container never runs again, so other files would be lost.
-    """
+def _require_lasting_copy(view: StoreView, replica: NamedReplica, folder: str) -> None:
+    """Refuse a copy into a container that never runs again, unless it goes into a mount."""
     if replica.task is None or has_process(replica.task):
+        return
+    if outlasts_restart(view, replica.task, is_stopped_first=True):
         return
     targets = [mount.target for mount in replica.task.spec.container.mounts]
     if not any(is_within(posixpath.normpath(folder), target) for target in targets):

@@ -217,8 +217,11 @@ def test_a_container_that_a_script_stops_stays_stopped_until_the_script_starts_i
     assert shop.containers("db") == []
     cluster.sleep(15)
     assert shop.containers("db") == []
+    assert "new container" not in script("PUT /containers/shop-db-1/archive?path=/etc").body
+    shop.run("node update --availability=pause n2")  # its container is not sure to start again
     assert "new container" in script("PUT /containers/shop-db-1/archive?path=/etc").body
     assert "new container" not in script("PUT /containers/shop-db-1/archive?path=/data").body
+    shop.run("node activate n2")
     del cluster.machines["n2"].engine.containers[before["Id"]]  # as a restore does
     assert script(f"POST /containers/{before['Id']}/start").ok
     [after] = shop.containers("db")
