@@ -59,12 +59,19 @@ COUNT = "select count(*) from a; select count(*) from b"
 WRITES = "begin; insert into a values (); insert into b values (); commit; do sleep(0.02);"
 
 
+def system_tables():
+    """The files that ``START`` reads, by their paths in the image."""
+    return {
+        Path(f"/{name}.sql"): next(Path("/usr/share").glob(f"m*/m*_{ending}.sql"))
+        for name, ending in (("tables", "system_tables"), ("users", "system_tables_data"))
+    }
+
+
 def write_image(path):
     programs = [Path(shutil.which(name)) for name in PROGRAMS]
     files = {Path("/bin", program.name): program for program in programs}
     files |= {library: library for library in images.libraries(programs)}
-    for name, ending in (("tables", "system_tables"), ("users", "system_tables_data")):
-        files[Path(f"/{name}.sql")] = next(Path("/usr/share").glob(f"m*/m*_{ending}.sql"))
+    files |= system_tables()
     texts = {"start": START, "etc/passwd": "root:x:0:0::/tmp:/bin/sh\n"}
     folders = dict.fromkeys(("var/lib/mysql", "run/mysqld", "tmp"), 0)
     root = images.root_archive(files, re.compile("^$"), texts, folders)

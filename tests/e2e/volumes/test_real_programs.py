@@ -1,4 +1,4 @@
-"""MariaDB, Redis and SQLite in a Compose project lose no write that they have acknowledged.
+"""Real databases and a broker in a Compose project lose no write that they have acknowledged.
 
 Clients write to them during a crash, a restart, a reboot, a drain and a backup. ``pytest -s``
 prints the counts for docs/trust.md.
@@ -9,22 +9,20 @@ import re
 import shutil
 import subprocess
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from scripts.practice_hosts import images
 
 from tests.e2e.cluster import eventually
-from tests.e2e.volumes import test_dump
-
-#: Redis is one program under several names. This one's package starts no system service.
-REDIS = "redis-check-rdb"
-PROGRAMS = ("mariadbd", "mariadb", "sqlite3", "redis-cli", REDIS, "restic")
+from tests.e2e.volumes import real_image, test_dump
+from tests.e2e.volumes.real_image import CLIENTS
 
 pytestmark = [
     pytest.mark.release,
-    pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)}"),
+    pytest.mark.skipif(
+        not (real_image.is_possible() and shutil.which("restic")),
+        reason=f"needs MariaDB, Redis, SQLite, restic, and {real_image.CONDA} of .ci/run --release",
+    ),
 ]
 
 #: Managers and workers of its playground. The programs run only on workers.
@@ -35,38 +33,66 @@ MARIADB = f"{test_dump.CLIENT} -e"
 
 
 class Program(NamedTuple):
-    """Shell lines for a program. ``write`` stores the number ``$n``, and ``read`` lists all."""
+    """A service, and shell lines for its container.
+
+    ``write`` stores the numbers of its input, and prints those that were acknowledged. ``read``
+    lists all numbers.
+    """
 
     command: str
     mount: str
+    check: str
     write: str
     read: str
+
+
+def for_each_number(line):
+    return f"while read -r n; do {line} </dev/null && echo $n; sleep 0.1; done"
 
 
 def sqlite(path, mount):
     client = f"sqlite3 -cmd '.timeout 5000' {path}"
     # Like any application, it keeps its database open.
     setup = "pragma journal_mode=wal; create table if not exists t (n); select count(*) from t;"
+    read = f"{client} 'select n from t'"
     return Program(
-        f"{{ echo '{setup}'; sleep 9000; }} | sqlite3 {path}",
+        f"sh -c \"{{ echo '{setup}'; sleep 9000; }} | sqlite3 {path}\"",
         mount,
-        f'{client} "insert into t values ($n)"',
-        f"{client} 'select n from t'",
+        read,
+        for_each_number(f'{client} "insert into t values ($n)"'),
+        read,
     )
 
 
 SERVICES = {
     "mariadb": Program(
-        "exec sh /start",
+        "/entry/mariadb mariadbd",
         "mariadb:/var/lib/mysql",
-        f'{MARIADB} "create table if not exists t (n bigint); insert into t values ($n)"',
-        f"{MARIADB} 'create table if not exists t (n bigint); select n from t'",
+        # The entry point first runs a server of its own, which must not pass.
+        f"grep -qx mariadbd /proc/1/comm && {MARIADB} 'create table if not exists t (n bigint)'",
+        for_each_number(f'{MARIADB} "insert into t values ($n)"'),
+        f"{MARIADB} 'select n from t'",
     ),
     "redis": Program(
-        "exec redis-server --dir /data --appendonly yes --appendfsync always",
+        "/entry/redis redis-server --appendonly yes --appendfsync always",
         "redis:/data",
-        'test "$(redis-cli sadd t $n)" = 1',
+        "redis-cli -e scard t",
+        for_each_number('test "$(redis-cli sadd t $n)" = 1'),
         "redis-cli -e smembers t",
+    ),
+    "mongodb": Program(
+        "/entry/mongodb mongod --replSet shop --bind_ip_all --quiet",
+        "mongodb:/data/db",
+        "nc 127.0.0.1 27017 -e true",
+        f"{CLIENTS} mongodb_write",
+        f"{CLIENTS} mongodb_read",
+    ),
+    "rabbitmq": Program(
+        "/entry/rabbitmq rabbitmq-server",
+        "rabbitmq:/var/lib/rabbitmq",
+        "nc 127.0.0.1 5672 -e true",
+        f"{CLIENTS} rabbitmq_write",
+        f"{CLIENTS} rabbitmq_read",
     ),
     "sqlite": sqlite("/data/app.db", "sqlite:/data"),
     # Its journal is in its container, so it lasts only as long as that does.
@@ -74,30 +100,26 @@ SERVICES = {
 }
 
 
-def load_images(cluster, folder):
-    test_dump.write_image(folder / "mariadb.tar")
-    files = {Path("/bin", name): Path(shutil.which(name)) for name in ("sqlite3", "redis-cli")}
-    files[Path("/bin/redis-server")] = Path(shutil.which(REDIS))
-    files |= {library: library for library in images.libraries(list(files.values()))}
-    root = images.root_archive(files, re.compile("^$"), {}, {"data": 0})
-    (folder / "small.tar").write_bytes(images.build_archive(root, ["small:lab"], {}))
-    for name in ("mariadb.tar", "small.tar"):
-        cluster.playground.load_image(folder / name, cluster.hosts)
+def load_image(cluster, path):
+    """Returns the image's ID, which needs no registry."""
+    real_image.write(path)
+    cluster.playground.load_image(path, cluster.hosts)
+    path.unlink()
+    return cluster.engine("w1", "inspect", "-f", "{{.Id}}", real_image.NAME).stdout.strip()
 
 
-def write_project(cluster, folder, backups):
+def write_project(image, folder, backups):
     def service(name, program):
-        image = test_dump.IMAGE if name == "mariadb" else "small:lab"
         backup = {"to": str(backups), "secret": "backup", "verify": False}
         return {
-            # An image's ID needs no registry.
-            "image": cluster.engine("m1", "inspect", "-f", "{{.Id}}", image).stdout.strip(),
-            "command": ["sh", "-c", program.command],
-            "init": True,
+            "image": image,
+            "command": program.command,
+            "init": name in {"sqlite", "file"},
+            "working_dir": "/data" if name == "redis" else "/",
             "restart": "always",
-            "environment": {"MARIADB_ROOT_PASSWORD": "pw"},
+            "environment": {"MARIADB_ROOT_PASSWORD": "pw", "MARIADB_DATABASE": "shop"},
             "volumes": [program.mount],
-            "healthcheck": {"test": program.read.replace("$", "$$"), "interval": "2s"}
+            "healthcheck": {"test": program.check.replace("$", "$$"), "interval": "5s"}
             | {"start_period": "5m", "start_interval": "1s"},
             "deploy": {
                 "placement": {"constraints": ["node.role==worker"]},
@@ -106,7 +128,7 @@ def write_project(cluster, folder, backups):
         }
 
     services = {name: service(name, program) for name, program in SERVICES.items()}
-    volumes = {name: {} for name in ("mariadb", "redis", "sqlite")}
+    volumes = {name: {} for name in SERVICES if name != "file"}
     folder.mkdir()
     (folder / "app.db").touch()
     (folder / "compose.yml").write_text(json.dumps({"services": services, "volumes": volumes}))
@@ -157,15 +179,18 @@ class Shop:
         with ExitStack() as stack:
             logs = {name: self._start_client(name, stack) for name in self.acknowledged}
             for name, log in logs.items():
-                eventually(lambda log=log: log.read_text().count("\n") >= 50, f"{name} is written")
+                eventually(
+                    lambda log=log: log.read_text().count("\n") >= 50,
+                    f"{name} is written",
+                    within=WITHIN,
+                )
             yield
         for name, log in logs.items():
             self.acknowledged[name] |= set(filter(str.isdigit, log.read_text().split("\n")[:-1]))
 
     def _start_client(self, name, stack):
         self._next_number += 10_000
-        numbers = f"$(seq {self._next_number} {self._next_number + 1000})"
-        script = f"for n in {numbers}; do {SERVICES[name].write} && echo $n; sleep 0.1; done"
+        script = f"seq {self._next_number} {self._next_number + 1000} | {SERVICES[name].write}"
         container = self.container(name)
         engine = self.cluster.playground.layout.host(container["Host"]).engine_socket
         argv = ["docker", "-H", f"unix://{engine}", "exec", container["Id"], "sh", "-c", script]
@@ -194,17 +219,18 @@ class Shop:
 
 
 @pytest.mark.spoils_cluster
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(1800)
 def test_real_databases_keep_their_writes_their_containers_and_their_names(hosts, tmp_path):
-    load_images(hosts, tmp_path)
+    image = load_image(hosts, tmp_path / "image.tar")
     hosts.docker("m1", "secret", "create", "backup", "-", stdin="RESTIC_PASSWORD=open sesame\n")
     (tmp_path / "backups").mkdir()
-    write_project(hosts, tmp_path / "shop", tmp_path / "backups")
+    write_project(image, tmp_path / "shop", tmp_path / "backups")
     shop = Shop(hosts, tmp_path)
     shop.cli("node", "update", "--availability=pause", "w2")
     warnings = re.findall(r"(\w+) mounts only the file", shop.compose("up", "--wait").stderr)
     assert warnings == ["shop_file"]
     shop.cli("node", "activate", "w2")
+    shop.run("mongodb", f"{CLIENTS} mongodb_initiate")
     first = shop.identities()
 
     for step in (shop.crash, shop.restart, shop.stop_and_start, shop.reboot):
@@ -226,7 +252,8 @@ def test_real_databases_keep_their_writes_their_containers_and_their_names(hosts
         for name in before_backup:
             shop.cli("volume", "backup", f"shop_{name}")
     for name, numbers in before_backup.items():
-        shop.run(name, f"n=1; {SERVICES[name].write}")
+        shop.run(name, f"echo 1 | {SERVICES[name].write}")
+        assert "1" in shop.stored(name)
         shop.cli("volume", "restore", "--yes", f"shop_{name}")
         assert numbers <= shop.stored(name)
         assert "1" not in shop.stored(name)
