@@ -31,9 +31,10 @@ _DIFFERENCES: Final = {
     "`ps`": "It shows only the file's command, health check and published ports, not the image's. "
     "It lists no one-off and no sleeping service, and heeds `psFormat` only under `as-docker`.",
     "`run -d`": "It needs an admin. "
-    "[Its container](../one-offs.md#in-the-background-or-with-ports) is no orphan, cannot be "
-    "started again, and goes with `down`.",
-    "`run`": "Without `-d` it always removes its container, so `--name` has no effect. "
+    "[Its container](../one-offs.md#in-the-background-or-with-ports) cannot be started again, "
+    "and goes with `down`.",
+    "`run`": "Without `-d`, its container [stays only under `as-docker`]"
+    "(../one-offs.md#in-the-background-or-with-ports), and has no log. "
     "It runs no hooks. If the service is running and `run` names no program, the "
     "service's data is mounted [read-only](../one-offs.md#volumes).",
     "`run -t`, `exec -t`": "On a pipe they run without a terminal, where Compose's `run` fails.",

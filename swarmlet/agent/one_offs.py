@@ -109,7 +109,7 @@ class _OneOff:
         self._start = start
         self._ident = start.task.task_id
         self._templates = TemplateContextProvider(host.engine)
-        #: Whether it has started, and needs its client no longer.
+        #: Whether its container stays when the client has left.
         self.is_detached = False
         self._container = ""
         self._attached: trio.abc.HalfCloseableStream | None = None
@@ -146,8 +146,10 @@ class _OneOff:
             await self._create(task, control)
             for path, stream in self._lent:
                 await lent_paths.receive(self._engine, self._container, path, stream)
-            if self._start.request.detach:
+            if self._start.request.runs_in_background:
                 ended = await self._start_detached()
+            elif self._start.request.detach:
+                ended = await self._run_and_keep(control, client)
             else:
                 ended = await self._run(control, client)
             for path, stream in self._lent:
@@ -242,8 +244,7 @@ class _OneOff:
     async def _start_detached(self) -> OneOffEnded:
         try:
             # The client may use the container's ID as soon as it has it, on any manager.
-            report = ContainerReport(self._ident, self._container, self._start.name, running=True)
-            await self._host.attachments.report_one_offs([report])
+            await self._report(running=True)
             # Cancelled in the middle, it could run although its client is told that it does not.
             with trio.CancelScope(shield=True):
                 await self._engine.start(self._container)
@@ -251,6 +252,24 @@ class _OneOff:
         except (EngineError, NotFound) as exc:
             return _failure(exc, bodies.status_of_bad_command(exc.message))
         return OneOffEnded(0, container_id=self._container)
+
+    async def _run_and_keep(
+        self, control: Channel[OneOffOrder], client: SharedStream
+    ) -> OneOffEnded:
+        await self._report(running=True)
+        ended = await self._run(control, client)
+        if not ended.error:
+            # The script's next step must not wait for it. If no manager answers, the command has
+            # still succeeded, and the node's next comparison reports its end.
+            with trio.move_on_after(_CLEANUP_TIMEOUT), suppress(SwarmletError):
+                await self._report(running=False)
+            await self._close_attached()
+            self.is_detached = True
+        return ended
+
+    async def _report(self, *, running: bool) -> None:
+        report = ContainerReport(self._ident, self._container, self._start.name, running=running)
+        await self._host.attachments.report_one_offs([report])
 
     async def _run(self, control: Channel[OneOffOrder], client: SharedStream) -> OneOffEnded:
         engine, request = self._engine, self._start.request
@@ -312,6 +331,9 @@ class _OneOff:
                 self._container = ""
         self._host.payloads.release(self._ident)
         self._host.viewer_sockets.close(self._ident)
+        await self._close_attached()
+
+    async def _close_attached(self) -> None:
         if self._attached is not None:
             attached, self._attached = self._attached, None
             await trio.aclose_forcefully(attached)

@@ -37,6 +37,9 @@ from swarmlet.state.store import StoreView
 
 _WITH_PROCESS: Final = (TaskState.STARTING, TaskState.RUNNING)
 
+#: How many ended one-offs without a name a service keeps.
+MOST_EXPENDABLE: Final = 5
+
 
 # --- a service's tasks --------------------------------------------------------------------------
 
@@ -134,6 +137,7 @@ def record_of(view: StoreView, task: Task, name: str, request: OneOffRequest) ->
     """
     written = written_volumes(task.spec, task.service_id, task.service_name, task.number)
     followed = {name for group in volumes.groups_of(view, task) for name in group.names}
+    detach = request.detach
     return AttachedContainer(
         id=task.id,
         node_id=task.node_id,
@@ -145,6 +149,7 @@ def record_of(view: StoreView, task: Task, name: str, request: OneOffRequest) ->
             volumes=tuple(name for name in written if name in followed),
             detached_as=_detached_name(view, task, request),
             takes_clients=request.service_ports,
+            is_expendable=bool(detach and detach.is_attended and not detach.name),
         ),
     )
 
@@ -193,6 +198,20 @@ def detached_one_offs(view: StoreView) -> Iterator[tuple[AttachedContainer, OneO
     for container in view.attached_containers():
         if container.one_off and container.one_off.detached_as:
             yield container, container.one_off
+
+
+def displaced(view: StoreView, service: Service) -> list[AttachedContainer]:
+    """The ended one-offs of a service that must go before the next one is kept.
+
+    Each holds addresses, so a cron job without ``--rm`` would otherwise use up its network.
+    """
+    ended = [
+        container
+        for container, one_off in detached_one_offs(view)
+        if one_off.service_id == service.id and one_off.is_expendable and not container.live_one_off
+    ]
+    ended.sort(key=lambda container: container.created_at, reverse=True)
+    return ended[MOST_EXPENDABLE - 1 :]
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:

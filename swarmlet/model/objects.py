@@ -890,10 +890,12 @@ class OneOff(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     service_id: str
     limits: Resources = Resources()
     volumes: tuple[str, ...] = ()
-    #: If it runs without a client, its name for scripts. Its container then outlasts its end.
+    #: If its container outlasts its client, its name for scripts.
     detached_as: str = ""
     #: It gets the service's connections, in place of tasks.
     takes_clients: bool = False
+    #: Its client has seen its end and has not named it, so later one-offs may displace it.
+    is_expendable: bool = False
 
 
 class AttachedContainer(StoreObject, frozen=True, kw_only=True, gc=False):

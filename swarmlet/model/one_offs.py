@@ -28,6 +28,9 @@ class Detachment(msgspec.Struct, frozen=True, rename="pascal"):
     name: Annotated[str, msgspec.Meta(pattern=r"^([a-zA-Z0-9][a-zA-Z0-9_.-]{1,127})?$")] = ""
     #: The container is removed at its end.
     auto_remove: bool = False
+    #: It runs for its client like any one-off, and only its ended container stays. Where that is
+    #: not possible, it runs all the same.
+    is_attended: bool = False
 
 
 class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", omit_defaults=True):
@@ -61,6 +64,10 @@ class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", 
     #: It gets the connections to its service, which must have no task.
     service_ports: bool = False
 
+    @property
+    def runs_in_background(self) -> bool:
+        return self.detach is not None and not self.detach.is_attended
+
 
 class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """The body of a request for connections to a port of a service's tasks."""
@@ -93,13 +100,13 @@ class OneOffStarted(msgspec.Struct, frozen=True, tag=True):
 
 
 class OneOffEnded(msgspec.Struct, frozen=True, tag=True):
-    """The last message; the container is gone. With an ``error``, the command may not have run."""
+    """The last message. With an ``error``, the command may not have run."""
 
     exit_status: int
     error: str = ""
     code: str = ""
     advice: str = ""
-    #: The ID of a detached one-off's container, which is not gone, but has started.
+    #: The ID of a detached one-off's container, which has only started.
     container_id: str = ""
 
 

@@ -169,7 +169,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
     Plan: dict.fromkeys(("request_digest", "parts", "changes_nothing"), V0_7),
-    OneOff: {"detached_as": V0_7, "takes_clients": V0_7},
+    OneOff: {"detached_as": V0_7, "takes_clients": V0_7, "is_expendable": V0_7},
     JobRun: {"timed_out": V0_3, "only_exit_code": V0_5},
     ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},
     Task: {

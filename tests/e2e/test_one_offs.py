@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from swarmlet.control.one_offs import MOST_EXPENDABLE
 from swarmlet.playground import images
 
 from tests.e2e.cluster import IMAGE, eventually
@@ -306,6 +307,28 @@ def test_a_script_gets_the_log_and_the_status_of_a_detached_one_off_on_another_n
     compose(*start, "sleep 600")
     script(shop, "rm", "-f", "import")
     assert one_offs(shop) == []
+
+
+def test_a_script_copies_from_an_ended_one_off_until_it_removes_the_orphans(
+    shop, compose, tmp_path
+):
+    def run(*words):
+        project = ("compose", "-p", "blog", "-f", str(tmp_path / "compose.yml"))
+        return script(shop, *project, "run", "--pull=never", *words, check=False)
+
+    first = run("--name=tests", "app", "sh", "-c", "echo red | tee /report; exit 7")
+    assert (first.returncode, first.stdout) == (7, "red\n"), first.stderr
+    script(shop, "cp", "tests:/report", str(tmp_path))
+    assert (tmp_path / "report").read_text() == "red\n"
+    assert "orphan containers of compose run: tests" in run("--rm", "app", "true").stderr
+    assert len(one_offs(shop)) == 1
+    for _ in range(MOST_EXPENDABLE + 1):
+        assert run("app", "true").returncode == 0
+    eventually(lambda: len(one_offs(shop)) == MOST_EXPENDABLE + 1, "the oldest one is gone")
+    compose("run", "--pull=never", "--remove-orphans", "app", "true")
+    assert one_offs(shop) == []
+    # The fixture's down -v must get past it.
+    assert run("app", "true").returncode == 0
 
 
 def test_a_detached_one_off_serves_its_services_port_and_outlasts_its_daemon(shop, compose):

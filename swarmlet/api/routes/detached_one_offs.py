@@ -1,6 +1,5 @@
-"""Finds the one-offs of ``compose run -d``, and shows them to scripts as Compose's containers."""
+"""Finds the one-offs that outlast ``compose run``, and shows them as Compose's containers."""
 
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -10,12 +9,13 @@ from swarmlet.api.core import compose_containers
 from swarmlet.api.core.filters import Filters
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routes.remote_containers import COMMAND_SECONDS
-from swarmlet.control.one_offs import detached_one_offs
-from swarmlet.errors import AlreadyExists, NotFound
+from swarmlet.control.one_offs import detached_one_offs, displaced
+from swarmlet.errors import AlreadyExists, EngineError, NotFound
 from swarmlet.model.api.one_offs import DetachedOneOff
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
-from swarmlet.model.objects import AttachedContainer
+from swarmlet.model.objects import AttachedContainer, Service
+from swarmlet.state.commands import DetachContainers
 from swarmlet.state.lookup import find_service, node_name
 
 #: Seconds for which a name is awaited. A node reports a removal a moment after ``docker rm``.
@@ -23,7 +23,7 @@ _FREED_WITHIN: Final = 2.0
 
 
 async def list_detached(call: ApiCall, _: Nothing) -> list[DetachedOneOff]:
-    """The one-offs of a service that were started with ``compose run -d``."""
+    """The one-offs of a service whose containers have outlasted ``compose run``."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     return [
@@ -36,6 +36,12 @@ async def list_detached(call: ApiCall, _: Nothing) -> list[DetachedOneOff]:
         for container, one_off in detached_one_offs(view)
         if one_off.service_id == service.id and container.container_id
     ]
+
+
+async def make_room(call: ApiCall, service: Service) -> None:
+    """Delete the records of a service's oldest ended one-offs. Their nodes then remove them."""
+    for container in displaced(call.unfiltered.view(), service):
+        await call.backend.propose(DetachContainers(node_id=container.node_id, ids=(container.id,)))
 
 
 async def require_own_name(call: ApiCall, ident: str, name: str) -> None:
@@ -76,9 +82,13 @@ async def list_entries(call: ApiCall, criteria: Filters) -> list[Json]:
         if container.node_id != own_node:
             engine = await call.backend.engine_of(container.node_id)
         path = f"/containers/{container.container_id}/json"
-        with suppress(NotFound):  # it was removed a moment ago
+        try:
             answer = await engine.request("GET", path, seconds=COMMAND_SECONDS)
-            details = msgspec.json.decode(answer.body)
-            entry = compose_containers.one_off_entry(container, details, call.backend.now())
-            entries.append(entry | {"Names": [f"/{name}"], "Labels": labels})
+        except (NotFound, EngineError) as exc:
+            if isinstance(exc, NotFound) or exc.status == NotFound.http_status:
+                continue  # it was removed a moment ago
+            raise
+        details = msgspec.json.decode(answer.body)
+        entry = compose_containers.one_off_entry(container, details, call.backend.now())
+        entries.append(entry | {"Names": [f"/{name}"], "Labels": labels})
     return [entry for entry in entries if compose_containers.matches_entry(entry, criteria)]

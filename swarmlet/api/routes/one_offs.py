@@ -76,6 +76,11 @@ async def run_one_off(call: ApiCall) -> ApiResponse:
 def _admit_lasting(call: ApiCall, service: Service, request: OneOffRequest) -> OneOffRequest:
     """Check the requests to detach a one-off, and to give it ports. Raises SwarmletError."""
     view = call.unfiltered.view()
+    if request.detach and request.detach.is_attended:
+        # Only an admin could reach the container, and lent files would fill the node's disk.
+        is_possible = view.supports(capabilities.LASTING_ONE_OFFS) and call.caller.is_admin
+        if request.lent_paths or not is_possible:
+            request = replace(request, detach=None)
     if request.detach or request.service_ports:
         view.require(capabilities.LASTING_ONE_OFFS)
     if request.detach and not call.caller.is_admin:
@@ -245,6 +250,8 @@ async def _connect(
         async with stream:
             # Only now: a node takes a record for a leftover, unless it knows the one-off.
             record = one_offs.record_of(call.unfiltered.view(), task, name, request)
+            if record.one_off and record.one_off.is_expendable:
+                await detached_one_offs.make_room(call, service)
             await call.backend.propose(AttachContainer(container=record))
             _require_quota(call, service)
             if request.detach and request.detach.name:

@@ -9,6 +9,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup
 from swarmlet.cli.common.options import FILE, F
+from swarmlet.cli.compose import one_offs
 from swarmlet.cli.compose.options import INDEX, SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
@@ -16,9 +17,6 @@ from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.cli.task import cp, streams
 from swarmlet.cli.task.exec import run_inside, start_inside
 from swarmlet.cli.task.streams import CommandOptions, RemoteCommand
-from swarmlet.client.api import RemoteError
-from swarmlet.client.typed import ask
-from swarmlet.model.api.one_offs import LIST_DETACHED
 
 
 def command_options(function: F) -> F:
@@ -95,19 +93,18 @@ def execute(
 
     try:
         return run_in(task)
-    except NoSuchObject:
-        if how["index"] or not (one_off := _running_one_off(app, task)):
+    except NoSuchObject as error:
+        # Compose enters a one-off if no replica runs.
+        left = [] if how["index"] else one_offs.of_service(app, task)
+        running = [each.container_id for each in left if each.running]
+        if not running and is_standing_in():
+            # Scripts that wait for a service look for Compose's words.
+            replica = f" container #{how['index']}" if how["index"] else ""
+            message = f'service "{service}" is not running{replica}'
+            raise NoSuchObject(message, advice=error.advice) from error
+        if not running:
             raise
-    return run_in(one_off)
-
-
-def _running_one_off(app: App, service: str) -> str:
-    """The container of a detached one-off, which Compose enters if no replica runs; or ""."""
-    try:
-        listed = ask(app.client, LIST_DETACHED, id=service)
-    except RemoteError:  # only an admin has any, and only since 0.7
-        return ""
-    return next((each.container_id for each in listed if each.running), "")
+    return run_in(running[0])
 
 
 class _CopyOptions(TypedDict):

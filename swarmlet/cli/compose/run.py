@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.common.options import FILE, HUSH
-from swarmlet.cli.compose import deploying, run_mounts
+from swarmlet.cli.compose import deploying, one_offs, run_mounts
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.inside import ComposeCommandOptions, command_options, parse_command
 from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
@@ -19,6 +19,7 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack, report_stack_errors
 from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS
 from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stand_in import is_standing_in
 from swarmlet.cli.task.run import ENTRYPOINT, WRITE_VOLUMES, parse_entrypoint, run_one_off
 from swarmlet.client.typed import decode
 from swarmlet.errors import FailedPrecondition
@@ -91,8 +92,8 @@ class _RunOptions(ComposeCommandOptions):
 @click.option(
     "-d", "--detach", is_flag=True, help="Start it, print its container's ID, and return."
 )
-@click.option("--name", default="", metavar="NAME", help="With -d: its name under as-docker.")
-@click.option("--rm", is_flag=True, help="With -d: remove the container at its end, as without -d.")
+@click.option("--name", default="", metavar="NAME", help="The container's name under as-docker.")
+@click.option("--rm", is_flag=True, help="Remove the container, also with -d or under as-docker.")
 @click.option(
     "-P", "--service-ports", is_flag=True, help="Give it the ports of SERVICE, which must not run."
 )
@@ -107,8 +108,8 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
     """Run COMMAND once, in a new container of SERVICE as the files describe it now.
 
     The services that it depends on are started first. SERVICE itself is neither started nor
-    changed. Without -d, the container is removed at its end, and the exit status is that of
-    COMMAND.
+    changed. Without -d, the exit status is that of COMMAND, and the container is removed at its
+    end, except under as-docker.
 
     In a loop or a piped script, add </dev/null, or the container consumes the rest of the loop's
     input or of the script.
@@ -117,16 +118,16 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
         entrypoint=parse_entrypoint(how["entrypoint"]),
         write_volumes=how["write_volumes"],
         shares_volumes=True,
-        detach=Detachment(how["name"], auto_remove=how["rm"]) if how["detach"] else None,
+        detach=_detachment(how),
         service_ports=how["service_ports"],
     )
-    if settings.detach or settings.service_ports:
+    if settings.runs_in_background or settings.service_ports:
         _require_newer_manager(app)
     project = ComposeProject(app, [service])
     [service] = project.named
     env = [*_variables_in(app, how["env_from_file"]), *how["env"]]
     remote = parse_command(command, how | {"env": tuple(env)}, project.found.variables)
-    if settings.detach:
+    if settings.runs_in_background:
         remote = remote._replace(tty=False, ignores_stdin=True)
     mounts = run_mounts.parse_mounts(app, how["mounts"])
     selected = [service] if how["no_deps"] else with_dependencies(project.outline, [service])
@@ -144,6 +145,7 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
     images = deploying.ImageChoice(how["pull"], builds_all=how["build"])
     loaded, options = deploying.choose_images(app, project, loaded, options, images)
     treatments = dict.fromkeys(selected, Treatment.UPDATE) | {service: Treatment.IDLE}
+    one_offs.settle_orphans(app, project, removes=options.prune)
     asked = deploying.deploy_services(app, project, loaded, treatments, options)
     name = project.full_name(service)
     change = asked[name]
@@ -162,6 +164,15 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Unpack[_RunO
     template = replace(wanted.task_template, container_spec=container)
     settings = replace(settings, task_template=template)
     return run_one_off(app, name, remote, settings, loans)
+
+
+def _detachment(how: _RunOptions) -> Detachment | None:
+    if how["detach"]:
+        return Detachment(how["name"], auto_remove=how["rm"])
+    # Only a script under as-docker can use the ended container, as by docker cp.
+    if is_standing_in() and not how["rm"]:
+        return Detachment(how["name"], is_attended=True)
+    return None
 
 
 def _require_newer_manager(app: App) -> None:

@@ -8,7 +8,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import parse_pairs
-from swarmlet.cli.compose import deploying, foreground
+from swarmlet.cli.compose import deploying, foreground, one_offs
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.exits import AbortRule
 from swarmlet.cli.compose.logs import as_in_compose
@@ -154,6 +154,7 @@ def up(app: App, /, names: tuple[str, ...], **how: Unpack[_UpOptions]) -> int:
     )
     images = deploying.ImageChoice(how["pull"], how["build"], how["no_build"])
     loaded, options = deploying.choose_images(app, project, loaded, options, images)
+    one_offs.settle_orphans(app, project, removes=options.prune and not options.dry)
     if how["no_start"]:
         idle = dict.fromkeys(selected, Treatment.IDLE)
         options = options._replace(goal=Goal.WRITTEN, atomic=False)

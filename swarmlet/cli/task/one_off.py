@@ -77,7 +77,7 @@ class _Session:
         self._app = app
         self._connection = connection
         self._tty = request.tty
-        self._detaches = request.detach is not None
+        self._detaches = request.runs_in_background
         self._passes_input = passes_input
         self._control = Channel[OneOffReport](connection.open(), OneOffReport, peer="the node")
         self._command = connection.open()

@@ -24,6 +24,7 @@ def one_off_body(body: JsonObject, start: StartOneOff, *, owns_data: bool) -> Js
     }
     if request.detach:
         body["Labels"][DETACHED_LABEL] = start.task.task_id
+    if request.detach and request.runs_in_background:
         body["StdinOnce"] = False
         host = body["HostConfig"] | {"AutoRemove": request.detach.auto_remove}
     else:

@@ -6,7 +6,7 @@ from swarmlet.control import forwarding, one_offs, planned_work, reboots
 from swarmlet.control.volumes import notes
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model.objects import ContainerReport, NodeState
-from swarmlet.model.one_offs import OneOffRequest
+from swarmlet.model.one_offs import Detachment, OneOffRequest
 from swarmlet.model.specs import Availability, Placement
 from swarmlet.state import volumes
 from swarmlet.state.commands import (
@@ -168,3 +168,18 @@ def test_a_detached_one_off_holds_its_node_and_its_volumes_only_until_it_ends(wo
     world.ok(ReportContainers(node_id=home, reports=(report,)))
     assert bool(planned_work.one_off_lines(world.store, home)) == is_running
     assert volumes.has_one_off(world.store, world.group()) == is_running
+
+
+def test_only_the_oldest_ended_one_offs_that_nobody_named_or_detached_are_displaced(world):
+    node_id = database(world)
+    attended = Detachment(is_attended=True)
+    kept = [Detachment(), Detachment("report", is_attended=True), attended]
+    for number, detach in enumerate([*kept, *[attended] * one_offs.MOST_EXPENDABLE]):
+        ident = str(number) * 25
+        task = replace(one_offs.draft(world.store, world.found("db"), ident, ""), node_id=node_id)
+        record = one_offs.record_of(world.store, task, f"run{number}", OneOffRequest(detach=detach))
+        world.ok(AttachContainer(container=record))
+        report = ContainerReport(ident, str(number) * 64, record.name, running=number == 2)
+        world.ok(ReportContainers(node_id=node_id, reports=(report,)))
+        world.pass_time(1)
+    assert [each.name for each in one_offs.displaced(world.store, world.found("db"))] == ["run3"]
