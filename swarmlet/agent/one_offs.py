@@ -35,6 +35,7 @@ from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.core.volumes import mask_passwords
 from swarmlet.engine.open_files import DefaultOpenFiles
 from swarmlet.engine.read_ahead import ReadAhead
+from swarmlet.engine.task_slice import TaskSlice
 from swarmlet.errors import (
     EngineError,
     FailedPrecondition,
@@ -81,6 +82,7 @@ class OneOffHost(NamedTuple):
     viewer_sockets: ViewerSockets
     protected_volumes: Collection[str]
     open_files: DefaultOpenFiles
+    task_slice: TaskSlice
 
 
 async def serve_one_off(
@@ -237,6 +239,7 @@ class _OneOff:
     async def _create_container(self, body: JsonObject) -> None:
         incarnation = await self._engine.incarnation()
         await self._host.open_files.add_to(body, incarnation.name)
+        await self._host.task_slice.add_to(body, incarnation.name)
         # The engine would go on after a cancellation, and nobody would know of the container.
         with trio.CancelScope(shield=True):
             self._container = await self._engine.create(self._start.name, body)

@@ -104,6 +104,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     has_hooks: bool = False
     #: A deployer has written the service, and its stack has no grant for the managers.
     avoids_managers: bool = False
+    spares_machines: bool = False
     #: What the task's sidecars require of a node, apart from resources and constraints.
     sidecars: "tuple[TaskRequirements, ...]" = ()
 
@@ -137,6 +138,8 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         is_free = not task.main_task and not self.avoids_managers
         if is_free and needs_workers(view, service):
             return replace(self, avoids_managers=True).with_sidecars(view, task)
+        if service and service.spares_machines and not self.spares_machines:
+            return replace(self, spares_machines=True).with_sidecars(view, task)
         if not sidecars:
             return self
         specs = (version_to_start(sidecar).spec.template for sidecar in sidecars)
@@ -150,12 +153,15 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             sidecars=members,
         )
 
+    def has_capacity(self, load: NodeInfo) -> bool:
+        return load.has_capacity(self.reservations, spares_machine=self.spares_machines)
+
     def failed_filter(self, load: NodeInfo) -> FilterReason | None:
         """The first filter that the node fails; None when it may take one more of these tasks."""
         node = load.node
         if not node.schedulable:
             return FilterReason.NOT_READY
-        if not load.has_capacity(self.reservations):
+        if not self.has_capacity(load):
             return FilterReason.RESOURCES
         reason = self.mismatch(node)
         return self.failed_colocation_filter(load) if reason is None else reason
@@ -193,7 +199,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
 
     def failed_capacity_filter(self, load: NodeInfo) -> FilterReason | None:
         """The first load-dependent filter, such as free resources, that a node fails, if any."""
-        if not load.has_capacity(self.reservations):
+        if not self.has_capacity(load):
             return FilterReason.RESOURCES
         return self.failed_colocation_filter(load)
 

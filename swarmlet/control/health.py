@@ -646,7 +646,7 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
         yield None
     # If a node has room and refuses the task for another reason, resources are not what it lacks.
     if all(needs.failed_filter(load) is FilterReason.RESOURCES for load in loads):
-        lines += _missing_resources(needs.reservations, loads)
+        lines += _missing_resources(needs, loads)
     return tuple(lines)
 
 
@@ -665,12 +665,11 @@ def _unmet_constraints(constraints: tuple[str, ...], loads: list[NodeInfo]) -> I
     yield f"none of {len(loads)} nodes meets all constraints: {counts}"
 
 
-def _missing_resources(reservations: Resources, loads: list[NodeInfo]) -> Iterator[str]:
+def _missing_resources(needs: TaskRequirements, loads: list[NodeInfo]) -> Iterator[str]:
     """Name the resources that no node has enough of, or say that no node has all at once."""
-    required = {
-        kind: quantity for kind, quantity in _amounts_by_kind(reservations).items() if quantity
-    }
-    free = {load.node.hostname: _free_resources(load) for load in loads}
+    amounts = _amounts_by_kind(needs.reservations)
+    required = {kind: quantity for kind, quantity in amounts.items() if quantity}
+    free = {load.node.hostname: _free_resources(load, needs) for load in loads}
     any_shortage = False
     for kind, quantity in required.items():
         max_free, host = max((rest.get(kind, 0), host) for host, rest in free.items())
@@ -686,9 +685,10 @@ def _missing_resources(reservations: Resources, loads: list[NodeInfo]) -> Iterat
         yield f"no node has {summary} free together"
 
 
-def _free_resources(load: NodeInfo) -> dict[str, float]:
+def _free_resources(load: NodeInfo, needs: TaskRequirements) -> dict[str, float]:
     owned = _amounts_by_kind(load.node.description.resources) if load.node.description else {}
-    reserved = {_MEMORY: load.memory, _PROCESSORS: load.cpus / 1e9, **load.generic}
+    reserved = {_PROCESSORS: load.cpus / 1e9, **load.generic}
+    owned[_MEMORY] = load.free_memory(spares_machine=needs.spares_machines)
     return {kind: max(0, quantity - reserved.get(kind, 0)) for kind, quantity in owned.items()}
 
 

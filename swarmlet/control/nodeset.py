@@ -73,16 +73,20 @@ class NodeInfo(msgspec.Struct):
         capacity = self.capacity
         return max(cpus / (capacity.nano_cpus or 1), memory / (capacity.memory_bytes or 1))
 
-    def has_capacity(self, reservations: Resources) -> bool:
+    def free_memory(self, *, spares_machine: bool) -> int:
+        """The memory that is not reserved; see :attr:`Service.spares_machines`."""
+        description = self.node.description
+        kept = description.kept_memory if description and spares_machine else 0
+        return self.capacity.memory_bytes - kept - self.memory
+
+    def has_capacity(self, reservations: Resources, *, spares_machine: bool = False) -> bool:
         """Whether these reservations fit beside the current ones. Empty reservations always fit."""
         description = self.node.description
         capacity = description.resources if description else _NO_RESOURCES
         if reservations.nano_cpus and reservations.nano_cpus > capacity.nano_cpus - self.cpus:
             return False
-        if (
-            reservations.memory_bytes
-            and reservations.memory_bytes > capacity.memory_bytes - self.memory
-        ):
+        memory = reservations.memory_bytes
+        if memory and memory > self.free_memory(spares_machine=spares_machine):
             return False
         if not reservations.generic_resources:
             return True

@@ -134,7 +134,7 @@ def may_fit(view: StoreView, policies: PolicyIndex, task: Task, loads: Iterable[
     inherits_room = replacement.predecessor_of(view, task) is not None
     return any(
         load.node.schedulable
-        and (preempts or inherits_room or load.has_capacity(needs.reservations))
+        and (preempts or inherits_room or needs.has_capacity(load))
         and needs.mismatch(load.node) is None
         for load in loads
     )

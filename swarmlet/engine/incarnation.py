@@ -33,8 +33,7 @@ def engine_incarnation(peer: bytes) -> Incarnation:
     """Identify the run of the engine whose socket has these peer credentials."""
     boot = _boot()
     pid, _, _ = UCRED.unpack(peer)
-    pids = [pid] if pid > 1 else _engines()  # 1: systemd; 0: outside this process namespace
-    ticks = {p: t for p in pids if (t := _start_ticks(p)) is not None}
+    ticks = {p: t for p in engine_processes(pid) if (t := _start_ticks(p)) is not None}
     name = ",".join([boot, *(f"{p}@{t}" for p, t in sorted(ticks.items()))])
     if len(ticks) != 1:
         return Incarnation(name=name, started_at=Instant(0))
@@ -42,6 +41,11 @@ def engine_incarnation(peer: bytes) -> Incarnation:
     return Incarnation(
         name=name, started_at=_boot_offset_to_instant(since_boot / os.sysconf("SC_CLK_TCK"))
     )
+
+
+def engine_processes(peer: int) -> list[int]:
+    """The processes that may be the engine, if this process is behind its socket."""
+    return [peer] if peer > 1 else _engines()  # 1: systemd; 0: outside this process namespace
 
 
 def host_incarnation() -> Incarnation:

@@ -546,6 +546,9 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
     registry_auth: str = ""
     previous_registry_auth: str = ""
     scaling: ScalingStatus | None = None
+    #: Its tasks cannot reserve the memory that a machine needs for itself. This is false for a
+    #: service from before 0.7, whose tasks might else find no node after their next restart.
+    spares_machines: bool = False
 
     def __hash__(self) -> int:
         """Hash by ID, so that a service can be a weak cache key; its labels are not hashable."""
@@ -685,6 +688,8 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     newest_format: int = 0
     #: The supplies that the node is nearly out of.
     short_of: tuple[Supply, ...] = ()
+    #: The part of its memory that the machine itself needs.
+    kept_memory: int = 0
 
     @property
     def runtimes(self) -> list[str]:

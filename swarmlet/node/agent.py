@@ -27,6 +27,7 @@ from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.engine.client import Engine
 from swarmlet.engine.open_files import DefaultOpenFiles
+from swarmlet.engine.task_slice import TaskSlice
 from swarmlet.errors import (
     REFUSALS,
     EngineError,
@@ -157,6 +158,7 @@ class Agent:
             viewer_sockets=viewer_sockets,
             protected_volumes=self.volume_ledger.protected,
             open_files=DefaultOpenFiles(engine),
+            task_slice=TaskSlice(engine),
         )
         self._started = trio.Event()
         self._worker = Worker(
@@ -199,7 +201,7 @@ class Agent:
 
     def _report(self, task_id: str, status: TaskStatus) -> None:
         self.session.report(task_id, status)
-        self.pressure.task_news.notify()
+        self.pressure.task_news.set()
 
     def _note_out_of_memory(self, task: Assignment) -> None:
         self.usage_collector.note_out_of_memory(task)
@@ -373,6 +375,7 @@ class Agent:
             network_version=paths.NETWORK_VERSION,
             checks_readiness=True,
             short_of=self.pressure.short_of,
+            kept_memory=self.pressure.kept_memory(),
             unreached=self.networking.unreached()[:MAX_UNREACHED],
             unreached_tunnels=self.networking.unreached_tunnels()[:MAX_UNREACHED],
             credentials=self._renewer.credentials(),

@@ -294,6 +294,7 @@ async def _gather_facts(
             blocks_transit=plan.host.blocks_transit,
             address_conflict=worst_conflict(facts.subnets, tables),
             on_ssh_port=await probe.services_on_ssh_port(tables),
+            task_cap=await membership.agent.pressure.check_cap(),
             lego=await _lego_facts(membership),
         )
     manager = membership.role_manager.manager if membership else None

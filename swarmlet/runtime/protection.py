@@ -20,7 +20,7 @@ CGROUPS: Final = Path("/sys/fs/cgroup")
 
 _UNIT: Final = f"system.slice/{systemd.FILE.name}"
 
-#: A cgroup beside those of the tasks, so that its programs together count as one more task.
+#: A cgroup beside that of the daemon, without its reserve of memory and its share of processors.
 _BULK_WORK: Final = "system.slice/swarmlet-bulk-work"
 
 #: The program does these steps itself, or it could start children before they are done.

@@ -10,12 +10,22 @@ from typing import Final
 
 FILE: Final = Path("/etc/systemd/system/swarmletd.service")
 
+#: The slice for the containers of tasks, where systemd manages their cgroups.
+TASK_SLICE: Final = FILE.with_name("swarmlet.slice")
+
+#: This directory exists only while systemd runs, so not while a disk image is prepared.
+BOOTED: Final = Path("/run/systemd/system")
+
 #: The programs that ``setup`` installs. Not below /opt/swarmlet, which may be a checkout.
 VERSIONS: Final = Path("/opt/swarmlet-versions")
 
 
 def is_installed() -> bool:
     return FILE.exists()
+
+
+def is_running() -> bool:
+    return BOOTED.exists()
 
 
 def program_path() -> Path:

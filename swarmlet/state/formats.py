@@ -116,6 +116,7 @@ V0_6: Final = FORMATS["0.6"]
 #: A stack has a standing: its wanted and its proven versions.
 #: A plan has a hash of its request. One that waits may have parts, and may change nothing.
 #: A one-off may run without a client, and may take its service's connections.
+#: A node says how much memory it keeps for itself, and a new service cannot reserve that.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -137,7 +138,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     | dict.fromkeys(("cause", "failed_task", "plain_reason", "by_hand"), V0_5),
     RouteRecord: dict.fromkeys(("options", "passwords", "guarded_port"), V0_4)
     | {"newer_options": V0_5},
-    Service: {"scaling": V0_2},
+    Service: {"scaling": V0_2, "spares_machines": V0_7},
     ServiceChange: {"stopped_at": V0_6},
     StoredImage: dict.fromkeys(("architectures", "open_to", "built_for"), V0_5),
     UpdateStatus: {
@@ -166,6 +167,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "runs_hooks": V0_6,
         "newest_format": V0_7,
         "short_of": V0_7,
+        "kept_memory": V0_7,
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
     Plan: dict.fromkeys(("request_digest", "parts", "changes_nothing"), V0_7),

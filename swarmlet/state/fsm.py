@@ -250,6 +250,8 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
     fields["attachments"] = endpoint.attachments
     fields["ports"] = endpoint.ports
     fields["written"] = store.index
+    is_new_format = store.effective_format >= formats.V0_7
+    fields["spares_machines"] = old.spares_machines if old else is_new_format
     if old is None or _needs_new_version(store, command, old, endpoint, is_confined=is_confined):
         fields["spec_version"] = store.index
     else:

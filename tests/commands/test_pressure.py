@@ -13,7 +13,8 @@ from swarmlet.model.specs import Role
 from swarmlet.node.pressure.core.rule import SLOWEST_LOOK
 from swarmlet.rpc.core.messages import SessionSettings, Welcome
 from swarmlet.runtime.clock import SECOND
-from swarmlet.state.store import StoreView
+from swarmlet.state import formats
+from swarmlet.state.store import Store, StoreView
 
 from tests.commands.outages import restart_daemon, take_down
 from tests.sim.cluster import supplies
@@ -234,3 +235,31 @@ def test_a_client_of_one_stack_learns_no_names_from_a_shortage(cluster):
     assert len(listed(limited)) == 3
     assert "secret" not in repr(listed(limited))
     assert "secret" in repr(listed(view))
+
+
+def reserving(name, size):
+    reservations = {"Resources": {"Reservations": {"MemoryBytes": size}}}
+    return service_spec(name, "serves:1", template=reservations)
+
+
+def test_a_new_service_cannot_reserve_what_its_machine_needs(cluster):
+    limit(cluster, Supply.MEMORY, 8192 * MIB)
+    restart_daemon(cluster)
+    cluster.ok("service", "create", "-d", "--name=big", "--reserve-memory=8000m", "serves:1")
+    cluster.sleep(5)
+    assert "at most 7.5GiB is free, on n1" in cluster.run("service", "why", "big").out
+    cluster.create(reserving("fits", 7680 * MIB))
+
+
+def test_a_service_from_an_older_release_keeps_the_room_that_it_had(cluster, monkeypatch):
+    limit(cluster, Supply.MEMORY, 8192 * MIB)
+    restart_daemon(cluster)
+    with monkeypatch.context() as older:
+        of_last_release = property(lambda _: formats.V0_6, lambda *_: None)
+        older.setattr(Store, "effective_format", of_last_release, raising=False)
+        cluster.create(reserving("old", 8000 * MIB))
+    cluster.ok("service", "scale", "old=0")
+    cluster.ok("service", "scale", "old=1")
+    cluster.ok("service", "update", "--force", "old")
+    assert next(iter(cluster.world.view.nodes())).description.kept_memory == 512 * MIB
+    assert cluster.machines["n1"].engine.running("old")

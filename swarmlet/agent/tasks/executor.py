@@ -38,6 +38,7 @@ from swarmlet.engine.core import volumes as core_volumes
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.open_files import DefaultOpenFiles
+from swarmlet.engine.task_slice import TaskSlice
 from swarmlet.errors import (
     EngineError,
     NotFound,
@@ -98,6 +99,7 @@ class TaskExecutor:
         self._hooks = HookRunner(engine, watcher.secrets_of)
         self._version_trials = VersionTrials(engine)
         self._open_files = DefaultOpenFiles(engine)
+        self._task_slice = TaskSlice(engine)
         self._handover = ContainerHandover(
             engine,
             watcher,
@@ -276,6 +278,7 @@ class TaskExecutor:
                 if config := await rotation.log_config(task.spec, body["Image"], incarnation):
                     body["HostConfig"]["LogConfig"] = config
             await self._open_files.add_to(body, self._watcher.incarnation)
+            await self._task_slice.add_to(body, self._watcher.incarnation)
             container_id = await self._engine.create(handle.task.name, body)
         self._handles.record_takeover(handle, None)
         task_id = handle.task.task_id

@@ -50,15 +50,20 @@ _PODMAN_ORDER: Final = f"""\
 Before={systemd.FILE.name}
 """
 
+#: With the default dependencies, a shutdown would stop this slice, and so all tasks, at once.
+_TASK_SLICE: Final = """\
+# Written by `swarmlet install`. swarmletd limits the memory and the processes of this slice.
+[Unit]
+Description=Containers of swarmlet's tasks
+DefaultDependencies=no
+"""
+
 #: Ubuntu's nightly upgrades restart each service whose libraries have changed, on all machines
 #: within one hour. With autolock, the cluster would have no manager in the morning.
 _RESTART_EXCEPTION: Final = f"""\
 # Written by `swarmlet install`. A restart would lock a manager that has autolock.
 $nrconf{{override_rc}}{{qr(^{systemd.FILE.stem}\\.service$)}} = 0;
 """
-
-#: This directory exists only while systemd runs, so not while a disk image is prepared.
-_BOOTED: Final = Path("/run/systemd/system")
 
 
 class InstallPaths(NamedTuple):
@@ -87,6 +92,10 @@ class InstallPaths(NamedTuple):
         return self.state / "node.json"
 
     @property
+    def task_slice(self) -> Path:
+        return self.unit.with_name(systemd.TASK_SLICE.name)
+
+    @property
     def podman_order(self) -> Path:
         """The path of the systemd drop-in that applies to all Podman containers."""
         return self.unit.parent / "libpod-.scope.d" / "swarmlet.conf"
@@ -96,6 +105,7 @@ class InstallPaths(NamedTuple):
         links = (link for link in self.links if is_swarmlet_link(link))
         files = (
             self.unit,
+            self.task_slice,
             self.podman_order,
             self.manual,
             *self.completions.values(),
@@ -148,7 +158,7 @@ def systemctl(*words: str) -> None:
 
     While systemd does not run, units are only enabled or disabled for the next boot.
     """
-    if not _BOOTED.exists():
+    if not systemd.BOOTED.exists():
         if words[0] in {"start", "daemon-reload"}:
             return
         words = tuple(word for word in words if word != "--now")
@@ -308,6 +318,7 @@ class Installer:
         # systemd takes an empty unit, as a power cut would leave it, for a masked one.
         text = text.replace("@SWARMLET@", command)
         durable.replace_file(self._paths.unit, text.encode(), mode=0o644)
+        durable.replace_file(self._paths.task_slice, _TASK_SLICE.encode(), mode=0o644)
         if uses_podman(config):
             self._paths.podman_order.parent.mkdir(exist_ok=True)
             durable.replace_file(self._paths.podman_order, _PODMAN_ORDER.encode(), mode=0o644)
@@ -337,7 +348,7 @@ class Installer:
 
     def _start(self, *, running: bool) -> None:
         name, note = self._paths.unit.name, self._app.note
-        if not _BOOTED.exists():
+        if not systemd.BOOTED.exists():
             note("swarmletd starts when this machine boots.")
             return
         if running:

@@ -21,7 +21,10 @@ def why_no_node_suits(view: StoreView, plan: Plan, step: PlanStep) -> str:
         return "no active node meets its constraints and its platform"
     # By the present load, a full cluster would refuse a version that fits in place of the old one.
     loads = (_lasting_load(view, plan, node, spec) for node in eligible)
-    if not any(load.has_capacity(spec.task_template.reservations) for load in loads):
+    old = view.service(step.service_id)
+    spares_machine = old is None or old.spares_machines
+    reserved = spec.task_template.reservations
+    if not any(load.has_capacity(reserved, spares_machine=spares_machine) for load in loads):
         return "no node has room for its reservations"
     return ""
 

@@ -169,7 +169,9 @@ def has_room(view: StoreView, group: VolumeGroup, node: Node) -> bool:
     ]
     cpus = sum(r.nano_cpus for r in reserved)
     memory = sum(r.memory_bytes for r in reserved)
-    return load_of(view, node).has_capacity(Resources(nano_cpus=cpus, memory_bytes=memory))
+    spares_machine = any(service.spares_machines for service in services_of(view, group))
+    needed = Resources(nano_cpus=cpus, memory_bytes=memory)
+    return load_of(view, node).has_capacity(needed, spares_machine=spares_machine)
 
 
 def colocation_needs(view: StoreView, group: VolumeGroup) -> list[TaskRequirements]:

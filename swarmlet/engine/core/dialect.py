@@ -93,6 +93,9 @@ class EngineDialect:
     #: Whether it gives each container a high limit of open files, as far as it can grant one.
     limits_open_files: ClassVar[bool] = False
 
+    #: Whether its settings can name a cgroup for all containers.
+    has_parent_setting: ClassVar[bool] = True
+
     def supports_systemd(self, info: Json) -> bool:
         """Whether the engine can use systemd timers, judging by its ``GET /info``."""
         return False
@@ -145,6 +148,7 @@ class PodmanDialect(EngineDialect):
     holds_containers = False
     times_checks = False
     limits_open_files = True
+    has_parent_setting = False
     details_logs = False
     keeps_log_files = False
     stopped_states: ClassVar[tuple[str, ...]] = ("created", "exited")

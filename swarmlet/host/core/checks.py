@@ -337,6 +337,27 @@ def _memory(context: CheckContext) -> CheckOutcome:
     return OK, detail, ""
 
 
+def _task_cap(context: CheckContext) -> CheckOutcome:
+    cap = context.facts.task_cap
+    if cap is None:
+        return None
+    if cap.obstacle:
+        detail = f"tasks can take all memory or processes of this machine: {cap.obstacle}"
+        return WARNING, detail, "give the services --limit-memory and --limit-pids"
+    if cap.outside:
+        detail = (
+            "the cgroup of some tasks also holds programs of the machine, so they have no common "
+            f"limit of memory and processes ({cap.outside} of this node's containers)"
+        )
+        fix = (
+            "only new containers get it: run sudo swarmlet install if you have upgraded by hand, "
+            "and when it suits you, swarmlet service update --force SERVICE"
+        )
+        return WARNING, detail, fix
+    memory = format_bytes(cap.memory)
+    return OK, f"tasks together get at most {memory} and {cap.processes} processes", ""
+
+
 # --- the engine ----------------------------------------------------------------------------------
 
 
@@ -864,6 +885,7 @@ CHECKS: Final[Mapping[str, Callable[[CheckContext], CheckOutcome]]] = {
     "clock": _clock,
     "disk": _disk,
     "memory": _memory,
+    "task-cap": _task_cap,
     "daemon": _daemon,
     "membership": _membership,
     "advertised": _advertised_address,

@@ -143,6 +143,19 @@ class ReachFacts(_Facts, frozen=True, kw_only=True):
     outdated: tuple[str, ...] = ()
 
 
+class TaskCapFacts(_Facts, frozen=True, kw_only=True):
+    """The most memory and processes that a node's tasks can have together; 0 for no limit.
+
+    ``obstacle`` is why a limit could not be set. ``outside`` counts the containers whose cgroup
+    also holds programs of the machine, and so can have none.
+    """
+
+    memory: int = 0
+    processes: int = 0
+    obstacle: str = ""
+    outside: int = 0
+
+
 class HostFacts(_Facts, frozen=True, kw_only=True):
     """All facts about a machine that ``doctor`` checks.
 
@@ -179,6 +192,8 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     disks: tuple[DiskFacts, ...] = ()
     memory: int = 0
     memory_free: int = 0
+    #: None while no task runs. Daemons before 0.7 omit it.
+    task_cap: TaskCapFacts | None = None
     taken_addresses: tuple[str, ...] = ()
     subnets: tuple[str, ...] = ()
     #: The worst overlap of ``subnets`` with this node's cluster. Daemons before 0.6 omit it.

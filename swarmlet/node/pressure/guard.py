@@ -22,12 +22,14 @@ from swarmlet.agent.usage import RunningTask
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import NotFound, SwarmletError
+from swarmlet.model.api.host_facts import TaskCapFacts
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.model.objects import slot_number
 from swarmlet.model.pressure import Shortage, Supply, SupplyHolder, mounts_data
 from swarmlet.node.pressure import task_files
+from swarmlet.node.pressure.cap import TaskCap
 from swarmlet.node.pressure.core.report import Harm, ShortageRecord, describe
 from swarmlet.node.pressure.core.rule import (
     QUICKEST_LOOK,
@@ -36,6 +38,7 @@ from swarmlet.node.pressure.core.rule import (
     SupplyLevel,
     SupplyWatch,
 )
+from swarmlet.node.pressure.core.shares import kept_for_machine
 from swarmlet.node.pressure.gauges import KernelGauges
 from swarmlet.node.pressure.task_files import TaskOnDisk
 from swarmlet.rpc.core.messages import Assignment
@@ -60,6 +63,9 @@ ENGINE_TIMEOUT: Final = 10.0
 #: Seconds by which the news of a kill may follow the shortage that caused it.
 KILL_NOTICED_WITHIN: Final = 20.0
 
+#: Seconds between two looks at the list of containers, so that many starts share one.
+_NEWS_PAUSE: Final = 0.25
+
 
 class PressureGuard:
     """``on_change`` is called when :attr:`short_of` has changed."""
@@ -78,11 +84,13 @@ class PressureGuard:
         self._may_end_tasks = may_end_tasks
         self._on_change = on_change
         self._clock = clock
-        #: To be notified at each new status of a task.
+        #: To be set at each new status of a task.
         self.task_news = Wakeup()
         #: The supplies that this node is nearly out of.
         self.short_of: tuple[Supply, ...] = ()
         self._gauges = KernelGauges()
+        self._cap = TaskCap(self._gauges)
+        self._new_container = Wakeup()
         self._watches: dict[tuple[Supply, str], SupplyWatch] = {}
         self._records = defaultdict[Supply, ShortageRecord](ShortageRecord)
         self._names: dict[Supply, dict[str, SupplyHolder]] = {}
@@ -90,12 +98,24 @@ class PressureGuard:
         self._small_leftovers = defaultdict[Supply, set[str]](set)
         self._engine_info: Json = None
         self._disk_thread = trio.CapacityLimiter(1)  # a disk that hangs holds only one thread
-        self._setbacks = (Setbacks(), Setbacks())
+        self._setbacks = (Setbacks(), Setbacks(), Setbacks())
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:  # a slow disk must not delay a look at memory
             nursery.start_soon(self._repeat, self._look_at_kernel, self._setbacks[0])
             nursery.start_soon(self._repeat, self._look_at_disks, self._setbacks[1])
+            nursery.start_soon(self._repeat, self._follow_containers, self._setbacks[2])
+
+    def kept_memory(self) -> int:
+        """The memory that tasks cannot reserve, since the machine itself needs it."""
+        return kept_for_machine(Supply.MEMORY, self._gauges.machine_size(Supply.MEMORY))
+
+    async def check_cap(self) -> TaskCapFacts | None:
+        """Set the cap of the running tasks again, and say what it is. None if no task runs."""
+        containers = [container for _, container in self._worker.running()]
+        if self._gauges.find_cgroups(containers):
+            self._new_container.set()
+        return await self._cap.apply() if self._gauges.sees_containers else None
 
     def faults(self) -> Faults:
         return {Fault.PRESSURE: "; ".join(filter(None, (s.lasting for s in self._setbacks)))}
@@ -122,28 +142,31 @@ class PressureGuard:
 
     # --- memory and processes -------------------------------------------------------------------
 
+    async def _follow_containers(self) -> None:
+        """Cap the cgroups of new containers, and wait for more."""
+        if self._gauges.find_cgroups(container for _, container in self._worker.running()):
+            await self._cap.apply()
+            self._new_container.set()  # it may show a limit that is much nearer than the host's
+        await trio.sleep(_NEWS_PAUSE)
+        await self.task_news.take()
+
     async def _look_at_kernel(self) -> None:
         """Look once, and wait until the next look is due."""
-        if not self._gauges.knows_cgroups:
-            for _, container in self._worker.running()[:1]:
-                self._gauges.find_cgroups(container)
         watches = self._observe(self._gauges.levels(), on_disk=False)
         for watch in watches:
             if watch.needs_holdings(trio.current_time()):
                 self._measure_in_kernel(watch)
             if await self._relieve(watch):
                 return  # the other levels are out of date
-        if self._gauges.knows_cgroups:
-            await trio.sleep_until(_next_look(watches))
-        else:  # the first task may show a limit that is much nearer than the host's
-            await self.task_news.wait_until(_next_look(watches))
+        await self._new_container.wait_until(_next_look(watches))
+        self._new_container.clear()
 
     def _measure_in_kernel(self, watch: SupplyWatch) -> None:
         supply = watch.level.supply
         running = self._worker.running()
         holdings = []
         for task, container in running:
-            amount = self._gauges.held(container, supply)
+            amount = self._gauges.held(container, supply, watch.level.place)
             if amount is None:
                 continue
             is_new = 0 <= self._clock() - container.started_at < JUST_STARTED

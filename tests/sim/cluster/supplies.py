@@ -55,6 +55,10 @@ def _here() -> Supplies:
     return of(PROCESS.get().machine)
 
 
+def _held(_gauges, container, supply, _place="") -> int:
+    return _here().held(supply, container.id)
+
+
 def _kill(_gauges, container) -> bool:
     PROCESS.get().machine.engine.end(container.id, 137)
     return True
@@ -72,9 +76,10 @@ def _measure_tasks(level, tasks, _now) -> list[Holding]:
 
 
 REPLACEMENTS = [
-    (gauges.KernelGauges, "knows_cgroups", True),
+    (gauges.KernelGauges, "find_cgroups", lambda _, containers: False),
+    (gauges.KernelGauges, "machine_size", lambda _, supply: _here().sizes.get(supply, 0)),
     (gauges.KernelGauges, "levels", lambda _: _here().levels(on_disk=False)),
-    (gauges.KernelGauges, "held", lambda _, container, supply: _here().held(supply, container.id)),
+    (gauges.KernelGauges, "held", _held),
     (gauges.KernelGauges, "kill", _kill),
     (task_files, "disk_levels", lambda _info: _here().levels(on_disk=True)),
     (task_files, "measure_tasks", _measure_tasks),

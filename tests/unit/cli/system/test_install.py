@@ -14,7 +14,7 @@ from swarmlet.runtime import systemd
 @pytest.fixture(autouse=True)
 def booted(tmp_path, monkeypatch):
     """Pretend that systemd runs, and put ``systemctl`` and ``bash`` on the PATH."""
-    monkeypatch.setattr(install, "_BOOTED", tmp_path)
+    monkeypatch.setattr(install.systemd, "BOOTED", tmp_path)
     monkeypatch.setattr(install, "sync_installation", lambda: None)  # the real disks are busy
     for program in ("systemctl", "bash"):
         (tmp_path / program).touch(mode=0o755)
@@ -187,7 +187,7 @@ def test_install_refuses_while_a_daemon_runs_outside_systemd(cli, machine):
 
 
 def test_install_into_a_disk_image_only_enables_the_service(cli, machine, monkeypatch, booted):
-    monkeypatch.setattr(install, "_BOOTED", booted / "no")
+    monkeypatch.setattr(install.systemd, "BOOTED", booted / "no")
     result = cli("install")
     assert (result.status, machine.managed[-1]) == (0, "enable swarmletd.service")
     assert "when this machine boots" in result.err
@@ -210,7 +210,7 @@ def test_systemctl_only_enables_and_disables_units_while_systemd_does_not_run(bo
     install.systemctl("start", "one")
     with pytest.raises(CliError, match="systemctl stop one failed"):
         install.systemctl("stop", "one")
-    monkeypatch.setattr(install, "_BOOTED", booted / "no")
+    monkeypatch.setattr(install.systemd, "BOOTED", booted / "no")
     install.systemctl("start", "two")
     install.systemctl("disable", "--now", "two")
     assert calls.read_text().splitlines() == ["start one", "stop one", "disable two"]

@@ -24,6 +24,7 @@ from swarmlet.model.api.host_facts import (
     MembershipFacts,
     PortFacts,
     ReachFacts,
+    TaskCapFacts,
 )
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.encryption import Encryption
@@ -92,7 +93,7 @@ def test_doctor_judges_lego_by_a_test_run_and_not_by_whether_it_is_installed():
 
 def test_on_a_healthy_machine_every_check_is_ok_and_has_a_detail():
     results = results_of(replace(WELL, member=replace(MANAGER, needs_lego=True)))
-    silent = {"root", "roles", "peers", "encryption", "ipv6-clients", "ssh-port"}
+    silent = {"root", "roles", "peers", "encryption", "ipv6-clients", "ssh-port", "task-cap"}
     assert set(results) == CHECKS.keys() - silent
     assert {outcome.result for outcome in results.values()} == {OK}
     assert not [outcome for outcome in results.values() if outcome.fix or not outcome.detail]
@@ -347,3 +348,17 @@ def test_an_engine_with_rules_in_nftables_is_fine_unless_they_close_a_network():
 
 def test_the_ip_forward_check_mentions_that_only_containers_are_forwarded():
     assert "containers only" in results_of(replace(WELL, blocks_transit=True))["ip-forward"].detail
+
+
+@pytest.mark.parametrize(
+    ("cap", "result", "words"),
+    [
+        (TaskCapFacts(memory=1 << 30, processes=9), "ok", "at most 1GiB and 9 processes"),
+        (TaskCapFacts(processes=9, obstacle="it is read-only"), "warning", "it is read-only"),
+        (TaskCapFacts(memory=1, processes=9, outside=2), "warning", "2 of this node's containers"),
+    ],
+)
+def test_the_cap_of_the_tasks_is_ok_only_if_it_holds_them_all(cap, result, words):
+    outcome = results_of(replace(WELL, task_cap=cap))["task-cap"]
+    assert outcome.result == result
+    assert words in outcome.detail

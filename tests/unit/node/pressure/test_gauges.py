@@ -46,7 +46,7 @@ def gauges_of(root, files):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
     gauges = KernelGauges(root)
-    gauges.find_cgroups(CONTAINER)
+    gauges.find_cgroups([CONTAINER])
     return gauges
 
 
