@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.access.confinement import is_manager, needs_workers
 from swarmlet.control.nodeset import NodeInfo, host_ports
+from swarmlet.control.placement.measured_room import MeasuredRoom
 from swarmlet.control.placement.preferences import NO_AFFINITIES, Affinities
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.constraints import node_matches, normalize_architecture
@@ -48,6 +49,7 @@ class FilterReason(enum.IntEnum):
     HOOKS = 15
     CONFINEMENT = 16
     SHORTAGE = 21
+    MEASURED_USE = 22
 
 
 #: The filters that reject a node because of the tasks that run there.
@@ -83,6 +85,7 @@ _WORDS: Final = {
     FilterReason.HOOKS: "swarmlet is too old for post_start and pre_stop{on}",
     FilterReason.CONFINEMENT: "a deployer's tasks need the grant --managers{on}",
     FilterReason.SHORTAGE: "short of memory, disk space or processes{on}",
+    FilterReason.MEASURED_USE: "too little free memory{on} for its measured use",
 }
 
 
@@ -105,6 +108,8 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     #: A deployer has written the service, and its stack has no grant for the managers.
     avoids_managers: bool = False
     spares_machines: bool = False
+    #: Set for the replacement of a lost node's task, which must also fit by its measured use.
+    measured_room: MeasuredRoom | None = None
     #: What the task's sidecars require of a node, apart from resources and constraints.
     sidecars: "tuple[TaskRequirements, ...]" = ()
 
@@ -164,7 +169,13 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         if not self.has_capacity(load):
             return FilterReason.RESOURCES
         reason = self.mismatch(node)
-        return self.failed_colocation_filter(load) if reason is None else reason
+        if reason is not None:
+            return reason
+        return self.failed_colocation_filter(load) or self._failed_by_use(load)
+
+    def _failed_by_use(self, load: NodeInfo) -> FilterReason | None:
+        fits = self.measured_room is None or self.measured_room.fits(self.service_id, load)
+        return None if fits else FilterReason.MEASURED_USE
 
     def mismatch(self, node: Node) -> FilterReason | None:
         """The first filter that a node fails regardless of its load, such as a constraint."""
@@ -201,7 +212,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         """The first load-dependent filter, such as free resources, that a node fails, if any."""
         if not self.has_capacity(load):
             return FilterReason.RESOURCES
-        return self.failed_colocation_filter(load)
+        return self.failed_colocation_filter(load) or self._failed_by_use(load)
 
     def failed_colocation_filter(self, load: NodeInfo) -> FilterReason | None:
         """The host port, replica limit or affinity filter that a node fails, if any."""

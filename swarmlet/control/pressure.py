@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Final
 
+from swarmlet.control.placement.measured_room import MeasuredRoom
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.pressure import Supply
 from swarmlet.runtime.clock import SECOND, Nanos
@@ -40,6 +41,17 @@ def last_placed(view: StoreView, task: Task) -> Task | None:
     """The latest other task of a slot that had a node."""
     others = (t for t in view.tasks_in_slot(task.slot_key) if t.node_id and t.id != task.id)
     return max(others, key=lambda other: (other.created_at, other.id), default=None)
+
+
+def replaces_lost_task(view: StoreView, task: Task) -> bool:
+    """Whether the node on which a task's slot last ran is down."""
+    before = last_placed(view, task) if view.down_nodes() else None
+    return before is not None and before.node_id in view.down_nodes()
+
+
+def measured_room(view: StoreView) -> MeasuredRoom:
+    """The room for the tasks of the down nodes."""
+    return MeasuredRoom(filter(None, map(view.node, view.down_nodes())))
 
 
 def ended_predecessor(view: StoreView, task: Task) -> Task | None:

@@ -34,6 +34,7 @@ from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.network_policies.records import is_guarded
 from swarmlet.control.nodeset import NodeInfo, NodeSet
 from swarmlet.control.placement import preemption as control_preemption
+from swarmlet.control.placement.measured_room import MeasuredRoom
 from swarmlet.control.placement.measured_use import expected_usage
 from swarmlet.control.placement.preemption import Preemption, Preemptor
 from swarmlet.control.placement.preferences import NO_AFFINITIES, PolicyIndex
@@ -266,6 +267,7 @@ class _SchedulingPass:
 
     def _place(self, group: list[Task], needs: TaskRequirements) -> None:
         unpinned = []
+        replacing_lost = []
         has_mounts = group[0].has_mounts
         # A plugin may refuse its volume to a second node. And with a limit for each node, one task
         # could take the place of another's predecessor, and start before that has stopped.
@@ -298,7 +300,13 @@ class _SchedulingPass:
                 # On each node that it tried, it would bring other tasks into danger.
                 self._schedule_preassigned(task, needs, ended.node_id)
             elif not (stays and self._stays_on_node(task, needs)):
-                unpinned.append(task)
+                if pressure.replaces_lost_task(self._view, task):
+                    replacing_lost.append(task)
+                else:
+                    unpinned.append(task)
+        if replacing_lost:
+            by_use = replace(needs, measured_room=self._measured_room)
+            self._schedule_unpinned(replacing_lost, group, by_use)
         if unpinned:
             self._schedule_unpinned(unpinned, group, needs)
 
@@ -436,7 +444,7 @@ class _SchedulingPass:
                 self._assign(task, load)
             elif self._take_room_of_predecessor(task, needs):
                 continue
-            elif FilterReason.SHORTAGE in reasons and (load := self._short_node_for(task, needs)):
+            elif load := self._short_node_for(task, needs, reasons):
                 load.add_task(task)
                 self._assign(task, load)
             else:
@@ -447,19 +455,24 @@ class _SchedulingPass:
             first = set(islice((t.id for t in group if t.id not in self._placed), DETAILED_TASKS))
             lacks_room = not ROOM_FILTERS.isdisjoint(reasons)
             loads = self._nodes.loads.values()
-            with_room = (load for load in loads if not pressure.short_of(load.node))
+            with_room = (load for load in loads if _has_measured_room(load, needs))
             given_room = self._preempt(unplaced, needs, with_room)
             spared = self._spared_service
             for task in unplaced[given_room:]:
                 err = text if task.id in first else brief
                 self._refuse(task, err, TaskCause.NO_NODE, lacks_room=lacks_room, spared=spared)
 
-    def _short_node_for(self, task: Task, needs: TaskRequirements) -> NodeInfo | None:
-        """A node that takes a task although it is short, since no other node does.
+    def _short_node_for(
+        self, task: Task, needs: TaskRequirements, reasons: list[FilterReason]
+    ) -> NodeInfo | None:
+        """A node that takes a task although it is short or would be, since no other node does.
 
         Its slot's own node gets no more load by it, and else no update could mend a leak there.
         Any node is better than a service without a replica.
         """
+        if FilterReason.SHORTAGE not in reasons and FilterReason.MEASURED_USE not in reasons:
+            return None
+        needs = replace(needs, measured_room=None)
         before = pressure.last_placed(self._view, task)
         if before and self._can_take(before.node_id, needs):
             return self._nodes.loads[before.node_id]
@@ -574,6 +587,10 @@ class _SchedulingPass:
         return held_slots(self._view.nodes())
 
     @cached_property
+    def _measured_room(self) -> MeasuredRoom:
+        return pressure.measured_room(self._view)
+
+    @cached_property
     def _isolated_nodes(self) -> set[str]:
         return connectivity.isolated_nodes(self._view)
 
@@ -636,6 +653,12 @@ class _SchedulingPass:
             load.add_task(task, -1)
         for load, task in self._discounted:
             load.count_task(task, 1)
+
+
+def _has_measured_room(load: NodeInfo, needs: TaskRequirements) -> bool:
+    """Preemption frees reservations, and cannot tell whether it would free enough else."""
+    room = needs.measured_room
+    return not pressure.short_of(load.node) and (room is None or room.fits(needs.service_id, load))
 
 
 class _SpreadNode(Protocol):

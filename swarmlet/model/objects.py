@@ -11,7 +11,7 @@ import msgspec
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.forwarding import Attachment, TaskRecord
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE, NetworkSpec
-from swarmlet.model.pressure import Supply
+from swarmlet.model.pressure import MemoryUse, Supply
 from swarmlet.model.since import Introduced, knows
 from swarmlet.model.specs import (
     Availability,
@@ -690,6 +690,7 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     short_of: tuple[Supply, ...] = ()
     #: The part of its memory that the machine itself needs.
     kept_memory: int = 0
+    memory_use: MemoryUse | None = None
 
     @property
     def runtimes(self) -> list[str]:
@@ -771,6 +772,16 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
     description: NodeDescription | None = None
     status: NodeStatus = msgspec.field(default_factory=NodeStatus)
     manager_addr: str = ""
+
+    def is_only_measured_since(self, old: "Node") -> bool:
+        """Whether it differs from an earlier version only in its use of memory."""
+        if old.description is None or self.description is None:
+            return False
+        use = self.description.memory_use
+        if use == old.description.memory_use:
+            return False
+        description = msgspec.structs.replace(old.description, memory_use=use)
+        return self == msgspec.structs.replace(old, description=description, version=self.version)
 
     @property
     def hostname(self) -> str:

@@ -75,6 +75,15 @@ class Shortage(msgspec.Struct, frozen=True, kw_only=True):
     cleared: tuple[SupplyHolder, ...] = ()
 
 
+class MemoryUse(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A node's memory without its caches, roughly, as it was last measured."""
+
+    #: What its tasks can use together before it is short.
+    room: int
+    #: What one task uses there, by the ID of its service. A task's sidecars count as part of it.
+    task_sizes: dict[str, int] = {}
+
+
 def mounts_data(spec: TaskSpec) -> bool:
     """Whether a task may write to a volume, or to a folder of its host."""
     return any(mount.type != "tmpfs" and not mount.read_only for mount in spec.container.mounts)

@@ -23,11 +23,12 @@ class RiskKind(enum.StrEnum):
     ONE_DISK = "one-disk"
     UNMANAGED_DATA = "unmanaged-data"
     LOCKED_OUT = "locked-out"
+    NO_ROOM = "no-room"
 
     @property
     def concerns_stacks(self) -> bool:
         """Whether a stack can have this risk. The others belong to the cluster as a whole."""
-        return self not in {self.NO_RECEIVER, self.NO_HEARTBEAT}
+        return self not in {self.NO_RECEIVER, self.NO_HEARTBEAT, self.NO_ROOM}
 
 
 class Risk(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

@@ -375,6 +375,7 @@ class Agent:
             network_version=paths.NETWORK_VERSION,
             checks_readiness=True,
             short_of=self.pressure.short_of,
+            memory_use=self.pressure.memory_use,
             kept_memory=self.pressure.kept_memory(),
             unreached=self.networking.unreached()[:MAX_UNREACHED],
             unreached_tunnels=self.networking.unreached_tunnels()[:MAX_UNREACHED],

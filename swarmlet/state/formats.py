@@ -117,6 +117,7 @@ V0_6: Final = FORMATS["0.6"]
 #: A plan has a hash of its request. One that waits may have parts, and may change nothing.
 #: A one-off may run without a client, and may take its service's connections.
 #: A node says how much memory it keeps for itself, and a new service cannot reserve that.
+#: A node says how much memory its tasks use, and how much they can use.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -168,6 +169,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "newest_format": V0_7,
         "short_of": V0_7,
         "kept_memory": V0_7,
+        "memory_use": V0_7,
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
     Plan: dict.fromkeys(("request_digest", "parts", "changes_nothing"), V0_7),

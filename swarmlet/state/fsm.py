@@ -188,7 +188,10 @@ def _change_nodes(store: Store, command: commands.ChangeNodes, now: Instant) -> 
             if value is not None and value != getattr(old, name):
                 fields[name] = value
         if fields:  # a needless new version would fail an operator's update
-            store.put_node(replace(old, **fields, version=store.index, updated_at=now))
+            new = replace(old, **fields)
+            # Waits are counted from a node's last change, and would never end on a busy node.
+            updated_at = old.updated_at if new.is_only_measured_since(old) else now
+            store.put_node(replace(new, version=store.index, updated_at=updated_at))
 
 
 @applies

@@ -499,7 +499,8 @@ class Store(StoreView):
 
     def put_node(self, node: Node) -> None:
         old = self._nodes.get(node.id)
-        self.record_write(old, node)
+        if old is None or not node.is_only_measured_since(old):  # or events would never rest
+            self.record_write(old, node)
         if tables.is_edit(old, node):
             self._edit_indexes[node.id] = node.version
         self._nodes[node.id] = node

@@ -263,3 +263,60 @@ def test_a_service_from_an_older_release_keeps_the_room_that_it_had(cluster, mon
     cluster.ok("service", "update", "--force", "old")
     assert next(iter(cluster.world.view.nodes())).description.kept_memory == 512 * MIB
     assert cluster.machines["n1"].engine.running("old")
+
+
+def with_replicas(make_cluster, size, replicas=4):
+    """Two nodes of 700 MiB, with replicas of this size."""
+    cluster = make_cluster(workers=1)
+    limit(cluster, Supply.MEMORY, 700 * MIB, web=lambda seconds: min(seconds / 20, 1) * size)
+    cluster.create(service_spec("web", "serves:1", replicas=replicas))
+    cluster.sleep(60)
+    return cluster
+
+
+def test_only_those_replacements_start_that_fit_by_their_use(make_cluster):
+    cluster = with_replicas(make_cluster, 190 * MIB)
+    risks = cluster.run("doctor", "--only", "risks").out
+    assert "were lost, the other nodes would have no room for 1" in risks
+    take_down(cluster, "n2")
+    cluster.sleep(120)
+    engine = cluster.machines["n1"].engine
+    assert len(engine.running("web")) == 3
+    assert not endings(cluster, "web")
+    assert "too little free memory on 1 node" in cluster.run("service", "why", "web").out
+    supplies.of(cluster.machines["n1"]).sizes[Supply.MEMORY] *= 2
+    cluster.until(lambda: len(engine.running("web")) == 4, 60)
+
+
+def test_replicas_that_fit_are_no_risk_and_are_all_replaced(make_cluster):
+    cluster = with_replicas(make_cluster, 150 * MIB)
+    assert "no-room" not in cluster.run("status").err
+    take_down(cluster, "n2")
+    cluster.until(lambda: len(cluster.machines["n1"].engine.running("web")) == 4)
+
+
+def test_a_service_gets_one_replica_even_if_that_does_not_fit(make_cluster):
+    cluster = make_cluster(workers=1)
+    limit(cluster, Supply.MEMORY, 700 * MIB, web=lambda _: 200 * MIB)
+    supplies.of(cluster.machines["n1"]).outside[Supply.MEMORY] = 460 * MIB
+    cluster.ok("node", "update", "--availability=pause", "n1")
+    cluster.create(service_spec("web", "serves:1", replicas=2))
+    cluster.ok("node", "activate", "n1")
+    cluster.sleep(30)
+    take_down(cluster, "n2")
+    cluster.sleep(30)
+    assert len(cluster.machines["n1"].engine.running("web")) == 1
+
+
+def test_a_steady_use_writes_nothing_and_a_new_one_restarts_no_wait(make_cluster):
+    cluster = with_replicas(make_cluster, 150 * MIB)
+    machine = cluster.machines["n2"]
+    before = cluster.world.view.node(machine.node_id)
+    supplies.of(machine).appetites[Supply.MEMORY, "web"] = lambda s: (150 + s % 10) * MIB
+    cluster.sleep(120)
+    assert cluster.world.view.node(machine.node_id) == before
+    supplies.of(machine).appetites[Supply.MEMORY, "web"] = lambda _: 50 * MIB
+    cluster.sleep(30)
+    after = cluster.world.view.node(machine.node_id)
+    assert list(after.description.memory_use.task_sizes.values()) == [50 * MIB]
+    assert after.updated_at == before.updated_at

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control.access import confinement, verdict
+from swarmlet.control.problems.spare_room import no_room_risk
 from swarmlet.control.volumes import architectures, databases, default_policy, notes, settings
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model import budgets
@@ -101,6 +102,7 @@ def find_risks(
     for journal in journals:
         if owner := view.service_by_name(journal.service):
             stacks[stack_of(owner.spec)].journals.append(journal)
+    no_room = (yield from no_room_risk(view)) if caller.is_admin else None
     found: list[Risk] = []
     accepted = ACCEPTED.get(view.cluster_labels, frozenset())
     for stack, data in stacks.items():
@@ -113,6 +115,7 @@ def find_risks(
             _long_pause(view, data.managed),
             _unlogged_tables(view, data.managed),
             _nobody_told(view, now) if with_cluster else None,
+            no_room if with_cluster else None,
             _empty_volume(data.may_start_empty),
             _one_disk(view, data.managed),
             _unmanaged(view, data.unmanaged),

@@ -7,7 +7,7 @@ of the usage. The more room there is, the less often it looks.
 """
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,9 +27,10 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.model.objects import slot_number
-from swarmlet.model.pressure import Shortage, Supply, SupplyHolder, mounts_data
+from swarmlet.model.pressure import MemoryUse, Shortage, Supply, SupplyHolder, mounts_data
 from swarmlet.node.pressure import task_files
 from swarmlet.node.pressure.cap import TaskCap
+from swarmlet.node.pressure.core.memory_use import MemoryReporter
 from swarmlet.node.pressure.core.report import Harm, ShortageRecord, describe
 from swarmlet.node.pressure.core.rule import (
     QUICKEST_LOOK,
@@ -68,7 +69,7 @@ _NEWS_PAUSE: Final = 0.25
 
 
 class PressureGuard:
-    """``on_change`` is called when :attr:`short_of` has changed."""
+    """``on_change`` is called when :attr:`short_of` or :attr:`memory_use` has changed."""
 
     def __init__(
         self,
@@ -90,6 +91,7 @@ class PressureGuard:
         self.short_of: tuple[Supply, ...] = ()
         self._gauges = KernelGauges()
         self._cap = TaskCap(self._gauges)
+        self._memory_reporter = MemoryReporter()
         self._new_container = Wakeup()
         self._watches: dict[tuple[Supply, str], SupplyWatch] = {}
         self._records = defaultdict[Supply, ShortageRecord](ShortageRecord)
@@ -105,6 +107,10 @@ class PressureGuard:
             nursery.start_soon(self._repeat, self._look_at_kernel, self._setbacks[0])
             nursery.start_soon(self._repeat, self._look_at_disks, self._setbacks[1])
             nursery.start_soon(self._repeat, self._follow_containers, self._setbacks[2])
+
+    @property
+    def memory_use(self) -> MemoryUse | None:
+        return self._memory_reporter.report
 
     def kept_memory(self) -> int:
         """The memory that tasks cannot reserve, since the machine itself needs it."""
@@ -158,6 +164,7 @@ class PressureGuard:
                 self._measure_in_kernel(watch)
             if await self._relieve(watch):
                 return  # the other levels are out of date
+        self._report_memory_use(watches)
         await self._new_container.wait_until(_next_look(watches))
         self._new_container.clear()
 
@@ -179,6 +186,23 @@ class PressureGuard:
             )
             holdings.append(holding)
         self._record(watch, holdings, running)
+
+    def _report_memory_use(self, watches: Iterable[SupplyWatch]) -> None:
+        levels = (watch.level for watch in watches if watch.level.supply is Supply.MEMORY)
+        level = min(levels, key=lambda level: level.spare, default=None)
+        running = {task.task_id: (task, container) for task, container in self._worker.running()}
+        now = trio.current_time()
+        if level is None or not self._memory_reporter.is_due(level, running.keys(), now):
+            return
+        groups = Counter[str]()
+        for task, container in running.values():
+            held = self._gauges.held(container, Supply.MEMORY)
+            groups[task.main_task or task.task_id] += held or 0
+        sizes = defaultdict[str, list[int]](list)
+        for task_id in groups.keys() & running.keys():
+            sizes[running[task_id][0].service_id].append(groups[task_id])
+        if self._memory_reporter.record(level, set(running), sizes, now):
+            self._on_change()
 
     def note_kill(self, task: Assignment) -> None:
         """Record that the kernel has killed a process of a task, unless its own limit did that."""

@@ -62,6 +62,11 @@ class SupplyLevel(NamedTuple):
         return min(self.size * scale.share, scale.largest_margin)
 
     @property
+    def spare(self) -> int:
+        """What can still be used before the node is short; below 0 if it is."""
+        return int(self.free - self.margin)
+
+    @property
     def is_at_end(self) -> bool:
         return self.free < self.margin / 4
 
@@ -163,10 +168,11 @@ class SupplyWatch:
 
     def seconds_to_next_look(self, now: float) -> float:
         """As long as a fast leak would need to reach the margin, so that ample room is cheap."""
-        room = self.level.free - self.level.margin
         is_resting = now - self._moved_at > SLOWEST_LOOK
         shortest = RESTING_LOOK if is_resting else QUICKEST_LOOK
-        return min(max(room / _SCALES[self.level.supply].fast_use, shortest), SLOWEST_LOOK)
+        return min(
+            max(self.level.spare / _SCALES[self.level.supply].fast_use, shortest), SLOWEST_LOOK
+        )
 
     def needs_holdings(self, now: float) -> bool:
         """Whether the tasks must be measured. While the level rests, they hold what they held."""
