@@ -40,7 +40,9 @@ def _parse_arguments() -> tuple[Folder, list[str]]:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("folder", type=Path, help="keeps the system between runs, and the logs")
-    parser.add_argument("trial", nargs="*", default=[], help="default: all")
+    parser.add_argument(
+        "trial", nargs="*", default=[], help="default: all; one that is named again is repeated"
+    )
     arguments = parser.parse_args()
     if unknown := set(arguments.trial) - TRIALS.keys():
         parser.error(f"there is no trial {min(unknown)}; choose from {', '.join(TRIALS)}")

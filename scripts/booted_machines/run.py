@@ -53,19 +53,20 @@ def _save_journals(cluster: Cluster) -> None:
 
 def main(folder: Folder, names: list[str]) -> int:
     cluster = Cluster(folder)
-    results = {}
+    results: list[tuple[str, bool]] = []
     try:
         boot(folder, cluster)
         cluster.set_up()
     except steps.StepFailed as error:
         steps.say(f"WRONG: no trial could begin: {error}")
     else:
-        results = {name: run_trial(name, cluster) for name in TRIALS if name in names}
+        for name in sorted(names, key=list(TRIALS).index):
+            results.append((name, run_trial(name, cluster)))
     _save_journals(cluster)
     print(f"\nThe consoles and journals are in {folder.run}.")
-    for name, is_right in results.items():
+    for name, is_right in results:
         print(f"{_word(is_right=is_right)}  {name}")
-    return 0 if results and all(results.values()) else 1
+    return 0 if results and all(is_right for _, is_right in results) else 1
 
 
 if __name__ == "__main__":

@@ -41,6 +41,11 @@ _READ_AGAIN: Final = (
     ' else md5sum "$path"; fi; done 2>&1; true'
 )
 
+#: The application's containers, with the times of their starts.
+_APPLICATION: Final = (
+    "docker inspect --format '{{.Id}} {{.State.StartedAt}}' $(docker ps -qf name=^app_) | sort"
+)
+
 #: Like a pool of workers: many small processes, and a new one for each that the kernel kills.
 _FILL_MEMORY: Final = (
     "while :; do dd if=/dev/zero bs=25M count=1 2>/dev/null | sleep 1000 & sleep 1; done"
@@ -156,14 +161,57 @@ def postgres_copy(cluster: Cluster) -> Iterator[Verdict]:
     cluster.swarmlet("service", "rm", postgres.SERVICE)
 
 
+def leak(cluster: Cluster) -> Iterator[Verdict]:
+    """On each machine, a task without a limit leaks memory, beside the application."""
+    cluster.deploy()
+    pids = {machine: _protected_pids(machine) for machine in cluster.machines}
+    containers = {machine: machine.run(_APPLICATION) for machine in cluster.machines}
+    downs = _count_downs(cluster)
+    entrances = clients.web_entrances(cluster.manager)
+    database, numbers = clients.database(cluster.manager), itertools.count(time.time_ns())
+    name = f"leak-{time.time_ns()}"  # or the problem of an earlier round could pass for its own
+
+    def add_row() -> str:
+        row = str(next(numbers))
+        return row if database.get(f"/cgi-bin/add?{row}") == "saved" else "a wrong answer"
+
+    with ExitStack() as stack:
+        tallies = {e.name: stack.enter_context(clients.steady_client(e.get)) for e in entrances}
+        tallies[database.name] = rows = stack.enter_context(clients.steady_client(add_row))
+        _start_everywhere(cluster, name, _FILL_MEMORY)
+        stack.callback(cluster.swarmlet, "service", "rm", name)
+        for machine in cluster.machines:
+            _wait_for_exit(machine, name)
+            problem = f"node {machine.name} was short of memory because of {name}"
+            steps.wait_until(f"status says: {problem}", partial(_status_has, cluster, problem))
+            yield Verdict(is_right=True, claim=f"status names the task that filled {machine.name}")
+        errors = cluster.swarmlet("service", "ps", "--no-trunc", "--format={{.Error}}", name)
+        were_ended = errors.count("ended by its node") == len(cluster.machines)
+        yield Verdict(were_ended, "each node has ended its leaking task", errors)
+    for entrance, tally in tallies.items():
+        yield Verdict(not tally.failures, f"no request through {entrance} fails", tally)
+    lost = set(rows.answers) - set(database.get("/rows").split())
+    yield Verdict(not lost, "all acknowledged rows exist", f"{len(lost)} lost")
+    for machine in cluster.machines:
+        are_same = machine.run(_APPLICATION) == containers[machine]
+        yield Verdict(are_same, f"the application's containers on {machine.name} run on")
+        yield _processes_stay(machine, pids[machine])
+    downs = _count_downs(cluster) - downs
+    yield Verdict(downs == 0, "no node is called down", f"{downs} times")
+
+
 def memory(cluster: Cluster) -> Iterator[Verdict]:
-    """On each machine, a task without a limit keeps the memory full."""
+    """On each machine, a task that may not be ended keeps the tasks' memory full."""
     cluster.deploy()
     before = {machine: _memory_shortage(machine) for machine in cluster.machines}
     cluster.swarmlet("update", "--no-end-runaway-tasks")  # or the memory would never be full
-    yield from _overload(cluster, "memory", _FILL_MEMORY)
-    cluster.swarmlet("update", "--end-runaway-tasks")
+    try:
+        yield from _overload(cluster, "memory", _FILL_MEMORY)
+    finally:
+        cluster.swarmlet("update", "--end-runaway-tasks")
     for machine in cluster.machines:
+        check = machine.run("swarmlet doctor --only task-cap; :")
+        yield Verdict("get at most" in check, f"the tasks of {machine.name} share a cap", check)
         after = _memory_shortage(machine)
         kills = after.oom_kills - before[machine].oom_kills
         stalled = after.stalled_seconds - before[machine].stalled_seconds
@@ -210,18 +258,14 @@ def _overload(cluster: Cluster, name: str, script: str) -> Iterator[Verdict]:
     """Run a script as a task on each machine for some minutes, and judge what it did to them."""
     pids = {machine: _protected_pids(machine) for machine in cluster.machines}
     downs = _count_downs(cluster)
-    # The task ends by itself, since a machine that is overwhelmed could not be told to end it.
-    # Its shell starts no program after the sleep: with the memory full, that can take minutes.
-    command = ["sh", "-c", f"({script}) & sleep {_OVERLOAD_SECONDS}"]
     port, route = clients.web_entrances(cluster.manager)
     steps.say(f"filling the {name} …")
     with clients.steady_client(port.get) as by_port, clients.steady_client(route.get) as by_route:
-        options = ["--detach", "--mode=global-job", "--restart-condition=none", f"--name={name}"]
-        cluster.swarmlet("service", "create", *options, IMAGE, *command)
+        _start_everywhere(cluster, name, script)
         time.sleep(_OVERLOAD_SECONDS)
         for machine in cluster.machines:
             _wait_for_exit(machine, name)
-    # They get no verdict, since the application's own tasks are not protected.
+    # They get no verdict: the application shares the cap and the processors with that task.
     steps.say(f"requests through {port.name}: {by_port}")
     steps.say(f"requests through {route.name}: {by_route}")
     yield _application_returns(cluster)
@@ -230,6 +274,18 @@ def _overload(cluster: Cluster, name: str, script: str) -> Iterator[Verdict]:
     downs = _count_downs(cluster) - downs
     yield Verdict(downs == 0, "no node is called down", f"{downs} times")
     cluster.swarmlet("service", "rm", name)
+
+
+def _start_everywhere(cluster: Cluster, name: str, script: str) -> None:
+    # The task ends by itself, since a machine that is overwhelmed could not be told to end it.
+    # Its shell starts no program after the sleep: with the memory full, that can take minutes.
+    command = ["sh", "-c", f"({script}) & sleep {_OVERLOAD_SECONDS}"]
+    options = ["--detach", "--mode=global-job", "--restart-condition=none", f"--name={name}"]
+    cluster.swarmlet("service", "create", *options, IMAGE, *command)
+
+
+def _status_has(cluster: Cluster, text: str) -> bool:
+    return text in cluster.manager.run("swarmlet status; :")  # a problem makes it fail
 
 
 def _wait_for_exit(machine: Machine, service: str) -> None:
@@ -268,6 +324,7 @@ TRIALS: Final[dict[str, Callable[[Cluster], Iterator[Verdict]]]] = {
     "reboot-both": reboot_both,
     "power-cut": power_cut,
     "postgres-copy": postgres_copy,
+    "leak": leak,
     "memory": memory,
     "processor": processor,
     "killed-backup": killed_backup,
