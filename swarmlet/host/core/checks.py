@@ -200,7 +200,7 @@ def _device_check(kind: str) -> Callable[[CheckContext], CheckOutcome]:
 
 def _kernel_modules_advice(facts: HostFacts) -> str:
     if facts.packager == packages.DNF:
-        return "sudo dnf install kernel-modules"
+        return "sudo dnf install kernel-modules kernel-modules-extra"
     return "sudo apt-get install linux-image-amd64 (or linux-modules-extra-$(uname -r))"
 
 
