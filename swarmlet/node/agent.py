@@ -185,6 +185,7 @@ class Agent:
         self.pressure = PressureGuard(
             engine,
             self._worker,
+            self.puller.pulled,
             may_end_tasks=lambda: node_file.file.ends_tasks,
             on_change=self.session.refresh_description,
             clock=now,

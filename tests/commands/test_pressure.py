@@ -3,12 +3,14 @@
 from itertools import pairwise
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.api.access.view import ScopedView
 from swarmlet.control.problems.listing import find_problems
-from swarmlet.control.problems.pressure import shortage_problems
+from swarmlet.control.problems.pressure import joined_with_shortage, shortage_problems
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.pressure import END_TASKS, Shortage, Supply, SupplyHolder
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.specs import Role
 from swarmlet.node.pressure.core.rule import SLOWEST_LOOK
 from swarmlet.rpc.core.messages import SessionSettings, Welcome
@@ -32,9 +34,9 @@ def limit(cluster, supply, size, **appetites):
     cluster.sleep(SLOWEST_LOOK)
 
 
-def with_volume(name):
+def with_volume(name, **container):
     mount = {"Type": "volume", "Source": name, "Target": "/data"}
-    return service_spec(name, "serves:1", container={"Mounts": [mount]})
+    return service_spec(name, "serves:1", container={"Mounts": [mount], **container})
 
 
 def tasks(cluster, name):
@@ -320,3 +322,28 @@ def test_a_steady_use_writes_nothing_and_a_new_one_restarts_no_wait(make_cluster
     after = cluster.world.view.node(machine.node_id)
     assert list(after.description.memory_use.task_sizes.values()) == [50 * MIB]
     assert after.updated_at == before.updated_at
+
+
+@pytest.mark.parametrize(
+    "command", [["postgres", "-D", "/data"], ["docker-entrypoint.sh", "mariadbd"]], ids=str
+)
+def test_a_task_that_fills_its_volume_is_ended_to_save_a_database(cluster, command):
+    limit(cluster, Supply.DISK, 1000 * MIB, db=lambda _: 100 * MIB, up=lambda s: s * 20 * MIB)
+    cluster.create(with_volume("db", Args=command))
+    cluster.create(with_volume("up"))
+    cluster.sleep(30)
+    out = status_with(cluster, "the node has ended up.1")
+    assert "outage: node" not in out
+    cluster.sleep(30)
+    assert "waits for room there" in cluster.run("service", "why", "up").out
+    assert len(tasks(cluster, "db")) == 1
+
+
+@pytest.mark.parametrize("culprit", ["app", "other"])
+def test_a_growing_log_is_part_of_the_full_disk_that_its_service_has_caused(cluster, culprit):
+    node = next(iter(cluster.world.view.nodes()))
+    holder = SupplyHolder(task_id="t", name=f"{culprit}.1", service=culprit)
+    log = replace(ClusterProblem.of(ProblemKind.LOG_UNLIMITED, "app", ""), service="app")
+    shortage = Shortage(supply=Supply.DISK, size=9, free=0, culprit=holder)
+    causes = joined_with_shortage(log, node, [shortage]).caused_by
+    assert causes == ((f"disk-full/{node.id}",) if culprit == "app" else ())

@@ -270,6 +270,9 @@ class TaskExecutor:
                     return  # it was removed meanwhile
                 body = convert.in_namespace_of(body, main.container_id)
             body["Image"] = image
+            if convert.is_killed_first(task.spec):
+                declared = await self._puller.declared_volumes(handle.task, image)
+                convert.spare_image_data(body, task.spec, declared)
             if task.desired is TaskState.READY:  # a task that works may stop for this one
                 await require_architecture(self._engine, body["Image"], task)
             if self._logs is not None:

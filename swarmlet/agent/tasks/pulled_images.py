@@ -42,13 +42,19 @@ class PulledImages:
         except (OSError, msgspec.DecodeError) as exc:
             log.warning("pulled-images-not-read", path=str(path), reason=str(exc))
         self.images = self._file.images
-        #: Is set after each pull.
-        self.grown = Wakeup()
+        #: Is set after each pull, and when the engine's disk gets low.
+        self.needs_cleaning = Wakeup()
+        self.is_disk_low = False
+
+    def note_disk(self, *, is_low: bool) -> None:
+        if is_low and not self.is_disk_low:
+            self.needs_cleaning.set()
+        self.is_disk_low = is_low
 
     async def add(self, image_id: str, tags: set[str]) -> None:
         earlier = self.images.get(image_id, PulledImage())
         self.images[image_id] = PulledImage(earlier.tags | tags)
-        self.grown.set()
+        self.needs_cleaning.set()
         await self.save()
 
     async def save(self) -> None:

@@ -60,6 +60,8 @@ class ImagePuller:
         self._locks: dict[str, trio.Lock] = {}
         #: By service: the last version for which its tag was pulled, or needed no pull.
         self._refreshed: dict[str, TaskSpec] = {}
+        #: By service: a version, and the volumes that its image declares.
+        self._declared: dict[str, tuple[TaskSpec, frozenset[str]]] = {}
 
     async def fetch(self, task: Assignment, *, refresh: bool = False) -> None:
         """Pull a task's image unless it is present. Raises EngineError if the pull fails.
@@ -105,6 +107,20 @@ class ImagePuller:
             self._refreshed[task.service_id] = task.spec  # spares its other tasks this call
             return False
         return bool(present)
+
+    async def declared_volumes(self, task: Assignment, name: str) -> frozenset[str]:
+        """The paths of the ``VOLUME``s of a task's image, which the engine has as ``name``.
+
+        The engine is asked once for all replicas of a version.
+        """
+        spec, paths = self._declared.get(task.service_id, (None, frozenset()))
+        if spec == task.spec:
+            return paths
+        image = await self._inspect(name)
+        paths = frozenset((image.get("Config") or {}).get("Volumes") or ())
+        if image:
+            self._declared[task.service_id] = task.spec, paths
+        return paths
 
     async def engine_name(self, task: Assignment) -> str:
         """The name of a task's image in the local engine. Raises PreparationFailed."""

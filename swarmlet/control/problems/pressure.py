@@ -89,6 +89,16 @@ def _names(tasks: Iterable[SupplyHolder]) -> str:
     return name_some([task.name for task in tasks])
 
 
+def joined_with_shortage(
+    log: ClusterProblem, node: Node, shortages: Iterable[Shortage]
+) -> ClusterProblem:
+    """A log that will fill a disk is part of the node's problem once that names its service."""
+    culprits = (s.culprit.service for s in shortages if s.culprit and s.supply is Supply.DISK)
+    if log.service not in culprits:
+        return log
+    return replace(log, caused_by=(*log.caused_by, ProblemKind.DISK_FULL.id_for(node.id)))
+
+
 def with_shortage_as_cause(view: StoreView, problem: ClusterProblem) -> ClusterProblem:
     """A service's problem follows from the shortage for which its node has ended its tasks."""
     service = view.service_by_name(problem.service)

@@ -131,6 +131,17 @@ def create_body(
     return _present(body)
 
 
+def spare_image_data(body: JsonObject, spec: TaskSpec, declared: frozenset[str]) -> None:
+    """Take our OOM score out of a create body if the image declares a ``VOLUME`` for its data."""
+    if declared - {mount.target for mount in spec.container.mounts}:
+        body["HostConfig"].pop("OomScoreAdj", None)
+
+
+def is_killed_first(spec: TaskSpec) -> bool:
+    """Whether a task gets the OOM score of those without data, as far as its spec tells."""
+    return not spec.container.oom_score_adj and not mounts_data(spec)
+
+
 def in_namespace_of(body: JsonObject, container_id: str) -> JsonObject:
     """A create body for the network namespace of another container.
 
@@ -201,7 +212,7 @@ def _host_config(
         "CapAdd": list(spec.capability_add),
         "CapDrop": list(spec.capability_drop),
         "Ulimits": [{"Name": u.name, "Soft": u.soft, "Hard": u.hard} for u in spec.ulimits],
-        "OomScoreAdj": spec.oom_score_adj or (0 if mounts_data(task.spec) else _KILLED_BEFORE_DATA),
+        "OomScoreAdj": _KILLED_BEFORE_DATA if is_killed_first(task.spec) else spec.oom_score_adj,
         "ExtraHosts": _extra_hosts(spec.hosts),
         "SecurityOpt": [*_security(spec.privileges), *access.security],
         "Privileged": access.privileged,

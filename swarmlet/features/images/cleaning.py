@@ -56,12 +56,12 @@ class EngineCleaner:
         cleaned_at = trio.current_time()
         while True:
             if self._pulled.images:
-                await self._pulled.grown.wait_until(cleaned_at + CLEAN_EVERY)
+                await self._pulled.needs_cleaning.wait_until(cleaned_at + CLEAN_EVERY)
             else:
-                await self._pulled.grown.wait()
+                await self._pulled.needs_cleaning.wait()
                 cleaned_at = trio.current_time()
             await trio.sleep(CLEAN_AFTER_PULL)
-            self._pulled.grown.clear()
+            self._pulled.needs_cleaning.clear()
             elapsed, cleaned_at = trio.current_time() - cleaned_at, trio.current_time()
             try:
                 await self.clean(round(elapsed))
@@ -71,14 +71,21 @@ class EngineCleaner:
     async def clean(self, elapsed: int) -> None:
         """Remove the cluster's images that later ones have replaced, or that were unused for long.
 
-        Raises SwarmletError, and removes nothing if no manager answers.
+        On a disk that is low, it removes all that are not needed. Raises SwarmletError.
         """
         records = self._pulled.images
         recorded = set(records)  # first: an image that is pulled meanwhile is not in the list
         images = list(map(EngineImage.of, await self._context.engine.images()))
         gone = recorded - {image.id for image in images}
         own = [image for image in images if is_own(image, records)]
-        verdict = await self._ask(own)
+        try:
+            verdict = await self._ask(own)
+        except Unavailable:
+            # By the managers' last answer. If a new version needs one of them, it is pulled again.
+            for image in own:
+                if self._pulled.is_disk_low and records[image.id].unused_for:
+                    await self._remove(image)
+            raise
         has_changed = bool(gone)
         for image in own:
             record = records[image.id]
@@ -86,7 +93,7 @@ class EngineCleaner:
             record.unused_for = before + elapsed if verdict.needed.isdisjoint(image.names) else 0
             has_changed |= record.unused_for != before
             is_replaced = not verdict.replaced.isdisjoint(image.names) or image.names == (image.id,)
-            is_expired = record.unused_for >= verdict.keep
+            is_expired = record.unused_for >= verdict.keep or self._pulled.is_disk_low
             if record.unused_for and (is_replaced or is_expired):
                 await self._remove(image)
         for image_id in gone:

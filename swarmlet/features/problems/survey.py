@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import object_exists
-from swarmlet.control.problems.pressure import shortage_problems
+from swarmlet.control.problems.pressure import joined_with_shortage, shortage_problems
 from swarmlet.control.problems.subjects import node_problem
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
@@ -141,7 +141,8 @@ class NodeSurvey:
         for shortage in findings.shortages:
             for task in shortage.killed:  # it is the node's problem, and none of that task
                 self._memory_kills.pop(task.task_id, None)
-        found = list(measured.log_problems(view, node, findings.logs, self._found))
+        logs = measured.log_problems(view, node, findings.logs, self._found)
+        found = [joined_with_shortage(problem, node, findings.shortages) for problem in logs]
         shortages = shortage_problems(view, node, findings.shortages).values()
         found += (problem for problem in shortages if problem.kind in _OF_FINDINGS)
         found += measured.image_problems(view, node, findings.lost_blobs)

@@ -86,6 +86,13 @@ class KernelGauges:
         except OSError:
             return None
 
+    def program(self, container: Container) -> str:
+        """The name of a container's first process; "" if it has ended."""
+        try:
+            return read_kernel_file(f"{self._proc}/{container.pid}/comm").strip()
+        except OSError:
+            return ""
+
     def kill(self, container: Container) -> bool:
         """Kill a container's first process, which ends the others. False if it cannot be reached.
 

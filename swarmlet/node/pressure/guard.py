@@ -17,6 +17,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.lifecycle import ForcedEnd
+from swarmlet.agent.tasks.pulled_images import PulledImages
 from swarmlet.agent.tasks.worker import Worker
 from swarmlet.agent.usage import RunningTask
 from swarmlet.engine.client import Engine
@@ -27,9 +28,10 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.model.objects import slot_number
-from swarmlet.model.pressure import MemoryUse, Shortage, Supply, SupplyHolder, mounts_data
+from swarmlet.model.pressure import MemoryUse, Shortage, Supply, SupplyHolder
 from swarmlet.node.pressure import task_files
 from swarmlet.node.pressure.cap import TaskCap
+from swarmlet.node.pressure.core.data_ranks import DataRank, data_rank, has_data
 from swarmlet.node.pressure.core.memory_use import MemoryReporter
 from swarmlet.node.pressure.core.report import Harm, ShortageRecord, describe
 from swarmlet.node.pressure.core.rule import (
@@ -75,6 +77,7 @@ class PressureGuard:
         self,
         engine: Engine,
         worker: Worker,
+        pulled_images: PulledImages,
         *,
         may_end_tasks: Callable[[], bool],
         on_change: Callable[[], None],
@@ -82,6 +85,7 @@ class PressureGuard:
     ) -> None:
         self._engine = engine
         self._worker = worker
+        self._pulled_images = pulled_images
         self._may_end_tasks = may_end_tasks
         self._on_change = on_change
         self._clock = clock
@@ -181,7 +185,8 @@ class PressureGuard:
                 task.task_id,
                 amount,
                 reserved=task.spec.reservations.memory_bytes if supply is Supply.MEMORY else 0,
-                has_data=_has_data(task, container),
+                # Only a disk can stay full, so only there do databases rank above other data.
+                rank=DataRank.FILES if has_data(task, container) else DataRank.NONE,
                 fresh=amount if is_new else 0,
             )
             holdings.append(holding)
@@ -230,6 +235,7 @@ class PressureGuard:
                 with trio.fail_after(ENGINE_TIMEOUT):
                     self._engine_info = await self._engine.info()
             levels = await self._in_thread(partial(task_files.disk_levels, self._engine_info))
+            self._pulled_images.note_disk(is_low=any(level.is_low for level in levels))
             watches = self._observe(levels, on_disk=True)
             for watch in watches:
                 if watch.needs_holdings(trio.current_time()):
@@ -245,9 +251,9 @@ class PressureGuard:
             for task, container in tasks:
                 with suppress(NotFound):  # it was removed meanwhile
                     details = await self._engine.inspect(container.id)
-                    has_data = _has_data(task, container)
+                    rank = data_rank(task, container, self._gauges.program(container))
                     keeps_files = _keeps_files(task, container)
-                    inspected.append(TaskOnDisk(task.task_id, details, has_data, keeps_files))
+                    inspected.append(TaskOnDisk(task.task_id, details, rank, keeps_files))
         measure = partial(task_files.measure_tasks, level, inspected, self._clock())
         return await self._in_thread(partial(run_paced, measure))
 
@@ -387,10 +393,6 @@ def _holder(task: Assignment) -> SupplyHolder:
     number = slot_number(task.slot, job=task.job)
     name = f"{task.service_name}.{number}" if number else task.service_name
     return SupplyHolder(task_id=task.task_id, name=name, service=task.service_name)
-
-
-def _has_data(task: Assignment, container: Container) -> bool:
-    return mounts_data(task.spec) or not container.no_anonymous_volumes
 
 
 def _keeps_files(task: Assignment, container: Container) -> bool:

@@ -11,6 +11,7 @@ from swarmlet.engine.folders import data_folders, writable_layer
 from swarmlet.host import probe
 from swarmlet.model.json_types import Json
 from swarmlet.model.pressure import Supply
+from swarmlet.node.pressure.core.data_ranks import DataRank
 from swarmlet.node.pressure.core.rule import Holding, SupplyLevel
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.folder_sizes import FolderCounter, FolderSize
@@ -31,7 +32,7 @@ class TaskOnDisk(NamedTuple):
 
     task_id: str
     details: Json
-    has_data: bool
+    rank: DataRank
     keeps_files: bool
 
 
@@ -110,7 +111,7 @@ def _holding(supply: Supply, task: TaskOnDisk, parts: Iterable[_Counted]) -> Hol
         task.task_id,
         amount,
         doubtful=doubtful,
-        has_data=task.has_data,
+        rank=task.rank,
         lasting=lasting,
         fresh=fresh,
         writes_data=writes_data,

@@ -69,9 +69,9 @@ def _measure_tasks(level, tasks, _now) -> list[Holding]:
     holdings = []
     for task in tasks:
         amount = _here().held(level.supply, task.details["Id"])
-        lasting = amount if task.has_data or task.keeps_files else 0
-        holding = Holding(task.task_id, amount, has_data=task.has_data, lasting=lasting)
-        holdings.append(holding._replace(writes_data=task.has_data))
+        lasting = amount if task.rank or task.keeps_files else 0
+        holding = Holding(task.task_id, amount, rank=task.rank, lasting=lasting)
+        holdings.append(holding._replace(writes_data=bool(task.rank)))
     return holdings
 
 
@@ -80,6 +80,7 @@ REPLACEMENTS = [
     (gauges.KernelGauges, "machine_size", lambda _, supply: _here().sizes.get(supply, 0)),
     (gauges.KernelGauges, "levels", lambda _: _here().levels(on_disk=False)),
     (gauges.KernelGauges, "held", _held),
+    (gauges.KernelGauges, "program", lambda _, container: ""),
     (gauges.KernelGauges, "kill", _kill),
     (task_files, "disk_levels", lambda _info: _here().levels(on_disk=True)),
     (task_files, "measure_tasks", _measure_tasks),

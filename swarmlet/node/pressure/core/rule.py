@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.model.pressure import Supply
+from swarmlet.node.pressure.core.data_ranks import DataRank
 
 
 class _Scale(NamedTuple):
@@ -67,6 +68,11 @@ class SupplyLevel(NamedTuple):
         return int(self.free - self.margin)
 
     @property
+    def is_low(self) -> bool:
+        """Whether a shortage is in sight."""
+        return self.free < 3 * self.margin
+
+    @property
     def is_at_end(self) -> bool:
         return self.free < self.margin / 4
 
@@ -83,7 +89,7 @@ class Holding(NamedTuple):
     amount: int
     doubtful: int = 0
     reserved: int = 0
-    has_data: bool = False
+    rank: DataRank = DataRank.NONE
     #: The part of ``amount`` that stays in use after its end, such as its volumes.
     lasting: int = 0
     #: The part of ``amount`` that it is known to have gained within the last seconds.
@@ -92,6 +98,15 @@ class Holding(NamedTuple):
     writes_data: bool = False
     #: The files and folders that make up ``amount``.
     counted: frozenset[str] = frozenset()
+
+    @property
+    def has_data(self) -> bool:
+        return self.rank > DataRank.NONE
+
+    @property
+    def needs_room(self) -> bool:
+        """Whether a full disk would harm it. A quiet database needs room for its next commit."""
+        return self.writes_data or self.rank is DataRank.DATABASE
 
 
 class _Mark(NamedTuple):
@@ -221,7 +236,7 @@ class SupplyWatch:
 
     def _is_too_early_to_measure(self) -> bool:
         """Measuring a disk means reading the folders of all tasks, so it waits for a low level."""
-        return self.level.supply.is_on_disk and self.level.free >= 3 * self.level.margin
+        return self.level.supply.is_on_disk and not self.level.is_low
 
     def _has_moved(self) -> bool:
         return abs(self.level.free - self._measured_free) >= self.level.margin / 8
@@ -270,16 +285,13 @@ class SupplyWatch:
     def _helps_to_end(self, growth: _Growth) -> bool:
         holding = growth.holding
         others = [other for other in self.holdings if other.task_id != holding.task_id]
-        # A database that fills its cache may yet stop. Alone, it harms nobody but itself.
-        if holding.has_data and not (self.level.is_at_end and others):
-            return False
         if growth.freeable >= growth.amount / 2:
-            return True
-        # Its end frees nothing, so it would stay down until somebody makes room. That would make a
-        # database's full disk an outage of its readers too, for a neighbour that may only log.
-        if holding.has_data:
-            return False
-        return not self.level.is_exhausted and any(other.writes_data for other in others)
+            # A database that fills its cache may yet stop. Alone, it harms nobody but itself.
+            return not holding.has_data or (self.level.is_at_end and bool(others))
+        # Its end only saves what is left, and it stays down until somebody makes room. So it must
+        # save a task with more to lose, or a database would go down for a neighbour that only logs.
+        is_saved = (other.needs_room and other.rank > holding.rank for other in others)
+        return not self.level.is_exhausted and any(is_saved)
 
 
 def _mark_at(marks: Sequence[_Mark], time: float) -> _Mark:

@@ -6,7 +6,12 @@ from typing import Any
 import msgspec
 import pytest
 from swarmlet.engine.core import convert
-from swarmlet.engine.core.convert import create_body, parse_container, parse_instant
+from swarmlet.engine.core.convert import (
+    create_body,
+    parse_container,
+    parse_instant,
+    spare_image_data,
+)
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import TaskState
@@ -357,3 +362,11 @@ def test_an_invalid_host_access_label_grants_nothing():
     """A service that an older version accepted may have any value in these labels."""
     labels = {"swarmlet.privileged": "1", "swarmlet.devices": "fuse"}
     assert create_body(assignment(labels=labels))["HostConfig"] == ALWAYS
+
+
+@pytest.mark.parametrize(("declared", "score"), [([], 500), (["/t"], 500), (["/data"], None)])
+def test_a_volume_that_only_the_image_declares_counts_as_data(declared, score):
+    task = assignment(mounts=(Mount(type="tmpfs", target="/t"),))
+    body = create_body(task)
+    spare_image_data(body, task.spec, frozenset(declared))
+    assert body["HostConfig"].get("OomScoreAdj") == score

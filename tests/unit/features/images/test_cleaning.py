@@ -1,5 +1,6 @@
 """Which images leave an engine by themselves, and which tags are pulled again."""
 
+from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -160,3 +161,21 @@ async def test_a_tag_that_a_person_pulled_is_kept_after_the_cluster_has_pulled_a
     node.remove_service()
     await node.cleaner.clean(DAY)
     assert node.engine.tags == {TAG: 2}
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+async def test_a_low_disk_keeps_only_needed_images_and_those_of_a_person(node, has_quorum):
+    await node.engine.pull(pinned(3))
+    await node.release(pinned(1))
+    node.remove_service()
+    await node.cleaner.clean(5)
+    await node.puller.describe(pinned(2), "")
+    await node.puller.pulled.needs_cleaning.take()
+    node.puller.pulled.note_disk(is_low=True)
+    assert node.puller.pulled.needs_cleaning.is_set()
+    deploy(node.world, pinned(2))
+    if not has_quorum:
+        node.manager.proposer.barrier.side_effect = Unavailable("no quorum")
+    with suppress(Unavailable):
+        await node.cleaner.clean(5)
+    assert node.engine.numbers == [2, 3]

@@ -5,6 +5,7 @@ import os
 import pytest
 from swarmlet.engine.core.convert import Container
 from swarmlet.model.pressure import Supply
+from swarmlet.node.pressure.core.data_ranks import DataRank
 from swarmlet.node.pressure.core.rule import SupplyLevel
 from swarmlet.node.pressure.gauges import KernelGauges
 from swarmlet.node.pressure.task_files import TaskOnDisk, measure_tasks
@@ -86,7 +87,7 @@ def holdings_of(root, *, keeps_files=False):
     def inspected(name, **mounts):
         listed = [{"Source": str(root / s), "Type": kind, "RW": True} for s, kind in mounts.items()]
         details = {"GraphDriver": {"Data": {"UpperDir": str(root / name)}}, "Mounts": listed}
-        return TaskOnDisk(name, details, has_data=True, keeps_files=keeps_files)
+        return TaskOnDisk(name, details, rank=DataRank.FILES, keeps_files=keeps_files)
 
     tasks = [
         inspected("a", own="volume", both="volume"),

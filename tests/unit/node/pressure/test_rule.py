@@ -2,6 +2,7 @@
 
 import pytest
 from swarmlet.model.pressure import Supply
+from swarmlet.node.pressure.core.data_ranks import DataRank
 from swarmlet.node.pressure.core.rule import SLOWEST_LOOK, Holding, SupplyLevel, SupplyWatch
 
 MIB = 1 << 20
@@ -27,7 +28,7 @@ def ended(supply=Supply.MEMORY, *, until=120.0, outside=lambda _: 0, look=0.1, *
         for name, (use, facts) in tasks.items():
             amount = int(use(now) * unit)
             # On a disk, a task with data has all in its volume, unless the test says otherwise.
-            is_lasting = supply.is_on_disk and facts.get("has_data")
+            is_lasting = supply.is_on_disk and facts.get("rank")
             lasting = facts.get("lasting", use if is_lasting else lambda _: 0)
             holdings.append(Holding(name, amount, **facts | {"lasting": int(lasting(now) * unit)}))
         used = sum(holding.amount for holding in holdings) + int(outside(now) * unit)
@@ -39,7 +40,7 @@ def ended(supply=Supply.MEMORY, *, until=120.0, outside=lambda _: 0, look=0.1, *
     return None
 
 
-DATABASE = task(ramp(0, 1, 300), has_data=True, writes_data=True)
+DATABASE = task(ramp(0, 1, 300), rank=DataRank.FILES, writes_data=True)
 SITE = task(ramp(0, 1, 20))
 
 
@@ -67,7 +68,7 @@ def test_a_task_whose_spike_meets_a_slow_leak_is_spared():
 
 
 def test_a_database_that_fills_its_cache_faster_than_a_leak_grows_is_spared():
-    db = task(ramp(0, 60, 900), has_data=True)
+    db = task(ramp(0, 60, 900), rank=DataRank.FILES)
     assert ended(db=db, leak=task(ramp(0, 60, 300))) == "leak"
 
 
@@ -77,7 +78,7 @@ def test_growth_within_a_reservation_does_not_count():
 
 
 def test_a_leak_with_data_is_ended_and_not_a_neighbour_that_grows_a_little():
-    leak = task(ramp(60, 30, 1000), has_data=True)
+    leak = task(ramp(60, 30, 1000), rank=DataRank.FILES)
     assert ended(leak=leak, site=task(ramp(60, 30, 70, base=20))) == "leak"
 
 
@@ -85,7 +86,7 @@ def test_a_leak_with_data_is_ended_and_not_a_neighbour_that_grows_a_little():
     "load",
     [
         pytest.param(task(ramp(0, 30, 900)), id="a large service starts"),
-        pytest.param(task(ramp(0, 60, 950), has_data=True), id="a database fills its cache"),
+        pytest.param(task(ramp(0, 60, 950), rank=DataRank.FILES), id="a database fills its cache"),
         pytest.param(task(lambda now: 940 if 50 < now < 55 else 100), id="a short peak"),
         pytest.param(task(lambda now: now % 10 * 85), id="a build"),
     ],
@@ -96,24 +97,24 @@ def test_an_honest_load_is_left_alone(load):
 
 @pytest.mark.parametrize("supply", Supply)
 def test_a_lone_database_is_never_ended(supply):
-    assert ended(supply, db=task(ramp(0, 60, 1000), has_data=True)) is None
+    assert ended(supply, db=task(ramp(0, 60, 1000), rank=DataRank.FILES)) is None
 
 
 def test_a_database_that_fills_its_disk_is_not_ended_for_tasks_that_write_no_data():
-    assert ended(Supply.DISK, db=task(ramp(0, 60, 1000), has_data=True), site=SITE) is None
+    assert ended(Supply.DISK, db=task(ramp(0, 60, 1000), rank=DataRank.FILES), site=SITE) is None
 
 
 @pytest.mark.parametrize("supply", [Supply.DISK, Supply.INODES])
 @pytest.mark.parametrize("log", [0, 400])
 def test_a_database_that_fills_its_volume_is_not_ended_for_a_neighbour_that_writes(supply, log):
     volume = ramp(15, 60, 1000 - log)
-    db = task(lambda now: log + volume(now), has_data=True, lasting=volume)
-    proxy = task(ramp(0, 120, 2), has_data=True, writes_data=True)
+    db = task(lambda now: log + volume(now), rank=DataRank.FILES, lasting=volume)
+    proxy = task(ramp(0, 120, 2), rank=DataRank.FILES, writes_data=True)
     assert ended(supply, db=db, proxy=proxy) is None
 
 
 def test_a_task_with_data_that_fills_its_container_is_ended():
-    leak = task(ramp(15, 60, 900, base=50), has_data=True, lasting=lambda _: 50)
+    leak = task(ramp(15, 60, 900, base=50), rank=DataRank.FILES, lasting=lambda _: 50)
     assert ended(Supply.DISK, db=DATABASE, leak=leak) == "leak"
 
 
@@ -125,7 +126,7 @@ def test_a_task_without_data_that_fills_a_kept_container_is_ended_only_to_save_d
 
 
 def test_data_that_fills_a_disk_in_weeks_ends_no_task():
-    slow = task(ramp(0, 30 * DAY, 700), has_data=True)
+    slow = task(ramp(0, 30 * DAY, 700), rank=DataRank.FILES)
     assert ended(Supply.DISK, until=30 * DAY, look=600, db=DATABASE, slow=slow) is None
 
 
@@ -151,7 +152,7 @@ def test_the_history_of_a_task_stays_short():
 
 
 def test_a_database_whose_cache_has_been_full_for_an_hour_is_spared_for_a_small_leak():
-    db = task(ramp(DAY - 5_400, 1_800, 880), has_data=True)
+    db = task(ramp(DAY - 5_400, 1_800, 880), rank=DataRank.FILES)
     leak = task(ramp(DAY, 600, 120))
     assert ended(until=DAY + 600, look=10, db=db, leak=leak) == "leak"
 
@@ -161,8 +162,31 @@ def test_a_volume_that_can_suddenly_be_counted_has_not_grown():
     for now in range(95):
         # Until then, reading the volume took too long, or a second task had mounted it.
         size, counted = (900 * MIB, frozenset({"data"})) if now >= 90 else (0, frozenset())
-        db = Holding("db", size, has_data=True, lasting=size, counted=counted)
-        site = Holding("site", 0, has_data=True, writes_data=True)
+        db = Holding("db", size, rank=DataRank.FILES, lasting=size, counted=counted)
+        site = Holding("site", 0, rank=DataRank.FILES, writes_data=True)
         watch.observe(watch.level._replace(free=(100 - now) * MIB), now)
         watch.record([db, site], now)
         assert watch.task_to_end(now) is None
+
+
+@pytest.mark.parametrize("supply", [Supply.DISK, Supply.INODES])
+@pytest.mark.parametrize(
+    ("rank", "neighbour", "is_ended"),
+    [
+        (DataRank.FILES, DataRank.DATABASE, True),
+        (DataRank.DATABASE, DataRank.DATABASE, False),
+        (DataRank.DATABASE, DataRank.FILES, False),
+    ],
+)
+def test_a_task_that_fills_its_volume_is_ended_only_for_one_with_more_to_lose(
+    supply, rank, neighbour, is_ended
+):
+    filler = task(ramp(15, 60, 1000), rank=rank, writes_data=True)
+    other = task(ramp(0, 1, 100), rank=neighbour, writes_data=neighbour is DataRank.FILES)
+    assert ended(supply, filler=filler, other=other) == ("filler" if is_ended else None)
+
+
+def test_no_task_is_ended_for_a_database_once_nothing_is_left_to_save():
+    filler = task(ramp(60, 0.1, 1000), rank=DataRank.FILES)
+    db = task(ramp(0, 1, 880), rank=DataRank.DATABASE)
+    assert ended(Supply.DISK, filler=filler, db=db) is None
