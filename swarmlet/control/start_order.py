@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Iterator
 
-from swarmlet.control import evictions, restart
+from swarmlet.control import evictions
+from swarmlet.control.outcomes import incidents
 from swarmlet.control.updater import is_unschedulable
 from swarmlet.model.dependencies import Dependency, DependencyCondition, dependencies_in, reachable
 from swarmlet.model.objects import Service, Task, TaskCause
@@ -55,26 +56,20 @@ def awaited_tasks(
             return
     tasks = view.active_tasks(other.id)
     if not any(ends_wait(need.condition, task.status) and counts(task) for task in tasks):
-        yield from (task for task in tasks if _may_come_up(view, task, need.condition))
+        yield from (task for task in tasks if _may_come_up(view, other, task, need.condition))
 
 
-def _may_come_up(view: StoreView, task: Task, condition: DependencyCondition) -> bool:
+def _may_come_up(
+    view: StoreView, owner: Service, task: Task, condition: DependencyCondition
+) -> bool:
     if is_unschedulable(task) and task.status.cause is not TaskCause.WAITING:
         return False
     if task.running_at:
         return True  # the crashes before it are history
-    earlier = (other for other in view.tasks_in_slot(task.slot_key) if not other.is_active)
     # A service that has just crashed has started, which is all that this condition asks.
     limit = 1 if condition is DependencyCondition.STARTED else CRASH_LOOP
-    last = sorted(earlier, key=lambda other: other.created_at)[-limit:]
-    return sum(_is_early_crash(other, task) for other in last) < limit
-
-
-def _is_early_crash(earlier: Task, task: Task) -> bool:
-    is_same_version = earlier.spec_version == task.spec_version
-    return (
-        is_same_version and restart.ended_by_itself(earlier) and not restart.has_run_long(earlier)
-    )
+    incident = incidents.before(view, owner, task)
+    return incident is None or incident.streak < limit
 
 
 def moves_after(view: StoreView, service: Service) -> list[str]:

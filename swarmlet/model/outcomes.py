@@ -79,6 +79,8 @@ class Crash(_Record, frozen=True, kw_only=True):
     kind: CrashKind
     started_at: Instant
     ended_at: Instant
+    #: For how long it has run; 0 if it never came up.
+    length_of_run: int = 0
     message: str
     #: ``message`` without Docker's prefix.
     plain_message: str

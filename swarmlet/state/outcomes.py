@@ -1,11 +1,18 @@
-"""Applies the command that stores the outcome of a service's version."""
+"""Stores and reads the outcome of a service's version."""
 
 from msgspec.structs import replace
 
+from swarmlet.model.objects import Service
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import STALE, Outcome, PutOutcome
-from swarmlet.state.store import Store, applies
+from swarmlet.state.store import Store, StoreView, applies
+
+
+def is_known_to_serve(view: StoreView, service: Service) -> bool:
+    """Whether the stored outcome says that a service's present version serves."""
+    outcome = view.outcomes.get(service.id)
+    return outcome is not None and outcome.spec_version == service.spec_version and outcome.serves
 
 
 @applies

@@ -23,7 +23,7 @@ from swarmlet.cli.service.convergence import (
     with_failing_checks,
     without_placed,
 )
-from swarmlet.cli.service.older_one_shots import RepeatedRuns
+from swarmlet.cli.service.older_crashes import RepeatedCrashes, RepeatedRuns
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.defaults import MONITOR, longest_monitor
@@ -271,7 +271,7 @@ class _ProgressDeadline:
         self._best = 0
         self._unready_since = inf
         self._failing_since: float | None = None
-        self._ended_tasks: defaultdict[str, set[str]] = defaultdict(set)
+        self._older_crashes = RepeatedCrashes()
 
     def observe(self, service: ApiService, status: ServiceProgress, now: float) -> None:
         """Record a poll of the service; if it is stuck too long, set ``exceeded`` (seconds)."""
@@ -285,7 +285,7 @@ class _ProgressDeadline:
             self._best = status.progress
             self._failing_since = None
             self._unready_since = now
-            self._ended_tasks.clear()
+            self._older_crashes = RepeatedCrashes()
         unready_for = self._overdue_unready(service, status, now)
         stuck_for = self._overdue_stuck(service, status, now)
         self.exceeded = stuck_for or unready_for
@@ -338,13 +338,10 @@ class _ProgressDeadline:
         policy = service.spec.task_template.restart_policy
         if policy and policy.max_attempts and not policy.window:
             return False
-        looping = False
-        for reason in status.health.reasons:
-            ended_ids = self._ended_tasks[reason.task]
-            if reason.cause in RESTART_CAUSES and reason.task_id not in ended_ids:
-                ended_ids.add(reason.task_id)
-                looping |= len(ended_ids) >= CRASH_LOOP
-        return looping
+        if status.health.outcome is None:
+            return self._older_crashes.has_another(status)
+        crashes = (reason for reason in status.health.reasons if reason.cause in RESTART_CAUSES)
+        return any(reason.times >= CRASH_LOOP for reason in crashes)
 
 
 def _update_deadline(spec: ServiceSpec) -> float:

@@ -1,24 +1,17 @@
 """Says what a failed deployment has left behind, and follows the rollback of an atomic one."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from datetime import datetime
 from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.services import list_stack_services
-from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.cli.service.wait import print_failure_log
 from swarmlet.cli.stacks import rollback
 from swarmlet.cli.stacks.history import read_history
-from swarmlet.client.api import encode_filters
-from swarmlet.display.cells import ENDED
 from swarmlet.display.changes import OPEN_STATES
 from swarmlet.errors import SwarmletError
 from swarmlet.model import older_texts
-from swarmlet.model.api.docker.tasks import ApiTask
 from swarmlet.model.api.stacks import RollbackPlan
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.paths import name_first
@@ -29,19 +22,6 @@ _MAX_NAMES: Final = 20
 
 #: The states of a version that is worth returning to.
 _GOOD_STATES: Final = frozenset({DeploymentState.SUCCEEDED, DeploymentState.UNRECORDED})
-
-
-def print_failed_log(app: App, service: str, began_at: str | None) -> None:
-    """Print the end of the log of a service's task that has failed since a deployment began."""
-    if not service or began_at is None:
-        return
-    started_at = datetime.fromisoformat(began_at)
-    with suppress(SwarmletError):
-        tasks = fetch_tasks(app, encode_filters(service=[service]))
-        ended = (task for task in tasks if task.error or task.desired_state in ENDED)
-        # The log of an older task would blame the version that worked.
-        own = (task for task in ended if datetime.fromisoformat(task.created_at) >= started_at)
-        print_failure_log(app, (task.id for task in sorted(own, key=_log_rank)))
 
 
 class Aftermath:
@@ -135,15 +115,6 @@ class Aftermath:
         restored = [member.spec for member in members if member.spec.name in self._written]
         written = self._written.values()
         warn_of_loosened_guards(self._app, written, restored, when="after the rollback, ")
-
-
-def _log_rank(task: ApiTask) -> tuple[bool, datetime, str]:
-    """Order tasks so that the last has the most useful log.
-
-    A task that has exited says more than one that was stopped for starting too slowly.
-    """
-    has_exited = task.status.state in ("failed", "complete")
-    return has_exited, datetime.fromisoformat(task.created_at), task.id
 
 
 def _warnings_with_guards_kept(plan: RollbackPlan) -> list[str]:

@@ -34,7 +34,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.wanted_stacks import ServiceEffect, StackPlan, Treatment
 from swarmlet.model.kept_containers import keeps_containers, may_write_single_file
-from swarmlet.model.stack_plans import Goal
+from swarmlet.model.stack_plans import Goal, PlanKind
 
 REPLACE: Final = click.option(
     "--replace",
@@ -292,7 +292,9 @@ def _conclude(
         app.note(f"{name}: {count} unchanged")
         return
     else:
-        app.note(f"{name}: {count} converged in {app.monotonic() - start:.0f} s")
+        # After a restart, nobody has checked that the tasks keep running.
+        result = "restarted" if options.kind is PlanKind.RESTART else "converged"
+        app.note(f"{name}: {count} {result} in {app.monotonic() - start:.0f} s")
     for line in describe_published_ports(outcome.deployed):
         app.note(line)
     if any(service.endpoint.routes for service in outcome.deployed):

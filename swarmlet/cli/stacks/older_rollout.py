@@ -31,11 +31,12 @@ from swarmlet.cli.service.wait import (
     wait_for_convergence,
 )
 from swarmlet.cli.stacks import idempotent, rollback
-from swarmlet.cli.stacks.aftermath import Aftermath, add_outcome, print_failed_log, stays_changed
+from swarmlet.cli.stacks.aftermath import Aftermath, add_outcome, stays_changed
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.effects import find_effects
+from swarmlet.cli.stacks.failed_log import print_failed_log
 from swarmlet.cli.stacks.secrets import list_stack_files, remove_files
 from swarmlet.cli.stacks.wanted import PreparedStack
 from swarmlet.cli.stacks.watching import Outcome

@@ -11,6 +11,7 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
 from swarmlet.cli.https.route import print_urls
+from swarmlet.cli.stacks.failed_log import print_failed_log
 from swarmlet.cli.stacks.history import no_history
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask, find
@@ -116,6 +117,7 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
         app.note(f"to start them: swarmlet stack start {stack}")
         return
     if outcome.state != DeploymentState.SUCCEEDED:
+        print_failed_log(app, outcome.failed_service or "", outcome.started_at)
         raise DidNotConverge(
             f"{stack} did not return to version {target}",
             why=outcome.message or "somebody else changed the stack meanwhile",

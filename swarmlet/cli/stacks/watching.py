@@ -17,7 +17,7 @@ from swarmlet.cli.service.convergence import (
     without_placed,
 )
 from swarmlet.cli.service.wait import ServiceDidNotConverge, StillStarting
-from swarmlet.cli.stacks.aftermath import print_failed_log
+from swarmlet.cli.stacks.failed_log import print_failed_log
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.client.typed import decode
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError

@@ -39,7 +39,7 @@ def present(
     for key in list(down)[:MAX_INCIDENTS]:
         incidents.setdefault(key, None)
     counted = (
-        _with_crashes(view, service, incident, view.tasks_in_slot(key))
+        _with_crashes(view, service, incident, view.tasks_in_slot(key), service.spec_version)
         for key, incident in incidents.items()
     )
     worst_first = sorted(filter(None, counted), key=lambda incident: -incident.streak)
@@ -48,13 +48,29 @@ def present(
 
 def before(view: StoreView, service: Service, task: Task) -> Incident | None:
     """The crashes in a task's slot that have led up to it; None if there were none."""
+    outcome = view.outcomes.get(service.id)
+    known = stored_incident(view, task.slot_key)
+    if known and outcome and outcome.spec_version != task.spec_version:
+        known = replace(known, streak=0)
     ended = (other for other in view.tasks_in_slot(task.slot_key) if other.status.state.ended)
-    return _with_crashes(view, service, stored_incident(view, task.slot_key), ended)
+    return _with_crashes(view, service, known, ended, task.spec_version)
+
+
+def streak_among(view: StoreView, service: Service, tasks: Iterable[Task], version: int) -> int:
+    """How many of a sidecar's tasks beside one main task have crashed early, in a row."""
+    incident = _with_crashes(view, service, None, tasks, version)
+    return incident.streak if incident else 0
 
 
 def stored_incident(view: StoreView, key: SlotKey) -> Incident | None:
     outcome = view.outcomes.get(key[0])
     return outcome.incident_in(key) if outcome else None
+
+
+def time_to_recover(incident: Incident) -> int:
+    """How long a replica must stay up to end its incident."""
+    # With a fixed time, a crash every five minutes would be a new incident each time.
+    return max(trial.FIRST_MINUTE, 2 * incident.longest_run)
 
 
 def slot_of(service: Service, incident: Incident) -> SlotKey:
@@ -71,11 +87,16 @@ def _is_wanted(view: StoreView, service: Service, key: SlotKey) -> bool:
 
 
 def _with_crashes(
-    view: StoreView, service: Service, incident: Incident | None, tasks: Iterable[Task]
+    view: StoreView, service: Service, known: Incident | None, tasks: Iterable[Task], version: int
 ) -> Incident | None:
     """A slot's incident with the latest crashes among its ``tasks``; None if it has had none."""
-    for task in reversed(list(_latest_crashes(service, incident, tasks))):
+    incident = known
+    own = (task for task in tasks if task.spec_version == version)
+    for task in reversed(list(_latest_crashes(service, known, own))):
         run = _length_of_run(task)
+        # The history keeps the crashes of incidents that are over, which must not begin anew.
+        if incident and not (known or service.spec.is_job) and run > time_to_recover(incident):
+            incident = None
         is_early = run <= trial.FIRST_MINUTE
         crash = _crash_of(view, service, task)
         if incident is None:
@@ -99,20 +120,16 @@ def _with_crashes(
 def _latest_crashes(
     service: Service, incident: Incident | None, tasks: Iterable[Task]
 ) -> Iterator[Task]:
-    """The uncounted crashes of the present version since a slot last worked, the newest first."""
-    own = (t for t in tasks if t.spec_version == service.spec_version)
-    kept = (t for t in own if t.desired < TaskState.REMOVE)
+    """The uncounted crashes since a slot last worked, the newest first."""
+    kept = (t for t in tasks if t.desired < TaskState.REMOVE)
     # Tasks that have not ended are the newest.
     for task in sorted(kept, key=lambda t: (t.status.state.ended, -t.version, t.id)):
         if incident is not None and task.status.state.ended:
             if task.id == incident.last.task_id or task.version < incident.last.index:
                 return
-        is_crash = _is_crash(service, task)
-        if is_crash:
+        if _is_crash(service, task):
             yield task
-        # The history keeps the crashes of incidents that are over, which must not begin anew.
-        has_worked = _length_of_run(task) > trial.FIRST_MINUTE if is_crash else task.running_at
-        if has_worked and incident is None and not service.spec.is_job:
+        elif task.running_at and incident is None and not service.spec.is_job:
             return
 
 
@@ -140,6 +157,7 @@ def _crash_of(view: StoreView, service: Service, task: Task) -> Crash:
         kind=kind,
         started_at=siblings.start_of(task),
         ended_at=task.ended_at,
+        length_of_run=_length_of_run(task),
         message=problem.message,
         plain_message=problem.plain_message,
         is_excused=siblings.may_have_caused(view, service, task),
@@ -166,7 +184,6 @@ def after_recovery(
 
     if service.spec.is_job or not has_stayed_up(trial.FIRST_MINUTE):
         return incident
-    # With a fixed time, a crash every five minutes would be a new incident each time.
-    if has_stayed_up(2 * incident.longest_run):
+    if has_stayed_up(time_to_recover(incident)):
         return None
     return replace(incident, streak=0)

@@ -5,7 +5,7 @@ It needs no clock: a version fails by a crash, never by waiting. What takes time
 version and the end of an incident, is left to :mod:`.recorder`.
 
 A running update is judged by the settings that its user has chosen (:mod:`.updates`). It is pending
-here until it completes or pauses.
+here until all its tasks serve, or it pauses.
 """
 
 from typing import Final
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from swarmlet.control import failure_texts
 from swarmlet.control.health import ServiceHealth, SlotProblem, health_of
-from swarmlet.control.outcomes import incidents, outage_grace, siblings
+from swarmlet.control.outcomes import incidents, outage_grace, siblings, trial
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import serving
 from swarmlet.model.defaults import restart_policy
@@ -35,6 +35,7 @@ from swarmlet.model.service_health import (
     SlotProblemCause,
 )
 from swarmlet.model.specs import stack_of
+from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 
@@ -66,8 +67,9 @@ def outcome_of(
         paused = _failed(known, OutcomeCause.UPDATE_PAUSED, status.message, plain_reason)
         if known.cause is OutcomeCause.UPDATE_PAUSED:
             return replace(paused, is_blamed=known.is_blamed)  # its incident may be over
-        crashes = (incident.last for incident in known.incidents)
-        is_excused = any(c.is_excused for c in crashes if c.task_id == status.failed_task)
+        # Not by the task that has failed the update: after a grace period, that one is long gone.
+        crashes = [incident.last for incident in known.incidents if incident.streak]
+        is_excused = bool(crashes) and all(crash.is_excused for crash in crashes)
         return replace(paused, is_blamed=not is_excused)
 
     # The steps of a release take as long as their author chose. A release that waits for tasks is
@@ -90,6 +92,8 @@ def outcome_of(
         return failure
     if health.converged:
         return _serving(replace(known, was_proven=known.was_proven or service.spec.is_job))
+    if _is_only_monitored(service, health):
+        return _serving(known)
     return _awaited(service, health, known)
 
 
@@ -185,6 +189,18 @@ def _is_blamed(known: VersionOutcome, incident: Incident) -> bool:
 
 
 # --- the other outcomes ---------------------------------------------------------------------------
+
+
+def _is_only_monitored(service: Service, health: ServiceHealth) -> bool:
+    """Whether an update has replaced all tasks, and only waits out the default monitor period.
+
+    Who sets ``monitor`` has said how long the new tasks must run before they count.
+    """
+    status = service.update_status
+    if status is None or status.state is not UpdateState.UPDATING or status.wait or status.release:
+        return False
+    all_serve = 0 < health.counts.wanted == health.counts.running == health.updated
+    return all_serve and not health.reasons and trial.applies_to(service.spec)
 
 
 def _awaited(service: Service, health: ServiceHealth, known: VersionOutcome) -> VersionOutcome:

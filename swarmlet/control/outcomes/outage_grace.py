@@ -49,7 +49,7 @@ def find(
     period = progress_timeout(service.spec.task_template)
     # A time in the future is from before the clock was set back.
     outage = max((at for at in _outages(view, service) if at <= now), default=0)
-    absences = (a for task in failed for a in siblings.absences(view, service, task))
+    absences = (a for a in siblings.absences(view, service) if any(map(a.may_have_ended, failed)))
     ends = [outage and outage + period, *(_end_of(absence, period, now) for absence in absences)]
     until = Instant(max(ends))
     if until > status.grace_until:

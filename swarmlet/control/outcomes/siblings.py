@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from swarmlet.control import restart
 from swarmlet.control.outcomes import trial
 from swarmlet.model.defaults import restart_policy
-from swarmlet.model.objects import Service, Task, TaskCause, TaskState
+from swarmlet.model.objects import NodeState, Service, Task, TaskCause, TaskState
 from swarmlet.model.serving import readiness_check
 from swarmlet.model.specs import stack_of
 from swarmlet.runtime.clock import SECOND, Instant
@@ -101,62 +101,98 @@ class Absence(NamedTuple):
     #: None while it lasts.
     ends_at: Instant | None = None
 
+    def may_have_ended(self, crashed: Task) -> bool:
+        # A crash before ``began_at`` counts too: a loss is often recorded after its effects.
+        return self.ends_at is None or start_of(crashed) < self.ends_at
 
-def absences(view: StoreView, service: Service, crashed: Task) -> list[Absence]:
-    """The outages and later changes that had taken another service away when a task crashed."""
+
+def absences(view: StoreView, service: Service) -> list[Absence]:
+    """The times at which the stack has lacked another service since this one's deployment."""
     deployed_at = _deployed_at(view, service)
-    return [
-        absence
-        for other in _siblings(view, service)
-        for absence in (*_changes(view, other), *_outages(view, other))
-        if 0 < deployed_at < absence.began_at <= crashed.ended_at
-        if absence.ends_at is None or start_of(crashed) < absence.ends_at
-    ]
+    if not deployed_at:
+        return []
+    found = [each for other in _siblings(view, service) for each in _absences_of(view, other)]
+    changes = _later_changes(view, service, deployed_at)
+    found += (Absence(change.at) for change in changes if change.is_removal)
+    return [absence for absence in found if absence.began_at > deployed_at]
 
 
 def may_have_caused(view: StoreView, service: Service, crashed: Task) -> bool:
     """Whether something that happened to the stack after a task's deployment may have ended it."""
     deployed_at = _deployed_at(view, service)
-    if not deployed_at:
-        return False
-    # A later version may break this one for good, as by a new password or a removed database.
+    # A later version may break this one for good, as by a new password of its database.
+    if deployed_at and any(_later_changes(view, service, deployed_at)):
+        return True
+    return any(absence.may_have_ended(crashed) for absence in absences(view, service))
+
+
+def was_taken_away(view: StoreView, service: Service, since: Instant) -> bool:
+    """Whether an outage or a person has taken a service's tasks away after this time."""
+    return any(absence.began_at > since for absence in _absences_of(view, service))
+
+
+class _Change(NamedTuple):
+    at: Instant
+    is_removal: bool
+
+
+def _later_changes(view: StoreView, service: Service, deployed_at: Instant) -> Iterator[_Change]:
+    """What later deployments have done to the other services that the stack had."""
     for later in view.deployments.get(stack_of(service.spec), ()):
-        if deployed_at < later.started_at <= crashed.ended_at:
-            others = (c for name, c in later.changes.items() if name != service.spec.name)
-            if any(change.before and change.before != change.after for change in others):
-                return True
-    return bool(absences(view, service, crashed))
+        if later.started_at <= deployed_at:
+            continue
+        for name, change in later.changes.items():
+            if name != service.spec.name and change.before and change.before != change.after:
+                yield _Change(later.started_at, is_removal=not change.after)
 
 
-def _changes(view: StoreView, service: Service) -> Iterator[Absence]:
-    if stopped_at := view.stopped.get(service.id):
-        yield Absence(stopped_at)
+def _absences_of(view: StoreView, service: Service) -> Iterator[Absence]:
+    """A service's latest update, and the last time at which it was taken away until it served."""
+    settling = _time_to_settle(service)
     if update := service.update_status:
-        ends_at = Instant(update.completed_at + _time_to_settle(service))
+        ends_at = Instant(update.completed_at + settling)
         yield Absence(update.started_at, None if service.has_open_update else ends_at)
 
+    tasks = view.tasks_of_service(service.id)
+    serving = (t for t in tasks if t.is_active and t.serves and not _lost_at(view, t))
+    serving_since = min((task.up_since for task in serving), default=0)
+    times = [_taken_away_at(view, service, task) for task in tasks]
+    times.append(view.stopped.get(service.id, Instant(0)))
+    # The tasks of a service that is scaled to zero are deleted, so only its history shows that.
+    for revision in view.history(service.id)[-1:]:
+        has_served_throughout = 0 < serving_since <= revision.at
+        if not (has_served_throughout or revision.reason):
+            times.append(revision.at)
 
-def _outages(view: StoreView, service: Service) -> Iterator[Absence]:
-    """The last time at which a service has lost a task with its node, or had it started again."""
-    down = view.down_nodes()
-    began_at = Instant(0)
-    serving_since: list[Instant] = []
-    for task in view.tasks_of_service(service.id):
-        node = view.node(task.node_id)
-        if node is None or not task.running_at:
-            continue
-        if node.id in down:
-            has_ended_before = 0 < task.ended_at < node.status.since
-            began_at = began_at if has_ended_before else max(began_at, node.status.since)
-            continue
-        began_at = max(began_at, task.resumed_at)
-        if task.serves:
-            serving_since.append(task.up_since)
+    began_at = max(times)
     if began_at and serving_since:
-        back_at = max(began_at, min(serving_since))
-        yield Absence(began_at, Instant(back_at + _time_to_settle(service)))
+        yield Absence(began_at, Instant(max(began_at, serving_since) + settling))
     elif began_at and not service.spec.is_job:
         yield Absence(began_at)
+
+
+def _taken_away_at(view: StoreView, service: Service, task: Task) -> Instant:
+    """When a task's process was last ended by something other than itself; 0 if it never was.
+
+    Its own crash does not count: it may follow from the very version that is being judged.
+    """
+    if not task.running_at:
+        return Instant(0)
+    is_shut_down = task.desired is TaskState.SHUTDOWN and not restart.ended_by_itself(task)
+    # An older task was replaced by an update, which may be part of the deployment that is judged.
+    is_present = task.spec_version == service.spec_version
+    if task.status.stopped_by_hand or (is_shut_down and is_present):
+        return task.ended_at or task.updated_at
+    return max(_lost_at(view, task), task.resumed_at)
+
+
+def _lost_at(view: StoreView, task: Task) -> Instant:
+    """Since when a task's node has been silent or down; 0 if it is not, or the task had ended."""
+    node = view.node(task.node_id)
+    if node is None or node.status.state is NodeState.READY:
+        return Instant(0)
+    has_ended_before = 0 < task.ended_at < node.status.since
+    return Instant(0) if has_ended_before else node.status.since
 
 
 def _deployed_at(view: StoreView, service: Service) -> Instant:

@@ -1,9 +1,7 @@
 """Finds the problems of services, jobs and stacks. Their reasons are those of ``service why``."""
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import pairwise
-from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -22,8 +20,8 @@ from swarmlet.control.health import (
 )
 from swarmlet.control.https.route_notes import inactive_notes, lacks_guards
 from swarmlet.control.images.store import live_holders
+from swarmlet.control.outcomes import incidents
 from swarmlet.control.outcomes.attempts import progress_deadline
-from swarmlet.control.outcomes.incidents import CRASH_GAP, stored_incident
 from swarmlet.control.problems.subjects import fault_id, open_problem, service_problem
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
@@ -41,11 +39,12 @@ from swarmlet.model.objects import (
     TaskCause,
     TaskState,
 )
+from swarmlet.model.outcomes import CrashKind, Incident
 from swarmlet.model.paths import name_some
 from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind, Severity
 from swarmlet.model.quantities import format_age
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
-from swarmlet.model.service_health import RESTART_CAUSES, ServiceState, SlotProblemCause
+from swarmlet.model.service_health import CRASH_LOOP, RESTART_CAUSES, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
 from swarmlet.model.stacks import Deployment
@@ -65,9 +64,6 @@ SLOWER: Final = 3
 
 #: Planned work may wait this long for a budget or a job without any progress.
 LONG_WAIT: Final = 600 * SECOND
-
-#: This many failures of one slot, each at most CRASH_GAP after the last, are repeated crashes.
-CRASHES: Final = 3
 
 #: How long a rollback is listed even if something was deployed since.
 ROLLBACK_SHOWN_AT_LEAST: Final = 120 * SECOND
@@ -169,7 +165,7 @@ def _missing_tasks(
         if is_down:
             # Otherwise each new attempt would make the outage look new.
             since = _unserved_since(view, service, task.slot_key, since)
-        if incident := stored_incident(view, task.slot_key):
+        if incident := incidents.stored_incident(view, task.slot_key):
             since = min(since, incident.began_at)
     reason = yield from _why_missing(view, service, fault or health.main_reason, task)
     problem = service_problem(kind, service, reason, since)
@@ -392,50 +388,39 @@ def _repeated_crashes(
     view: StoreView, service: Service, now: Instant
 ) -> Steps[ClusterProblem | None]:
     """A slot that runs now, but has failed repeatedly."""
-    failures = defaultdict[SlotKey, list[Task]](list)
-    ends = _crash_states(view, service)
-    for batch in task_batches(view.tasks_of_service(service.id)):
+    for batch in task_batches(view.active_tasks(service.id)):
         for task in batch:
-            # The crashes of an earlier version would keep a corrected service on the list.
-            if task.status.state in ends and task.spec_version == service.spec_version:
-                failures[task.slot_key].append(task)
+            incident = incidents.before(view, service, task)
+            if incident and _goes_on(incident, task, now):
+                return _crash_problem(view, service, task, incident, now)
         yield None
-
-    for key, tasks in sorted(failures.items()):
-        latest = sorted(tasks, key=attrgetter("ended_at"))[-CRASHES:]
-        if len(latest) < CRASHES:
-            continue
-        if not any(task.is_active for task in view.tasks_in_slot(key)):
-            continue  # the slot is no longer used, and only its history is left
-        first = latest[0]
-        last = latest[-1]
-
-        # The problem lasts for twice the longest time between the failures. With a fixed time,
-        # either a few quick failures at the start would be listed for long, or a crash every five
-        # minutes would be announced and resolved again and again.
-        gap = max(after.ended_at - before.ended_at for before, after in pairwise(latest))
-        is_series = gap <= CRASH_GAP
-        is_recent = abs(now - last.ended_at) < 2 * gap
-        if not (is_series and is_recent):
-            continue
-
-        # Between quick crashes a task serves for a moment. That must not end an outage.
-        uptimes = [now - t.running_at for t in view.active_tasks(service.id) if t.serves]
-        uptimes.append(last.ended_at - last.running_at)
-        severity = Severity.OUTAGE if max(uptimes) < BROKEN_AFTER else Severity.DEGRADED
-
-        times = CRASHES
-        since = first.ended_at
-        # The cluster keeps only the last few tasks, so they would make the crashes look new.
-        if (incident := stored_incident(view, key)) and incident.count >= CRASHES:
-            times = incident.count
-            since = incident.began_at
-        span = format_age(last.ended_at - since)
-        error = failure_texts.without_docker_prefix(last).status.reason or "exit code 0"
-        reason = f"{times} times within {span}; {error}"
-        problem = service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason, since)
-        return replace(problem, headline=f"{slot_name(last)} keeps crashing", severity=severity)
     return None
+
+
+def _goes_on(incident: Incident, task: Task, now: Instant) -> bool:
+    """Whether an incident is a series of crashes that its slot's present task has not ended."""
+    crash = incident.last
+    # The crashes of an earlier version would keep a corrected service on the list.
+    is_own = crash.index > task.spec_version
+    has_stayed_up = abs(now - (task.running_at or crash.ended_at)) > incidents.time_to_recover(
+        incident
+    )
+    return incident.count >= CRASH_LOOP and is_own and not has_stayed_up
+
+
+def _crash_problem(
+    view: StoreView, service: Service, task: Task, incident: Incident, now: Instant
+) -> ClusterProblem:
+    crash = incident.last
+    # Between quick crashes a task serves for a moment. That must not end an outage.
+    uptimes = [now - t.running_at for t in view.active_tasks(service.id) if t.serves]
+    uptimes.append(crash.length_of_run)
+    severity = Severity.OUTAGE if max(uptimes) < BROKEN_AFTER else Severity.DEGRADED
+    span = format_age(crash.ended_at - incident.began_at)
+    error = "exit code 0" if crash.kind is CrashKind.COMPLETED else crash.plain_message
+    reason = f"{incident.count} times within {span}; {error}"
+    problem = service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason, incident.began_at)
+    return replace(problem, headline=f"{slot_name(task)} keeps crashing", severity=severity)
 
 
 def _closed_ports(view: StoreView, service: Service, now: Instant) -> ClusterProblem | None:

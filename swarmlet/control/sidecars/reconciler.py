@@ -15,6 +15,7 @@ from swarmlet.control import fallback, restart, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import Decision, change_commands, earlier, is_far_ahead, shut_down
+from swarmlet.control.outcomes import incidents
 from swarmlet.control.outcomes.attempts import (
     decided_at,
     deciding_attempt,
@@ -265,13 +266,12 @@ class _SidecarReconciler:
             return
         if main.running_at or main.late_at or self._service.is_updating:
             return
-        exits = sum(
-            task.spec_version == version.spec_version and restart.ended_by_itself(task)
-            for task in pair.tasks
+        crashes = incidents.streak_among(
+            self._view, self._service, pair.tasks, version.spec_version
         )
         is_final = not pair.active and self._next_start(pair, version) is None
         is_missing = any(member.service_id == self._service.id for member in main.missing_members)
-        if is_missing and (is_final or exits >= CRASH_LOOP):
+        if is_missing and (is_final or crashes >= CRASH_LOOP):
             self._change_task(TaskChange(id=main.id, late_at=self._now))
 
     # --- the update -----------------------------------------------------------------------------

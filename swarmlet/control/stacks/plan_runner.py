@@ -185,8 +185,9 @@ class PlanRunner:
         for service in judge.services():
             name = service.spec.name
             verdict = awaited.get(name)
-            if verdict is None and judge.has_run_for(service, STEADY):
-                continue
+            if verdict is None:
+                if judge.has_run_for(service, STEADY) or judge.is_known_to_run(service):
+                    continue
             verdict = verdict or Verdict(Readiness.RUNNING, "it must keep running").of(name)
             if self._has_had_its_time(service, verdict):
                 unsettled.append(name)

@@ -14,6 +14,7 @@ from swarmlet.control.stacks.pulls import PullResults
 from swarmlet.control.stacks.rollback_plan import RunningRollback, rollback_with_steps
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service
+from swarmlet.model.specs import stack_of
 from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, EndPlan, PutService, SetStopped
@@ -48,7 +49,10 @@ class PlanSupervisor:
 
     @staticmethod
     def dirty(view: StoreView, change: ChangeSet) -> set[str]:
-        return {*change.of(view.plans), *change.of(view.deployments)}
+        judged = filter(None, map(view.service, change.of(view.outcomes)))
+        stacks = {stack_of(service.spec) for service in judged}
+        waiting = (stack for stack in stacks if running_plan(view, stack))
+        return {*change.of(view.plans), *change.of(view.deployments), *waiting}
 
     def decide(
         self,

@@ -2,15 +2,18 @@
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.health import ServiceHealth, health_of
+from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.control.stacks import conditions, repetition, verdict
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.objects import Service
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
-from swarmlet.model.specs import Resources
+from swarmlet.model.specs import Resources, ServiceSpec
 from swarmlet.model.stack_plans import Goal, Plan, PlanKind, StepAction
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.sidecars import main_of
@@ -111,6 +114,8 @@ class PlanJudge:
             return self._of_rollback(service, own)
         if own.progress is Readiness.FAILED:
             return own
+        if own.is_monitored and self._plan.goal is Goal.STARTED:
+            own = Verdict(Readiness.RUNNING)  # as in Compose; a crash still fails the update
         return self._objection(service, health) or own
 
     def _of_rollback(self, service: Service, own: Verdict) -> Verdict:
@@ -153,6 +158,19 @@ class PlanJudge:
         """Whether a service that runs has no task which started within this time."""
         return service.spec.is_job or abs(self._now - self.health(service).since) >= period
 
+    def is_known_to_run(self, service: Service) -> bool:
+        """Whether the plan restarts a service that was running, and gives it nothing new."""
+        step = self.steps[service.spec.name]
+        if self._plan.kind is not PlanKind.RESTART or step.starts:
+            return False
+        # People restart a service so that it reads the files that they have edited on its node.
+        if any(mount.type == "bind" for mount in service.spec.template.container.mounts):
+            return False
+        before = service.previous_spec
+        if before is None or _unforced(before) != _unforced(service.spec):
+            return False
+        return not outcome_of(self._view, service, self.health(service)).incidents
+
     def monitor_period(self) -> int:
         """How long the services must keep running; 0 if all ran that long before the plan."""
         services = self.services()
@@ -170,3 +188,7 @@ class PlanJudge:
             return None
         services = self.services()
         return repetition.unproven_recovery(self._view, self._stack, services, self._now)
+
+
+def _unforced(spec: ServiceSpec) -> ServiceSpec:
+    return replace(spec, task_template=replace(spec.task_template, force_update=0))

@@ -10,6 +10,7 @@ from typing import Final
 
 from swarmlet.control import restart
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
+from swarmlet.control.outcomes import siblings
 from swarmlet.control.stacks import giving_way, rollback, verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.last_steps import LastSteps
@@ -42,6 +43,7 @@ from swarmlet.state.stacks.deployments import (
     current,
     is_removed,
     latest,
+    stack_services,
 )
 from swarmlet.state.store import ChangeSet, StoreView
 
@@ -219,6 +221,8 @@ class _OpenDeployment:
         if worst.progress is Readiness.RUNNING:
             worst = self._unproven_recovery() or worst
         progress = worst.progress
+        if progress is not Readiness.RUNNING and self._is_disturbed_after_coming_up():
+            return self._set_state(DeploymentState.SUCCEEDED)
         if progress is Readiness.FAILED:
             return self._fail(worst)
         if ending := self._make_room(worst):
@@ -239,7 +243,21 @@ class _OpenDeployment:
         timers.running_since = (timers.running_since or now) if is_running else None
         if timers.running_since is not None:
             return self._finish(is_monitored=now - timers.running_since >= self._monitor_period())
+        # Its command has seen it come up, and has not waited for Docker's monitor period.
+        if worst.is_monitored and self._deployment.state is DeploymentState.MONITORING:
+            return []
         return self._time_out(worst) or self._set_state(DeploymentState.CONVERGING)
+
+    def _is_disturbed_after_coming_up(self) -> bool:
+        """Whether all services have come up, and one was then stopped, moved or lost.
+
+        As when the next deployment follows, only a failure that is blamed on it counts from then.
+        """
+        version = self._deployment
+        if version.state is not DeploymentState.MONITORING or version.atomic or version.is_rollback:
+            return False
+        services = stack_services(self._view, self._stack)
+        return any(siblings.was_taken_away(self._view, s, version.written_at) for s in services)
 
     def _make_room(self, worst: Verdict) -> list[AnyCommand]:
         """End an atomic deployment or a rollback that only keeps its correction waiting.

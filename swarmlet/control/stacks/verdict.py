@@ -15,6 +15,7 @@ from swarmlet.model.outcomes import REPEATED_FAILURES, OutcomeCause, OutcomeStat
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stacks import Deployment, ServiceChange
+from swarmlet.state.outcomes import is_known_to_serve
 from swarmlet.state.stacks.deployments import (
     changed_since,
     is_same_version,
@@ -61,6 +62,8 @@ class Verdict(NamedTuple):
     is_stuck: bool = False
     #: That of the service's outcome, if the verdict is nothing but that outcome.
     cause: OutcomeCause | None = None
+    #: It is STARTING only for Docker's monitor period: all tasks of its update serve.
+    is_monitored: bool = False
 
     def of(self, name: str) -> "Verdict":
         """A copy of this verdict whose reasons begin with the name of the service."""
@@ -89,9 +92,14 @@ def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
     for service in filter(None, map(view.service_by_name, names)):
         name = service.spec.name
         verdict = judge_service(view, service, deployment.changes.get(name))
-        if verdict.progress > worst.progress:
+        if _distance(verdict) > _distance(worst):
             worst = verdict.of(name)
     return worst
+
+
+def _distance(verdict: Verdict) -> tuple[Readiness, bool]:
+    """How far a service is from running. One that is only monitored is the nearest."""
+    return (Readiness.RUNNING, True) if verdict.is_monitored else (verdict.progress, False)
 
 
 def written_failure(view: StoreView, deployment: Deployment) -> Verdict | None:
@@ -170,6 +178,12 @@ def judge_service(
     # Replicas that lack room whatever is deployed would fail every deployment of the stack.
     if outcome.state is OutcomeState.PENDING and _lacks_room(health, change):
         return Verdict(Readiness.RUNNING)
+    if outcome.serves and service.is_updating and not service.spec.is_job:
+        # Only the stored outcome tells the next deployment that this version has worked.
+        is_monitored = is_known_to_serve(view, service)
+        return Verdict(
+            Readiness.STARTING, "its new tasks must keep running", is_monitored=is_monitored
+        )
     return _verdict_on(outcome)
 
 

@@ -53,6 +53,74 @@ def test_each_command_shows_a_crash_loop_with_its_log_and_ends_within_a_minute(s
     assert LOG in result.err
 
 
+@pytest.mark.parametrize(
+    ("earlier", "line", "status"),
+    [
+        ("", "service update --no-resolve-image --env-add A=1 shop_web", 9),
+        ("", "service scale shop_web=2", 9),
+        (
+            "service update --no-resolve-image --env-add A=1 shop_web",
+            "service rollback shop_web",
+            9,
+        ),
+        ("service update --no-resolve-image --env-add A=1 shop_web", "stack rollback shop", 9),
+        ("", "restart shop", 9),
+        ("", "service restart shop_web", 9),
+        ("stop shop", "start shop", 9),
+        ("stop shop", "compose -p shop start --wait", 9),
+        ("stop shop", "compose -p shop start", 0),
+        ("", f"{UP} --force-recreate --wait", 9),
+        ("", f"{UP} --force-recreate -d", 9),
+    ],
+)
+def test_each_command_that_starts_tasks_anew_shows_their_crashes_within_a_minute(
+    shop, earlier, line, status
+):
+    shop.write({"services": {"web": {"image": "app:1", "restart": "always"}}})
+    shop.run(f"{UP} -d")
+    shop.cluster.sleep(70)
+    if earlier:
+        shop.run(earlier)
+        shop.cluster.sleep(70)
+    shop.engine.programs["app:1"] = "crashes"
+    for container in shop.engine.containers.values():  # the next task may take one over
+        if not container["State"]["Running"] or "restart" in line:
+            container["Program"] = "crashes"
+    assert LOG in within_a_minute(shop, line, status).err
+
+
+def test_up_ends_before_dockers_monitor_period_and_a_later_crash_still_fails_its_version(shop):
+    for image in ("app:1", "app:2"):
+        shop.write({"services": {"web": {"image": image, "restart": "always"}}})
+        shop.run(f"{UP} -d")
+    assert shop.service("web")["UpdateStatus"]["State"] == "updating"
+    shop.engine.end(shop.containers("web")[0]["Id"], 1)
+    shop.cluster.sleep(2)
+    assert states(shop) == ["succeeded", "failed"]
+
+
+def test_a_version_that_the_next_up_follows_at_once_is_one_to_roll_back_to(shop):
+    for image in ("app:1", "app:2", "app:3"):
+        shop.write({"services": {"web": {"image": image, "restart": "always"}}})
+        shop.run(f"{UP} -d")
+    shop.run("stack rollback shop")
+    assert shop.running_images("web") == ["app:2"]
+
+
+@pytest.mark.parametrize("mounts", [[], ["/etc/app:/etc/app"]])
+def test_compose_restart_watches_only_a_service_that_may_read_changed_files(shop, mounts):
+    web = {"image": "app:1", "restart": "always", "volumes": mounts}
+    shop.write({"services": {"web": web}})
+    shop.run(f"{UP} -d")
+    command = shop.cluster.start("compose", "-p", "shop", "restart")
+    shop.take_events()
+    shop.cluster.until(shop.take_starts)
+    shop.cluster.sleep(1.5)
+    shop.engine.end(shop.containers("web")[0]["Id"], 1)
+    result = shop.cluster.finish(command)
+    assert (result.status, "restarted in" in result.err) == ((9, False) if mounts else (0, True))
+
+
 def test_services_that_all_keep_crashing_do_not_excuse_each_other(shop):
     shop.write({"services": {"web": CRASHES, "api": CRASHES, "worker": CRASHES}})
     result = within_a_minute(shop, STACK_DEPLOY, 9)

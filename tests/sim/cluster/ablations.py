@@ -16,11 +16,12 @@ from swarmlet.agent.volumes import other_writers, stamps
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import budgets as gates
-from swarmlet.control import fallback, lost_nodes, replacement, roles, stalls, updater
+from swarmlet.control import fallback, lost_nodes, replacement, roles, stalls
 from swarmlet.control.autoscaling import autoscaler, task_load
 from swarmlet.control.https import certificate_orders
 from swarmlet.control.https.requests import RequestTable
 from swarmlet.control.notifications import tracker
+from swarmlet.control.outcomes import attempts
 from swarmlet.control.placement import pinning, preemption
 from swarmlet.control.problems import services as service_problems
 from swarmlet.control.releases.analysis import ReleaseAnalysis
@@ -251,8 +252,8 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "no-copy-in-memory": [(memory_copies, "locate", lambda path: path)],
     "no-version-to-fall-back-on": [(fallback, "available", lambda *_: None)],
     "ports-not-inherited": [(assignments, "inherited_ports", lambda *_: ())],
-    "no-time-to-serve": [(updater, "ready_timeout", lambda *_: 0)],
-    "pause-for-any-task": [(updater, "has_failed", lambda _, task, __: bool(task.running_at))],
+    "no-time-to-serve": [(attempts, "ready_timeout", lambda *_: 0)],
+    "pause-for-any-task": [(attempts, "_has_failed", lambda _, task, *__: bool(task.running_at))],
     "sleep-while-busy": [(autoscaler, "_is_at_work", lambda *_: False), (task_load, "MAX_BUSY", 0)],
     "shrink-without-figures": [(RequestTable, "rate_problem", lambda *_: "")],
     "move-what-runs-once": [(m, "runs_once", lambda _: False) for m in (pinning, preemption)],

@@ -10,7 +10,7 @@ from swarmlet.model.outcomes import OutcomeCause, OutcomeState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats, fsm
-from swarmlet.state.commands import STALE, PutOutcome, decode, encode
+from swarmlet.state.commands import STALE, PutOutcome, SetStopped, decode, encode
 
 from tests.fakes.stacks import StackWorld, member
 from tests.fakes.world import a_node
@@ -200,6 +200,30 @@ def test_a_version_is_not_blamed_for_crashes_while_the_node_of_its_database_is_d
     world.tick(150)
     assert world.running_images("web") == ["app:1"]
     assert set(world.states()) == {"succeeded"}
+
+
+@pytest.mark.parametrize("level", [formats.V0_6, formats.NEWEST])
+def test_an_update_that_pauses_because_its_database_stays_stopped_is_not_blamed(world, level):
+    write_format(world, level)
+    world.deploy(db(), web("app:0"))
+    world.deploy(db(), web())
+    world.do(SetStopped(id="db", is_stopped=True))
+    keep_crashing(world, "web", seconds=100, after=1)
+    world.elect()
+    assert not world.named("web").is_paused
+    keep_crashing(world, "web", seconds=600, after=1)
+    assert world.named("web").is_paused
+    assert world.states() == ["succeeded", "succeeded"]
+
+
+def test_an_update_serves_while_it_waits_out_the_default_monitor_period(world):
+    world.deploy(web())
+    world.send(web("app:2"))
+    world.tick(4)
+    assert world.named("web").is_updating
+    assert stored(world).state is OutcomeState.SERVING
+    crash(world)
+    assert (stored(world).cause, world.states()[-1]) == (OutcomeCause.UPDATE_PAUSED, "failed")
 
 
 def test_while_a_manager_is_older_a_crash_loop_fails_without_a_stored_outcome(world):

@@ -126,7 +126,7 @@ def test_a_service_that_crashes_every_few_minutes_stays_listed_between_the_crash
         crash(world)
         world.pass_time(6)
         world.run()
-    world.pass_time(30)
+    world.pass_time(70)
     assert world.running()
     assert ids(world) == ["service-unhealthy/name-web"] * is_listed
     world.pass_time(600)

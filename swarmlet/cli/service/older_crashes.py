@@ -1,4 +1,4 @@
-"""Detects a stack's service that exits successfully each time, and so never converges.
+"""Counts the tasks of a service that end again and again, while a command waits for it.
 
 Only managers up to swarmlet 0.6 need this. Later ones report it as the service's outcome.
 """
@@ -8,8 +8,25 @@ from collections.abc import Sequence
 
 from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.service_health import CRASH_LOOP, SlotProblemCause
+from swarmlet.model.service_health import CRASH_LOOP, RESTART_CAUSES, SlotProblemCause
 from swarmlet.model.specs import ServiceSpec
+
+
+class RepeatedCrashes:
+    """Counts the crashes of one service's replicas."""
+
+    def __init__(self) -> None:
+        self._ended_tasks: defaultdict[str, set[str]] = defaultdict(set)
+
+    def has_another(self, status: ServiceProgress) -> bool:
+        """Count new crashes, and return whether one of them continues a crash loop."""
+        looping = False
+        for reason in status.health.reasons:
+            ended_ids = self._ended_tasks[reason.task]
+            if reason.cause in RESTART_CAUSES and reason.task_id not in ended_ids:
+                ended_ids.add(reason.task_id)
+                looping |= len(ended_ids) >= CRASH_LOOP
+        return looping
 
 
 class RepeatedRuns:
