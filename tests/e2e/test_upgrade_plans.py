@@ -54,6 +54,9 @@ def test_a_plan_and_a_rollback_that_a_manager_of_0_6_has_begun_end_after_its_upg
         mixed.swarmlet("m1", "update", "--down-after=2m")
         for stack in ("shop", "blog"):
             cluster.swarmlet("m1", *DEPLOY, stack, stdin=release(1, gate))
+            if stack == "shop":  # the command plans these too
+                cluster.swarmlet("m1", "stop", "shop_db", "shop_web")
+                cluster.swarmlet("m1", "start", "shop_db", "shop_web")
             # The command only watches, and may well lose its manager in the upgrade.
             pool.submit(cluster.swarmlet, "m1", *DEPLOY, stack, stdin=release(2, gate), check=False)
             eventually(lambda: migrates(stack), "the migration runs")  # noqa: B023
@@ -64,3 +67,21 @@ def test_a_plan_and_a_rollback_that_a_manager_of_0_6_has_begun_end_after_its_upg
         (gate / "2").touch()
         eventually(lambda: state("shop") == state("blog") == "succeeded", "both have ended")
         assert (versions("shop"), versions("blog")) == (["V=2", "V=2"], ["V=1", "V=1"])
+
+        # The version that 0.6 has proven is the one to return to.
+        cluster.swarmlet("m1", "stack", "rollback", "shop")
+        assert versions("shop") == ["V=1", "V=1"]
+
+        # Docker's client sends no plan, and what it has deployed is a version to return to as well.
+        file = tmp_path / "wiki.json"
+        for number in (1, 2):
+            web = {"image": IMAGE, "init": True, "command": "sleep 1000"}
+            web["environment"] = [f"V={number}"]
+            file.write_text(json.dumps({"services": {"db": web, "web": web}}))
+            cluster.docker("m1", *DEPLOY[:-1], str(file), "wiki")
+            eventually(lambda: state("wiki") == "succeeded", "Docker's deployment is judged")
+        cluster.swarmlet("m1", "stack", "rollback", "wiki")
+        cluster.docker("m1", "service", "update", "--detach", "--env-add", "V=3", "wiki_web")
+        assert versions("wiki") == ["V=1", "V=3"]
+        cluster.docker("m1", "service", "rollback", "--detach", "wiki_web")
+        assert versions("wiki") == ["V=1", "V=1"]
