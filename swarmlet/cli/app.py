@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import sys
 import threading
@@ -71,6 +72,8 @@ class App:
         self.explained: set[SpecNotice] = set()
         #: The variables of the cluster's ``.env``, whose values no message may show.
         self.private_variables: dict[str, str] = {}
+        #: Those of them whose values are taken out of all notes, warnings and errors.
+        self.concealed_variables: dict[str, str] = {}
         self._capture: CapturedOutput | None = None
         #: Whether lines of data are printed. Where Compose prints none, scripts expect none.
         self.prints_data = True
@@ -189,10 +192,18 @@ class App:
         # A new string would lose the mark of a text with our own colours.
         return text if local == text else local
 
+    def concealed(self, text: str) -> str:
+        """A message with ``${NAME}`` for the value of each concealed variable, in any case."""
+        longest_first = sorted(self.concealed_variables.items(), key=lambda each: -len(each[1]))
+        shown = text
+        for name, value in longest_first:
+            shown = re.sub(re.escape(value), f"${{{name}}}", shown, flags=re.IGNORECASE)
+        return text if shown == text else shown  # a new string would lose the mark of our colours
+
     def note(self, text: str) -> None:
         """Print progress or a hint to stderr, unless ``--quiet`` is set."""
         if not self.quiet:
-            console.echo(self.local_times(text), err=True)
+            console.echo(self.local_times(self.concealed(text)), err=True)
 
     def note_below_list(self, text: str) -> None:
         """Print a hint after a table, but not after each redraw of ``--watch``."""
@@ -212,7 +223,7 @@ class App:
 
     def warn(self, text: str) -> None:
         """Print a one-line warning to stderr, even with ``--quiet``."""
-        text = self.local_times(text)
+        text = self.local_times(self.concealed(text))
         line = console.join(self.colorize("warning:", "yellow", err=True), " ", one_line(text))
         if self._capture is None:
             console.echo(line, err=True)

@@ -270,7 +270,11 @@ class _Root(LazyGroup):
         except SwarmletError as error:
             from swarmlet.cli.common import targets  # noqa: PLC0415 - only a failure needs it
 
-            targets.advise_full_names(ctx.ensure_object(App), error)
+            app = ctx.ensure_object(App)
+            targets.advise_full_names(app, error)
+            error.message = app.concealed(error.message)
+            error.why = app.concealed(error.why)
+            error.advice = app.concealed(error.advice)
             raise
 
 

@@ -107,7 +107,7 @@ def summarize_fields(changed: Iterable[FieldDiff]) -> str:
     with_values = [
         f"{word} {_before_and_after(by_path.pop(path))}"
         for path, word in _SHOWN_WITH_VALUES.items()
-        if path in by_path
+        if path in by_path and (by_path[path].before, by_path[path].after) != (None, None)
     ]
     forced = ["tasks restarted"] if by_path.pop(FORCED, None) else []
     return ", ".join([*with_values, *forced, *_short_field_names(by_path)])

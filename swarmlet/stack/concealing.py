@@ -1,11 +1,42 @@
 """Takes the values of private variables out of the messages about a stack file. Pure."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from typing import Final
 
 from swarmlet.stack.interpolation import references
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostic
+
+#: A shorter value, such as ``db`` or ``1``, is also a part of names and numbers that are no secret.
+_SHORTEST: Final = 8
+
+
+def quotable_values(root: YamlNode, stack: str, private: Mapping[str, str]) -> dict[str, str]:
+    """The private variables that any message about a stack may quote, and that can be told apart.
+
+    No message quotes ``environment``. A value that the files or the stack's name show is no secret,
+    and to replace it would garble each name that has it.
+    """
+    written = [stack, *_written_texts(root)]
+    used = {name for text in written for name, _, _ in references(text)}
+    public = "\n".join(written).lower()
+    return {
+        name: value
+        for name, value in private.items()
+        if name in used and len(value) >= _SHORTEST and value.lower() not in public
+    }
+
+
+def _written_texts(node: YamlNode) -> Iterator[str]:
+    yield node.template or node.text
+    for item in node.items:
+        yield from _written_texts(item)
+    for key, field in node.fields.items():
+        yield key
+        if key != "environment":
+            yield from _written_texts(field)
 
 
 def conceal(problem: Diagnostic, private: Mapping[str, str]) -> Diagnostic:

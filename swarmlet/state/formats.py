@@ -113,6 +113,7 @@ V0_6: Final = FORMATS["0.6"]
 #: The present version of a service has an outcome, with the incidents of its replicas.
 #: A database knows its setup, the results of its trial replays, and whether it has unlogged tables.
 #: Two services of a stack may have one port, if only one of them runs.
+#: The mounts of a stack's removed services are kept.
 #: A stack has a standing: its wanted and its proven versions.
 #: A plan has a hash of its request. One that waits may have parts, and may change nothing.
 #: A one-off may run without a client, and may take its service's connections.

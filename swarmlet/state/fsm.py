@@ -66,7 +66,7 @@ from swarmlet.state import (
 from swarmlet.state.attachments import allocate_attachments
 from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
 from swarmlet.state.https import certificates, routes
-from swarmlet.state.stacks import deployments, plan_commands, standing
+from swarmlet.state.stacks import deployments, plan_commands, removed_services, standing
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 from swarmlet.state.tables import NamedTable
@@ -286,6 +286,7 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
         by_hand = old is not None and command.author != THE_CLUSTER and not command.deployment
         history.record_revision(store, new, old, command.author, command.reason, by_hand=by_hand)
     deployments.record_write(store, command, old, new.spec)
+    removed_services.record_write(store, new.spec)
     access.record_write(store, command, old, is_confined=is_confined)
     return None
 
@@ -515,6 +516,7 @@ def _delete_service(store: Store, command: commands.DeleteService, now: Instant)
     store.delete_service(command.id)
     routes.assign_routes(store, old, ())
     deployments.record_write(store, command, old, None)
+    removed_services.record_removal(store, old.spec)
     store.delete(store.stopped, old.id)  # only now, since the stack's history records the stop
     _refresh_groups(store, now, old)
     tasks = store.tasks_of_service(command.id)

@@ -51,6 +51,7 @@ from swarmlet.model.stack_standing import StackStanding
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.service_mounts import RemovedService
 from swarmlet.model.volumes.uses import VolumeUse
 from swarmlet.model.web import WebSession
 from swarmlet.runtime.clock import Instant
@@ -203,6 +204,8 @@ class StoreView:
         self.outcomes = KeyedTable(VersionOutcome, since=formats.V0_7)
         #: The wanted and the proven versions of each stack (:mod:`.stacks.standing`).
         self.standings = KeyedTable(StackStanding, since=formats.V0_7, watched=False)
+        #: By name (:mod:`.stacks.removed_services`).
+        self.removed_services = KeyedTable(RemovedService, since=formats.V0_7, watched=False)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():

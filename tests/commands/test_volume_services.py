@@ -1,8 +1,10 @@
 """A move or a restore ends when the volume's services run again."""
 
+from math import inf
 from pathlib import Path
 
 import pytest
+from swarmlet.cli.service import comeback
 
 from tests.sim.cluster.keeper import BACKUPS, writer_spec
 from tests.sim.cluster.laptop.blocking import wait
@@ -35,6 +37,26 @@ def test_the_service_runs_when_the_command_ends(cluster, command):
     result = cluster.ok(*command)
     assert replicas(cluster) == "1/1"
     assert "service db runs again" in result.err
+
+
+def test_a_move_does_not_wait_for_a_service_that_the_volumes_writer_keeps_out(cluster, monkeypatch):
+    monkeypatch.setattr(comeback, "_PATIENCE", inf)
+    cluster.world.registry.push("db:17")
+    cluster.ok("node", "update", "--availability", "pause", "n2")
+
+    def deploy(name):
+        service = "{image: 'db:17', restart: always, volumes: ['rows:/data']}"
+        Path("compose.yml").write_text(f"services: {{{name}: {service}}}\nvolumes: {{rows: {{}}}}")
+        cluster.ok("compose", "-p", "shop", "up", "-d")
+
+    deploy("redis")
+    cluster.ok("service", "stop", "shop_redis")
+    deploy("valkey")
+    cluster.ok("service", "start", "--detach", "shop_redis")
+    cluster.ok("node", "update", "--availability", "active", "n2")
+    said = cluster.ok("volume", "move", "shop_rows", "n2").err
+    assert "service shop_valkey runs again" in said
+    assert "service shop_redis does not run yet" in said
 
 
 @pytest.mark.parametrize("timeout", [(), ("--timeout", "15s")], ids=["no-timeout", "timeout"])

@@ -168,6 +168,7 @@ class ScopedView(StoreView):
             "standings": lambda stack, row: row if self._caller.sees_stack(stack) else None,
             "held_for_jobs": self._row_of_service,
             "outcomes": self._row_of_service,
+            "removed_services": lambda _, row: row if self._caller.sees_stack(row.stack) else None,
             "certificates": self._certificate,
             "certificate_issuers": lambda _, issuers: replace(
                 issuers, root=replace(issuers.root, key=""), account_key=""

@@ -22,6 +22,8 @@ from swarmlet.cli.stacks.compose_facts import remembered_paths
 from swarmlet.cli.stacks.config import read_project, report_stack_errors
 from swarmlet.cli.stacks.data import volumes_in_use
 from swarmlet.cli.stacks.data_marks import DataMarks
+from swarmlet.cli.stacks.last_mounts import read_last_mounts
+from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.cli.stacks.volume_export import export, files_if_all_here, has_same_files
 from swarmlet.cli.volume_services import then_wait_for_services
 from swarmlet.cli.volume_upload import open_upload
@@ -44,6 +46,8 @@ class _Folder(NamedTuple):
     name: str
     volume: str
     record: PathRecord
+    #: Whether a service has it, or had it when it was removed.
+    is_used: bool = False
 
     @property
     def is_data(self) -> bool:
@@ -140,6 +144,9 @@ def _remembered(app: App, project: ComposeProject) -> list[_Folder]:
     The Compose files are not read, since their variables may be missing.
     """
     records = remembered_paths(app, project.name)
+    present = (service.details.spec for service in project.deployed.values())
+    last = read_last_mounts(app, present, project.turns or read_turns(app, project.name))
+    volumes = {storage.source for mounts in last.values() for storage in mounts.by_target.values()}
     folders = []
     for name, record in records.items():
         path = absolute_path(name, project.found.folder)
@@ -147,7 +154,10 @@ def _remembered(app: App, project: ComposeProject) -> list[_Folder]:
             path = record.source
         if record.keeping in IN_VOLUME:
             volume = volume_name(project.name, name)
-            folders.append(_Folder(os.path.realpath(path), name, volume, record))
+            # A rollback changes what services mount, and no record of a path.
+            users = {project.full_name(use.partition(":")[0]) for use in record.uses}
+            is_used = volume in volumes or bool(users - last.keys())
+            folders.append(_Folder(os.path.realpath(path), name, volume, record, is_used))
     return sorted(folders, key=lambda folder: folder.path)
 
 
@@ -174,9 +184,9 @@ def _choose(
     top = os.path.realpath(typed or "/")
     top = next((folder.path for folder in known if folder.name == typed), top)
     chosen = [folder for folder in known if is_within(folder.path, top)]
-    if any(folder.record.uses for folder in chosen):
+    if any(folder.is_used for folder in chosen):
         # A path that another one has replaced has outdated data, and is meant only if it is named.
-        chosen = [folder for folder in chosen if folder.record.uses or folder.path == top]
+        chosen = [folder for folder in chosen if folder.is_used or folder.path == top]
     names = ", ".join(folder.name for folder in known)
     if not chosen:
         raise NoSuchObject(

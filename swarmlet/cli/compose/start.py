@@ -114,7 +114,7 @@ def _deploy_as_they_are(
         return
     # The files get the meaning that they had in the last deployment.
     as_compose = is_remembered([service.details.spec for service in project.deployed.values()])
-    sources = project.sources()._replace(as_compose=as_compose)
+    sources = project.sources()._replace(as_compose=as_compose, kept=treatments)
     loaded = deploying.load_services(app, project, treatments, sources)
     options = options._replace(known_images=dict.fromkeys(project.existing), atomic=False)
     with reporting_starts(app, project, treatments):

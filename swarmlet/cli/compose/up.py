@@ -138,6 +138,8 @@ def up(app: App, /, names: tuple[str, ...], **how: Unpack[_UpOptions]) -> int:
         if unknown := [name for name in given if project.fit_name(name) not in selected]:
             raise BadValue(f"{flag}: {unknown[0]} is not among the services of this command")
     sources = project.sources()._replace(send=how["send"], no_send=how["no_send"], pull=how["pull"])
+    if how["no_recreate"]:
+        sources = sources._replace(kept=project.deployed)
     loaded = deploying.load_services(app, project, selected, sources)
     if is_standing_in():
         _require_distinct_container_names(project, loaded)

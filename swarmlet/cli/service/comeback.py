@@ -1,6 +1,6 @@
 """Waits for unchanged services to run again, after their data was moved or restored."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import Final
 
@@ -10,6 +10,7 @@ from swarmlet.cli.service import wait
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.display.cells import HALTED
 from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.volumes.writers import Writer, forbidden_volume
 
 #: Seconds for which a service's tasks may fail or find no node, in each of two rounds.
 _PATIENCE: Final = 30.0
@@ -37,10 +38,17 @@ def wait_until_back(
     ``deadline`` is a time of ``app.monotonic``.
     """
     ids = {service.spec.name: service.id for service in services if not is_paused(service)}
-    failing = _find_failing(app, ids, deadline)
+    # Of two services that must not write one volume together, only one can come back.
+    writers = [Writer.of(service.spec) for service in services]
+    rivals = {
+        own.name: {each.name for each in writers if each is not own and forbidden_volume(own, each)}
+        for own in writers
+    }
+    failing = _find_failing(app, ids, _Troubles(app, deadline, rivals))
     if 0 < len(failing) < len(ids):
         # They may have failed only for lack of a database that took long to start.
-        failing = _find_failing(app, {name: ids[name] for name in failing}, deadline)
+        troubles = _Troubles(app, deadline, rivals, back=ids.keys() - failing.keys())
+        failing = _find_failing(app, {name: ids[name] for name in failing}, troubles)
     paused = [service.id for service in services if is_paused(service)]
     return failing | _find_incomplete(app, paused, deadline)
 
@@ -51,7 +59,11 @@ class _Troubles:
     Each is judged by itself, so that one that fails does not hide the others.
     """
 
-    def __init__(self, app: App, deadline: float) -> None:
+    def __init__(
+        self, app: App, deadline: float, rivals: Mapping[str, set[str]], back: Iterable[str] = ()
+    ) -> None:
+        self._rivals = rivals
+        self._back = set(back)
         self._app = app
         self._deadline = deadline
         self._since: dict[str, float] = {}
@@ -61,22 +73,23 @@ class _Troubles:
     def has_hopeless(self, statuses: Sequence[ServiceProgress]) -> bool:
         now = self._app.monotonic()
         is_late = now > self._deadline
+        self._back.update(status.name for status in statuses if status.converged)
         for status in statuses:
             if status.failed:
                 self.given_up[status.name] = status.failed
             elif status.problems and not status.converged:
                 # A task that keeps crashing also runs for a moment, which resets no clock.
                 waited = now - self._since.setdefault(status.name, now)
-                if waited > _PATIENCE or is_late:
+                has_lost_volume = not self._back.isdisjoint(self._rivals[status.name])
+                if waited > _PATIENCE or is_late or has_lost_volume:
                     self.given_up[status.name] = str(status.problems[0])
             elif is_late and not status.converged:
                 self.given_up[status.name] = status.summary
         return is_late or any(status.name in self.given_up for status in statuses)
 
 
-def _find_failing(app: App, services: Mapping[str, str], deadline: float) -> dict[str, str]:
+def _find_failing(app: App, services: Mapping[str, str], troubles: _Troubles) -> dict[str, str]:
     """Wait for services, given as IDs by name, and return the reason of each that fails."""
-    troubles = _Troubles(app, deadline)
     while ids := [ident for name, ident in services.items() if name not in troubles.given_up]:
         before = len(troubles.given_up)
         try:

@@ -42,7 +42,7 @@ def check_stack(app: App, loaded: LoadedStack, name: str, *, prune: bool) -> dic
     if (reply := ask_first(app, CHECK_STACK.target(name=name), body)) is None:
         return {}
     check = decode(reply, CHECK_STACK.reply)
-    _raise_denials(name, check.denials, check.denial_count)
+    _raise_denials(app, name, check.denials, check.denial_count)
     for warning in check.warnings:
         app.warn(warning)
     if check.limits:
@@ -56,11 +56,11 @@ def _without_sent_labels(stored: Json, sent: Json) -> ServiceSpec:
     return replace(spec, labels=dict(spec.labels.items() - sent["Labels"].items()))
 
 
-def _raise_denials(stack: str, denials: Sequence[DeniedSetting], count: int) -> None:
+def _raise_denials(app: App, stack: str, denials: Sequence[DeniedSetting], count: int) -> None:
     """Print each denial with its remedy, then raise NotAllowed if there are any."""
     for denial in denials:
-        console.echo(one_line(f"{denial.path}: {denial.reason}"), err=True)
-        console.echo(f"  {one_line(denial.remedy)}", err=True)
+        console.echo(one_line(app.concealed(f"{denial.path}: {denial.reason}")), err=True)
+        console.echo(f"  {one_line(app.concealed(denial.remedy))}", err=True)
     if count:
         first = f"the first {len(denials)}" if count > len(denials) else "them"
         raise NotAllowed(

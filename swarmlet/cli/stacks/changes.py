@@ -1,7 +1,7 @@
 """What a deployment changes in each service of a stack, and how a dry run shows it."""
 
 import copy
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
@@ -25,7 +25,6 @@ from swarmlet.model.schedules.labels import (
 from swarmlet.model.sidecars import change_warning
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_planning.updates import ServiceUpdate
-from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 
 
 class DesiredService(NamedTuple):
@@ -188,15 +187,6 @@ def require_known_settings(app: App, changes: Mapping[str, DesiredService]) -> N
         require_support(app, change.spec_json, old_labels)
         if change.existing is None and change.treatment is Treatment.IDLE:
             require_idle_creation(app, name)
-
-
-def lines_of_volumes(app: App, changes: Mapping[str, DesiredService]) -> Iterator[str]:
-    """The plan's lines for the volumes that services leave behind."""
-    for change in changes.values():
-        if change.existing is not None:
-            for notice in changed_volume_warnings(change.existing.details.spec, change.spec):
-                app.explained.add(notice)
-                yield notice.text
 
 
 def warn_of_changes(app: App, changes: Mapping[str, DesiredService]) -> None:

@@ -1,7 +1,7 @@
 """Finds out what the rewrite of a Compose file must know: about this machine, and the cluster."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +15,8 @@ from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import packing, secrets
 from swarmlet.cli.stacks.absolute_paths import local_names
+from swarmlet.cli.stacks.last_mounts import read_last_mounts
+from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.client.api import encode_filters
 from swarmlet.client.typed import ask, find
 from swarmlet.model.access import grants, stack_patterns
@@ -25,6 +27,7 @@ from swarmlet.model.api.image_lookups import LookupQuery
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.basic_labels import NEVER, PULL
 from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.stack.compose.data_paths import with_postponed_paths
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
 from swarmlet.stack.compose.mount_items import paths_in
@@ -34,9 +37,7 @@ from swarmlet.stack.compose.paths import (
     LocalPath,
     PathFacts,
     PathRecord,
-    is_path_volume,
     mounted_paths,
-    named_volume_uses,
 )
 from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.project import Project, absolute_path
@@ -63,19 +64,31 @@ def gather_facts(
     if paths_in(project.root):
         facts = _with_volumes(app, facts)
         facts = _with_paths(app, project, facts, is_imported=is_imported)
-    elif any(map(_mounts_path_volume, existing.values())):
-        # The record of the last path must learn that a named volume takes its place.
-        facts = replace(
-            facts, paths=with_memory(facts.paths, project, remembered_paths(app, stack))
-        )
     if facts.paths.mounted:
         facts = replace(facts, never_started=_never_started(app, services))
     return replace(facts, granted_volumes=_granted_volumes(app, project, stack))
 
 
-def _mounts_path_volume(service: EditableService) -> bool:
-    mounts = service.details.spec.task_template.container.mounts
-    return any(is_path_volume(mount.source) for mount in mounts)
+def with_only(facts: ComposeFacts, project: Project, chosen: Collection[str]) -> ComposeFacts:
+    """Add that only the ``chosen`` services get the mounts which the file gives them."""
+    services = node_at(project.as_written or project.root, "services").fields
+    untouched = {name for name in services if fit_service_name(facts.stack, name) not in chosen}
+    # The rewrite renames the services on its way.
+    untouched |= {fit_service_name(facts.stack, name) for name in untouched}
+    return with_postponed_paths(replace(facts, untouched=untouched))
+
+
+def with_last_mounts(app: App, facts: ComposeFacts, project: Project) -> ComposeFacts:
+    """Add where the services have last had their data, for a project that mounts paths."""
+    if not facts.paths.remembered:
+        return facts
+    services = node_at(project.root, "services").fields
+    names = {fit_service_name(facts.stack, name) for name in services}
+    # Only the cluster's record tells of a service that does not exist.
+    turns = None if facts.deployed.keys() >= names else read_turns(app, facts.stack)
+    last = read_last_mounts(app, facts.deployed.values(), turns)
+    prefix = f"{facts.stack}_"
+    return replace(facts, last_mounts={name.removeprefix(prefix): last[name] for name in last})
 
 
 def _with_paths(
@@ -110,7 +123,7 @@ def local_facts(project: Project, stack: str, absolute: Mapping[str, str] = {}) 
     }
     return ComposeFacts(
         stack,
-        paths=PathFacts(project.folder, mounted, volume_uses=named_volume_uses(project)),
+        paths=PathFacts(project.folder, mounted),
         secret_files={
             path: packing.look_at(project.locate(path)) for path in declared_files(project.root)
         },

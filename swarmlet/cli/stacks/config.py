@@ -28,6 +28,8 @@ from swarmlet.cli.stacks.checkout import Checkout, read_checkout
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.compose_facts import (
     gather_facts,
+    with_last_mounts,
+    with_only,
     with_path_options,
     with_pull_option,
     with_volumes_of_tags,
@@ -57,7 +59,7 @@ from swarmlet.stack.compose.nodes import map_entries, without_keys
 from swarmlet.stack.compose.paths import is_path_volume, mounted_paths
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.compose.signs import looks_like_compose
-from swarmlet.stack.concealing import conceal
+from swarmlet.stack.concealing import conceal, quotable_values
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import Locator, YamlNode, folder_of
 from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
@@ -119,6 +121,8 @@ class StackInputs(NamedTuple):
     stdin_copy: str = ""
     #: The short names of the services to deploy, if the inputs of the others may be missing.
     only: Collection[str] | None = None
+    #: Those of them that keep the mounts which they have, as in a restart.
+    kept: Collection[str] = ()
     #: The option ``--pull``. By default, each service's ``pull_policy`` counts.
     pull: str = "policy"
     #: The files and their paths are on the machine from which an import takes them.
@@ -184,6 +188,9 @@ def load_stack(
     parse_option("the name of the stack", service_name, name)
     with report_stack_errors(app, after=after):
         project = read_project(sources._replace(as_compose=as_compose), name if has_name else "")
+        if app.private_variables:
+            written = project.as_written or project.root
+            app.concealed_variables = quotable_values(written, name, app.private_variables)
         unneeded.forgive_env_files(project, name, sources.only)
         as_read = project
         project, builds = extract_builds(project, name) if sources.build else (project, {})
@@ -207,6 +214,9 @@ def load_stack(
                 facts = replace(facts, silent_nodes=())  # what is only shown harms no volume
             facts = replace(facts, image_volumes={**facts.image_volumes, **sources.image_volumes})
             if deploys and sources.existing is not None and not sources.is_imported:
+                if sources.only is not None:
+                    facts = with_only(facts, project, set(sources.only) - set(sources.kept))
+                facts = with_last_mounts(app, facts, project)
                 require_own_data(app, project, facts)
                 facts = LocalFiles(app, project, facts, volumes_in_use(sources.existing)).compare()
                 note_writer = partial(leave_notes, app, project, facts)
@@ -349,7 +359,7 @@ def report_stack_errors(app: App, *, after: str) -> Generator[None]:
     except StackError as error:
         for problem in error.problems:
             text = conceal(problem, app.private_variables).render()
-            console.echo(_highlight(app, text), err=True)
+            console.echo(_highlight(app, app.concealed(text)), err=True)
         raise InvalidSpec(
             f"{error.message}, {after}", advice="correct the file; the lines above say where"
         ) from error

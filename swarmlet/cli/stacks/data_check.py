@@ -1,7 +1,7 @@
 """Stops a deployment that would start a service on an empty folder, in place of its data.
 
 Under Compose, the data moves with a folder that is renamed. Here it is in a volume that is named
-after the path. The stack's records tell which path each mount has had, in every checkout.
+after the path. The cluster knows what each service has last mounted, in every checkout.
 """
 
 import shlex
@@ -79,8 +79,10 @@ def _has_own_files(app: App, facts: ComposeFacts, place: MountPlace) -> bool:
     try:
         return volume_export.has_files(app, volume, place.subpath)
     except SwarmletError:
-        # Only the records can tell: services have had the whole volume, and perhaps this part.
-        return not place.subpath or place.subpath in record.subpaths
+        # Only the records can tell: services have had the whole volume, or some have this part.
+        last = (each for mounts in facts.last_mounts.values() for each in mounts.by_target.values())
+        has_part = any((each.source, each.subpath) == (volume, place.subpath) for each in last)
+        return has_part or not place.subpath
 
 
 def _leaves_data(app: App, facts: ComposeFacts, move: _Move) -> bool:

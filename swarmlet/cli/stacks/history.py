@@ -14,6 +14,7 @@ from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.client.api import RemoteError, if_route_is_unknown, is_unsupported
 from swarmlet.client.typed import ask_for_json, decode, find
 from swarmlet.display.changes import (
+    by_file,
     deployment_result,
     rollback_note,
     summarize_deployment,
@@ -22,7 +23,8 @@ from swarmlet.display.changes import (
 from swarmlet.model.api.stacks import STACK_HISTORY, HistoryEntry
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.json_types import Json
-from swarmlet.model.origins import Origin, has_read_stored_dotenv
+from swarmlet.model.origins import STORED_DOTENV, Origin, has_read_stored_dotenv
+from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.runtime.plain_text import one_line
 
 COLUMNS: Final = (
@@ -95,8 +97,8 @@ def _fetch(app: App, stack: str) -> list[Json]:
 def _hide_values(entry: Json) -> None:
     """Leave only the names of the changed fields. A pipeline's log has many readers."""
     for change in entry.get("Changes") or ():
-        for difference in change.get("Differences") or ():
-            difference.update(Before=None, After=None)
+        fields = by_file(decode(change.get("Differences") or (), list[FieldDiff]), {})
+        change["Differences"] = [{"Path": f.path, "Before": None, "After": None} for f in fields]
 
 
 def _row(app: App, entry: HistoryEntry) -> TableRow:
@@ -130,8 +132,10 @@ def _print_details(app: App, entry: HistoryEntry) -> None:
     inputs = entry.origin or Origin()
     if inputs.files:
         app.out(f"  from {_describe_files(inputs)}")
-    if inputs.variables:
-        app.out(one_line(f"  with {', '.join(inputs.variables)}"))
+    # The stored file is also read where a service says env_file: .env.
+    replaced = ".env" if STORED_DOTENV in inputs.variables else ""
+    if variables := [name for name in inputs.variables if name != replaced]:
+        app.out(one_line(f"  with {', '.join(variables)}"))
     for change in entry.changes:
         app.out(f"service {change.service}  {summarize_service_change(change)}")
         show_fields(app, change.differences)

@@ -18,10 +18,11 @@ from swarmlet.cli.stacks.data import compose_command
 from swarmlet.cli.stacks.data_marks import DataMarks
 from swarmlet.cli.stand_in import note_refusal, removed_by_script
 from swarmlet.model.system_paths import is_within
-from swarmlet.stack.compose.data_paths import DataPath, MountPlace, data_paths, former_places
+from swarmlet.stack.compose.data_paths import DataPath, data_paths
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.local_mounts import plan_paths
 from swarmlet.stack.compose.paths import Keeping, volume_name
+from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.project import Project
 
 
@@ -131,18 +132,15 @@ class LocalFiles:
             yield f"{other} and {data.name} share files by a link here, but not in the cluster"
         if not (data.earlier and data.has_volume):
             return
-        if data.earlier.uses and set(data.earlier.uses).isdisjoint(data.uses):
-            yield f"{data.name} has the data of {', '.join(data.earlier.uses)}, in {data.volume}"
-        # For a service that exists, the comparison of its specs says this.
-        mounted = {
-            mount.source
-            for spec in facts.deployed.values()
-            for mount in spec.task_template.container.mounts
+        users = {fit_service_name(facts.stack, use.partition(":")[0]) for use in data.uses}
+        former = {
+            f"{name}:{target}": name
+            for name, mounts in facts.last_mounts.items()
+            for target, storage in mounts.by_target.items()
+            if storage.source == data.volume
         }
-        for former in former_places(data.uses, MountPlace(data.name), facts):
-            volume = volume_name(facts.stack, former.holder)
-            if former.holder != data.name and volume not in mounted:
-                yield f"{data.name} replaces {former.name}, whose data is left behind in {volume}"
+        if former and users.isdisjoint(former.values()) and facts.applied(data.uses):
+            yield f"{data.name} has the data of {', '.join(sorted(former))}, in {data.volume}"
 
     def _other_spelling(self, data: DataPath) -> str:
         """Another mounted path that leads into the same folder by a link."""

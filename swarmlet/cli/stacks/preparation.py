@@ -30,7 +30,8 @@ from swarmlet.cli.stacks.endings import Ending, find_endings
 from swarmlet.cli.stacks.history import read_history
 from swarmlet.cli.stacks.image_volumes import require_lasting_at_start, with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
-from swarmlet.cli.stacks.left_volumes import left_behind
+from swarmlet.cli.stacks.last_mounts import read_last_mounts
+from swarmlet.cli.stacks.left_volumes import MountComparison
 from swarmlet.cli.stacks.lost_values import Running
 from swarmlet.cli.stacks.origins import OriginCheck
 from swarmlet.cli.stacks.privileges import drop_forbidden_privileges
@@ -57,6 +58,7 @@ from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Goal
+from swarmlet.model.volumes.mount_changes import mounts_in
 from swarmlet.model.volumes.writers import Writer, written_mounts
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.references import FileObjectKind
@@ -82,7 +84,7 @@ class Preparation:
         self._name = name
         self._existing = existing
         self._options = options
-        self._origins = options.turns.origins if options.turns else {}
+        self._turns = options.turns
         self._history = cache(partial(read_history, app, name))
         #: A plan may be worked out several times, and says each thing once.
         self._said: set[str] = set()
@@ -104,8 +106,7 @@ class Preparation:
             if name not in self._existing and service.existing and service.has_same_image:
                 own = changes.pinned_image(service.existing.spec_json)
                 self.images.answers.setdefault(name, own)
-        turns = read_turns(self._app, self._name)
-        self._origins = turns.origins if turns else {}
+        self._turns = read_turns(self._app, self._name)
         self._history.cache_clear()
         require_workable(self._app, self._loaded, self._name, self._existing, self._options)
         self._require_values()
@@ -139,14 +140,13 @@ class Preparation:
         self._require_cluster_support(desired)
         require_lasting_at_start(self._app, desired)
         self._warn_of_changes(replaced, desired)
-        self._name_left_volumes(loaded, replaced.keys() - desired.keys())
 
         obsolete = sorted(existing.keys() - desired.keys())
         change = PreparedStack(self._wanted(loaded, asked), asked, desired, self._existing)
         if check := self._origin_check():
             change = check.with_origins(change)
             self._note(check.lines(obsolete if options.prune else ()))
-        self._note(changes.lines_of_volumes(self._app, desired))
+        self._note(self._lines_of_volumes(desired, replaced.keys() - desired.keys()))
         self._note(self._lines_of_reloaded_files(desired))
         self._note(returns.lines_of_images(desired, self._history))
         self._warn(unsent_route_secrets(asked, options.treatments))
@@ -223,8 +223,9 @@ class Preparation:
         # The files of an import are on another machine.
         if self._loaded.checkout is None or self._options.imported:
             return None
+        origins = self._turns.origins if self._turns else {}
         running = {
-            name: Running(service.details.spec, self._origins.get(name))
+            name: Running(service.details.spec, origins.get(name))
             for name, service in self._existing.items()
         }
         return OriginCheck(self._loaded, running, self._options, self._history)
@@ -306,9 +307,22 @@ class Preparation:
                     "has brought back"
                 )
 
-    def _name_left_volumes(self, loaded: LoadedStack, removed: Collection[str]) -> None:
-        specs = {name: service.details.spec for name, service in self._existing.items()}
-        self._note(left_behind(self._app, self._name, loaded, specs, removed))
+    def _lines_of_volumes(
+        self, desired: Mapping[str, changes.DesiredService], pruned: Collection[str]
+    ) -> Iterator[str]:
+        present = [service.details.spec for service in self._existing.values()]
+        # The data of removed services matters only if a service is created.
+        turns = None if self._existing.keys() >= desired.keys() else self._turns
+        comparison = MountComparison(
+            last=read_last_mounts(self._app, present, turns),
+            wanted={name: mounts_in(service.spec) for name, service in desired.items()},
+            staying={*self._existing, *self._options.spared}.difference(desired, pruned),
+            pruned=pruned,
+        )
+        for notice in comparison.changes():
+            self._app.explained.add(notice)
+            yield notice.text
+        yield from comparison.left_behind()
 
     def _require_cluster_support(self, desired: Mapping[str, changes.DesiredService]) -> None:
         app = self._app

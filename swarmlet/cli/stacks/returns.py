@@ -9,7 +9,6 @@ from swarmlet.cli.stacks import withdrawn
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.secrets import DesiredFile
-from swarmlet.display.changes import author_cells
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.stacks import HistoryEntry
 from swarmlet.model.api.wanted_stacks import Treatment
@@ -72,10 +71,8 @@ def check_secrets(
         present, entry = replacement
         if any(name not in existing or _sends(source, treatments.get(name)) for name in lacking):
             checked.to_deploy.append(file)
-            checked.warnings[file.stack_key] = (
-                f"{describe_source(source, loaded)} brings back a secret that "
-                f"{author_cells(entry.author)['Who']} has replaced in version {entry.version}"
-            )
+            subject = describe_source(source, loaded)
+            checked.warnings[file.stack_key] = withdrawn.warning_of_return(subject, entry)
         elif users:
             checked.to_deploy.append(file._replace(name=present, body=None))
     return checked

@@ -11,6 +11,7 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
 from swarmlet.cli.https.route import print_urls
+from swarmlet.cli.stacks import withdrawn
 from swarmlet.cli.stacks.failed_log import print_failed_log
 from swarmlet.cli.stacks.history import no_history
 from swarmlet.client.api import if_route_is_unknown
@@ -98,6 +99,7 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
     for warning in plan.warnings:
         app.warn(warning)
     _warn_of_other_meaning(app, stack, plan)
+    _warn_of_replaced_secrets(app, stack, plan)
     limits = describe_jobs(plan) or LIMITS
     if not plan.id and not any(map(_effect_of, plan.steps)):
         app.note(f"{stack}: its services are as in version {target} already; {limits}")
@@ -147,6 +149,15 @@ def _warn_of_other_meaning(app: App, stack: str, plan: RollbackPlan) -> None:
                 "deployments read its files in that way too, unless you say otherwise"
             )
             return
+
+
+def _warn_of_replaced_secrets(app: App, stack: str, plan: RollbackPlan) -> None:
+    """Warn as a deployment does: the earlier content may have leaked."""
+    swaps = withdrawn.secret_swaps(plan.steps, stack)
+    history = list_deployments(app, stack) if swaps else []
+    for swap in swaps:
+        if replacement := withdrawn.replaced_by(swap, history):
+            app.warn(f"{withdrawn.warning_of_return('this rollback', replacement)}: {swap.new}")
 
 
 def request(app: App, stack: str, version: int | None, *, dry_run: bool) -> RollbackPlan:

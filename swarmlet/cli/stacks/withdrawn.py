@@ -7,10 +7,12 @@ deployment may bring back what was withdrawn, although nobody has asked for it.
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from swarmlet.model.api.stacks import HistoryEntry
+from swarmlet.display.changes import author_cells
+from swarmlet.model.api.stacks import HistoryEntry, ServiceStep
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
+from swarmlet.model.naming import PATH_SUFFIX
 from swarmlet.model.spec_diff import diff_specs
 from swarmlet.model.stack_planning.updates import file_of
 from swarmlet.stack.references import CONFIG, SECRET
@@ -53,6 +55,31 @@ def replaced_by(swap: FileSwap, history: Sequence[HistoryEntry]) -> HistoryEntry
         if is_on_the_way and any(each.old == swap.new for each in swaps):
             return entry
     return None
+
+
+def secret_swaps(steps: Iterable[ServiceStep], stack: str) -> list[FileSwap]:
+    """The changes of the secrets that a stack's file has declared as such.
+
+    The cluster also stores as secrets the mounted paths of a Compose file, and its configs.
+    """
+    fields = (field for step in steps for field in step.differences)
+    swaps = {
+        FileSwap(old, new)
+        for field in fields
+        if not field.path.endswith(f"ContainerSpec.{CONFIG.field}")
+        for new in _file_names(field.path, field.after)
+        for old in versions_of(file_of(new), _file_names(field.path, field.before))
+        if old != new and not file_of(new).endswith(PATH_SUFFIX)
+        if not new.startswith(f"{stack}_{CONFIG.nouns}-")
+    }
+    return sorted(swaps)
+
+
+def warning_of_return(subject: str, replacement: HistoryEntry) -> str:
+    return (
+        f"{subject} brings back a secret that {author_cells(replacement.author)['Who']} "
+        f"has replaced in version {replacement.version}"
+    )
 
 
 def last_versions(file: str, history: Sequence[HistoryEntry]) -> list[str]:

@@ -51,6 +51,7 @@ from swarmlet.model.stack_plans import (
     TakenStep,
 )
 from swarmlet.model.stacks import Deployment
+from swarmlet.model.volumes.service_mounts import ServiceMounts
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import BeginPlan, EndPlan, JoinLine
 from swarmlet.state.plans import find_plan, open_plans
@@ -72,7 +73,13 @@ async def list_turns(call: ApiCall, _: Nothing) -> StackTurns:
         next_id=call.backend.new_id(),
         now=call.backend.now(),
         computes_plans=call.caller.has(Permission.DEPLOY),
+        removed=_removed(view, call.params["name"]),
     )
+
+
+def _removed(view: StoreView, stack: str) -> tuple[ServiceMounts, ...]:
+    rows = view.removed_services
+    return tuple(rows[name].mounts for name in sorted(rows) if rows[name].stack == stack)
 
 
 def _origins(view: StoreView, stack: str) -> dict[str, Origin]:

@@ -26,6 +26,7 @@ from swarmlet.model.stack_plans import (
     StepAction,
     StepEffect,
 )
+from swarmlet.model.volumes.service_mounts import ServiceMounts
 
 #: The largest request with a plan. Stored, the plan must fit into one entry of the Raft log.
 MAX_PLAN_BYTES: Final = 900 * 1024
@@ -54,6 +55,8 @@ class StackTurns(ApiBody, frozen=True, kw_only=True):
     now: int = 0
     #: Whether the caller may leave the planning to the manager (:mod:`.wanted_stacks`).
     computes_plans: bool = False
+    #: Where the services that the stack no longer has have had their data.
+    removed: tuple[ServiceMounts, ...] = ()
 
 
 class TurnRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):

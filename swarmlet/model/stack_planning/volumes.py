@@ -3,7 +3,7 @@
 Two databases on the same files destroy them. :mod:`swarmlet.model.volumes.writers` has the rule.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.dependencies import reachable
@@ -46,25 +46,37 @@ def _beside_staying(
 ) -> Iterator[Claim]:
     """The claims against services that get no other spec."""
     others = list(filter(writers.written_mounts, map(writers.active, staying.values())))
+    # By volume, and by whether the file has dropped the holder: each taker with each holder.
+    pairs: dict[tuple[str, bool], list[tuple[str, str]]] = {}
     for own in filter(writers.written_mounts, map(writers.active, updated.values())):
         for other in others:
-            if not (volume := writers.forbidden_volume(own, other)):
-                continue
-            conflict = _conflict(own.name, other.name, volume)
-            if other.name in wanted.dropped:
-                conflict += ", which is not in the file, but still exists"
-                advice = (
-                    "if you have renamed it, deploy with --prune (compose: --remove-orphans); "
-                    f"if both shall run, put {other.name} back into the file, "
-                    "or give both files at once"
-                )
-            else:
-                conflict += f", since this command does not update {other.name}"
-                advice = (
-                    f"let it update {other.name} too: name that service, "
-                    "and leave out any --no-recreate"
-                )
-            yield Claim(own.name, other.name, conflict, advice, volume)
+            if volume := writers.forbidden_volume(own, other):
+                is_dropped = other.name in wanted.dropped
+                pairs.setdefault((volume, is_dropped), []).append((own.name, other.name))
+    for (volume, is_dropped), names in pairs.items():
+        # The claims to a volume share one sentence, so that an error has it once.
+        takers = sorted({taker for taker, _ in names})
+        holders = sorted({holder for _, holder in names})
+        conflict = _conflict(" and ".join(takers), " and ".join(holders), volume)
+        reason, advice = _why_staying(holders, is_dropped=is_dropped)
+        for taker, holder in names:
+            yield Claim(taker, holder, f"{conflict}, {reason}", advice, volume)
+
+
+def _why_staying(holders: Sequence[str], *, is_dropped: bool) -> tuple[str, str]:
+    """Why these services keep their volume, and the way out."""
+    named = " and ".join(holders)
+    if not is_dropped:
+        advice = f"let the command update {named} too: name each, and leave out any --no-recreate"
+        return f"since this command does not update {named}", advice
+    reason = "which is not in the file, but still exists"
+    if len(holders) > 1:
+        reason = "which are not in the file, but still exist"
+    advice = (
+        "after a rename, deploy with --prune (compose: --remove-orphans); "
+        f"if all shall run, put {named} back into the file, or give both files at once"
+    )
+    return reason, advice
 
 
 def _passed(before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]) -> Iterator[Claim]:

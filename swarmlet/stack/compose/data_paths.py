@@ -2,12 +2,14 @@
 
 import posixpath
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from typing import NamedTuple
 
-from swarmlet.model.specs import Mount
+from swarmlet.model.system_paths import is_within
+from swarmlet.model.volumes.service_mounts import Storage
 from swarmlet.stack.compose.facts import ComposeFacts
-from swarmlet.stack.compose.mount_items import clean_path
 from swarmlet.stack.compose.paths import Keeping, LocalPath, PathPlan, PathRecord, volume_name
+from swarmlet.stack.compose.renaming import fit_service_name
 
 IN_VOLUME = (Keeping.DATA, Keeping.SENT)
 
@@ -77,11 +79,13 @@ def former_places(
 ) -> list[MountPlace]:
     """The places other than ``new`` in which these mounts have had their files until now."""
     places: list[MountPlace] = []
-    for use in uses:
-        # What a service has now counts first. The record of a path may be older, as after a
-        # change to a named volume or a rollback, and would lead to outdated data.
-        mount = _deployed_mount(use, facts)
-        places += _places_of(mount, facts) if mount else _recorded_places(use, new, facts)
+    for use in facts.applied(uses):
+        service, _, target = use.partition(":")
+        last = facts.last_mounts.get(fit_service_name(facts.stack, service))
+        if last and target in last.by_target:
+            places += _places_of(last.by_target[target], facts)
+        else:
+            places += _recorded_places(use, new, facts)
     return [
         place
         for place in dict.fromkeys(places)
@@ -90,26 +94,39 @@ def former_places(
     ]
 
 
-def _deployed_mount(use: str, facts: ComposeFacts) -> Mount | None:
-    service, _, target = use.partition(":")
-    spec = facts.deployed.get(service)
-    mounts = spec.task_template.container.mounts if spec else ()
-    return next((mount for mount in mounts if clean_path(mount.target) == target), None)
-
-
-def _places_of(mount: Mount, facts: ComposeFacts) -> Iterator[MountPlace]:
-    if name := facts.paths_by_volume.get(mount.source):
-        options = mount.volume_options
-        is_file = facts.paths.remembered[name].is_file
-        yield MountPlace(name, options.subpath if options and not is_file else "")
+def _places_of(storage: Storage, facts: ComposeFacts) -> Iterator[MountPlace]:
+    if name := facts.paths_by_volume.get(storage.source):
+        yield MountPlace(name, "" if facts.paths.remembered[name].is_file else storage.subpath)
 
 
 def _recorded_places(use: str, new: MountPlace | None, facts: ComposeFacts) -> Iterator[MountPlace]:
+    """The places of a mount that no service had last, such as one that 0.6 has removed."""
     for name, record in facts.paths.remembered.items():
-        if use not in record.uses:
-            continue
-        if record.subpaths:
-            yield MountPlace(name, record.subpaths_by_use[use])
-        # Release 0.6 has not recorded the part, so a mount of the same volume counts as unchanged.
-        elif new is None or new.holder != name:
+        # The record lacks the part, so a mount of the same volume counts as unchanged.
+        if use in record.uses and (new is None or new.holder != name):
             yield MountPlace(name)
+
+
+def with_postponed_paths(facts: ComposeFacts) -> ComposeFacts:
+    """Leave out the new paths that no service gets by this command.
+
+    They must neither stop it, nor be remembered and announced before their own deployment.
+    """
+    paths = facts.paths
+    needed = {*map(paths.path_named, paths.remembered), *paths.send, *paths.no_send}
+    for path, local in paths.mounted.items():
+        # A folder that was missing has no record, but a restart sends what has appeared in it.
+        is_deployed = volume_name(facts.stack, local.name) in facts.deployed_secrets
+        if is_deployed or facts.applied(local.uses):
+            needed.add(path)
+    unneeded = paths.mounted.keys() - needed
+    # The decision for a path depends on those around it and within it.
+    while nested := {path for path in unneeded if _is_nested(path, needed)}:
+        needed |= nested
+        unneeded -= nested
+    mounted = {path: local for path, local in paths.mounted.items() if path in needed}
+    return replace(facts, paths=replace(paths, mounted=mounted, postponed=unneeded))
+
+
+def _is_nested(path: str, others: Collection[str]) -> bool:
+    return any(is_within(path, other) or is_within(other, path) for other in others)

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes.service_mounts import ServiceMounts
 from swarmlet.stack.compose.paths import Found, PathFacts, volume_name
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostics
@@ -25,7 +26,11 @@ class ComposeFacts:
     stack: str
     #: The services that the stack has now, by their names in the file.
     deployed: Mapping[str, ServiceSpec] = field(default_factory=dict[str, ServiceSpec])
-    #: Those of them whose tasks have all failed before they had a container.
+    #: By the same names, what services have last mounted, including the removed ones.
+    last_mounts: Mapping[str, ServiceMounts] = field(default_factory=dict[str, ServiceMounts])
+    #: The file's services that do not get its mounts by this command.
+    untouched: Collection[str] = ()
+    #: Those of the deployed services whose tasks have all failed before they had a container.
     never_started: Collection[str] = ()
     #: The paths of this machine that services mount.
     paths: PathFacts = field(default_factory=PathFacts)
@@ -41,6 +46,10 @@ class ComposeFacts:
     pull: str = ""
     #: A service is missing if nothing is known of its image.
     image_volumes: ImageVolumes = field(default_factory=dict[str, Collection[str]])
+
+    def applied(self, uses: Collection[str]) -> list[str]:
+        """Those of the file's mounts, each as ``SERVICE:TARGET``, that this command deploys."""
+        return [use for use in uses if use.partition(":")[0] not in self.untouched]
 
     @cached_property
     def deployed_secrets(self) -> Mapping[str, Collection[str]]:

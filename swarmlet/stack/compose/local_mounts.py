@@ -37,10 +37,14 @@ _HEADINGS: Final = {
 }
 
 
+class _NoFilesError(ValueError):
+    """A mount lacks its files. That harms only a service that is to get this mount."""
+
+
 def rewrite_local_mounts(root: YamlNode, rewriting: Rewriting) -> YamlNode:
     facts = rewriting.facts
     plan = plan_paths(root, facts)
-    if not facts.paths.mounted and plan.records == facts.paths.remembered:
+    if not (facts.paths.mounted or facts.paths.postponed):
         return root
     rewriter = _MountRewriter(root, rewriting, plan)
     root = map_entries(root, "services", rewriter.service)
@@ -124,11 +128,13 @@ class _MountRewriter:
         secrets = [*node_at(service, "secrets").items]
         for index, mount in enumerate(mounts):
             path = path_of(mount, self._root)
-            if path not in self._paths.mounted:
+            if path not in self._paths.mounted and path not in self._paths.postponed:
                 items.append(mount.node)
                 continue
             if mount.type == "volume":
                 self.replaced.add(mount.source)
+            if path in self._paths.postponed:
+                continue
             where = f"services.{name}.volumes[{index}]"
             if dropped := self._plan.dropped_files(path):
                 self._dropped[self._paths.mounted[path].name] = dropped
@@ -144,6 +150,9 @@ class _MountRewriter:
                 try:
                     items += self._items(mount, part, target)
                     secrets += self._references(mount, part, target)
+                except _NoFilesError as error:
+                    if name not in self._facts.untouched:
+                        self._findings.report(mount.node.mark, where, str(error))
                 except ValueError as error:
                     self._findings.report(mount.node.mark, where, str(error))
         return with_items(with_items(service, "volumes", items), "secrets", secrets)
@@ -212,14 +221,14 @@ class _MountRewriter:
         name, found = local.name, local.found
         if self._plan.lacks_files(path, found):
             if deployed is None:
-                raise ValueError(_lost(name))
+                raise _NoFilesError(_lost(name))
             self.kept.add(name)
             return deployed
         if (
             found is Found.MISSING
             and node_at(mount.node, "bind", "create_host_path").value is False
         ):
-            raise ValueError(f"{name} is missing; create it")
+            raise _NoFilesError(f"{name} is missing; create it")
         if found is Found.MISSING and deployed is None and not self._plan.inside(path):
             self.missing.add(name)
         return self._packed(path)
@@ -230,7 +239,7 @@ class _MountRewriter:
         whole = self._paths.mounted.get(holder.path, local)
         if self._plan.lacks_files(holder.path, whole.found):
             if deployed is None and not self._plan.has_volume(holder.name):
-                raise ValueError(_lost(holder.name))
+                raise _NoFilesError(_lost(holder.name))
             if holder.path not in self._paths.withheld:
                 self.kept.add(whole.name)
             return deployed

@@ -78,15 +78,9 @@ class PathRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     source: str = ""
     #: The files of a folder that were last sent. Nobody can read them from its secret.
     files: tuple[str, ...] = ()
-    #: Who last had its volume, each as ``SERVICE:TARGET``.
+    #: The mounts that the last deployed file gave its volume, each as ``SERVICE:TARGET``. Releases
+    #: before 0.7 decide by them, and have left no other trace of the services that they removed.
     uses: tuple[str, ...] = ()
-    #: For each of the ``uses``, its part of the volume; "" for the whole. Since 0.7.
-    subpaths: tuple[str, ...] = ()
-
-    @property
-    def subpaths_by_use(self) -> dict[str, str]:
-        """Empty if a release before 0.7 has written the record."""
-        return dict(zip(self.uses, self.subpaths, strict=False))
 
 
 class LocalPath(NamedTuple):
@@ -129,8 +123,8 @@ class PathFacts:
     no_send: Collection[str] = ()
     #: Sent folders whose files stay here this time, since they would be mixed into other data.
     withheld: Collection[str] = ()
-    #: The mounts of named volumes, each as ``SERVICE:TARGET``.
-    volume_uses: Collection[str] = ()
+    #: New paths that only services mount which this command leaves as they are.
+    postponed: Collection[str] = ()
 
     def path_named(self, name: str) -> str:
         return self._paths_by_name.get(name) or absolute_path(name, self.folder)
@@ -209,17 +203,6 @@ def absolute_mounts(project: Project) -> dict[str, AbsoluteMount]:
                 uses=(*known.uses, use),
             )
     return mounts
-
-
-def named_volume_uses(project: Project) -> set[str]:
-    """The mounts of the named volumes that stand for no path, each as ``SERVICE:TARGET``."""
-    services = node_at(project.root, "services").fields
-    return {
-        f"{name}:{mount.target}"
-        for name, service in services.items()
-        for mount in mounts_of(service)
-        if mount.type == "volume" and mount.source
-    } - {use for *_, use in _mounted_sources(project)}
 
 
 def _mounted_sources(project: Project) -> Iterator[tuple[str, str, YamlNode, bool, str]]:
@@ -309,7 +292,6 @@ class PathPlan:
         self._holders_below = self._index_holders()
         self._uses_by_holder = self._index_uses()
         self._all_uses = {use for local in facts.mounted.values() for use in local.uses}
-        self._all_uses.update(facts.volume_uses)
 
     def _index_holders(self) -> dict[str, list[Decided]]:
         below: dict[str, list[Decided]] = {}
@@ -320,13 +302,11 @@ class PathPlan:
                     below.setdefault(folder, []).append(decided)
         return below
 
-    def _index_uses(self) -> dict[str, dict[str, str]]:
-        """By the path of each holder, the subpath of each of its uses."""
-        uses: dict[str, dict[str, str]] = {}
+    def _index_uses(self) -> dict[str, set[str]]:
+        uses: dict[str, set[str]] = {}
         for path, local in self._facts.mounted.items():
             if holder := self.holder(path):
-                of_path = dict.fromkeys(local.uses, holder.subpath_of(path))
-                uses.setdefault(holder.path, {}).update(of_path)
+                uses.setdefault(holder.path, set()).update(local.uses)
         return uses
 
     @cached_property
@@ -343,14 +323,9 @@ class PathPlan:
         local = self._facts.mounted.get(decided.path)
         if local and local.is_absolute and record.keeping is not Keeping.NODE:
             record = replace(record, source=decided.path)
-        if uses := self.uses_of(decided):
-            subpaths = self._uses_by_holder[decided.path]
-            return replace(record, uses=uses, subpaths=tuple(subpaths[use] for use in uses))
-        # A path that the file has ceased to name keeps a use until a path or a volume takes it.
+        # A path that the file has ceased to name keeps each use until another path takes it.
         former = tuple(use for use in record.uses if use not in self._all_uses)
-        known = record.subpaths_by_use
-        kept = tuple(known[use] for use in former) if known else ()
-        return replace(record, uses=former, subpaths=kept)
+        return replace(record, uses=self.uses_of(decided) or former)
 
     def holder(self, path: str) -> Decided | None:
         """The nearest path at or above this one that is kept in a volume or a node's folder."""

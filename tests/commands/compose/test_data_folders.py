@@ -1,5 +1,6 @@
 """Services start on the cluster's data, whatever lies in the project's folder on this machine."""
 
+import json
 import os
 import random
 import re
@@ -10,7 +11,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from msgspec.structs import replace
 from swarmlet.cli.compose import as_docker, folders, node_folders
 from swarmlet.cli.compose.before_copy import fetch_sources
 from swarmlet.cli.compose.before_copy import main as before_copy_main
@@ -22,6 +22,7 @@ from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.stack.compose import host_folders
 from swarmlet.stack.compose.paths import PathPlan, volume_name
+from swarmlet.state.stacks import removed_services
 
 from tests.commands.outages import take_down
 from tests.commands.stacks.shop import Shop
@@ -339,11 +340,10 @@ def test_a_pipeline_starts_the_parts_of_a_data_folder_again_after_down(
 ):
     mount("./data:/d", "./data/logs:/logs")
     with monkeypatch.context() as older:
-        if release == "0.6":
-            record_of = PathPlan._record_of
-            older.setattr(PathPlan, "_record_of", lambda *a: replace(record_of(*a), subpaths=()))
         compose("up -d")
-    compose("down")
+        if release == "0.6":
+            older.setattr(removed_services, "record_removal", lambda *_: None)
+        compose("down")
     compose("up -d", caller=pipeline)
 
 
@@ -376,16 +376,160 @@ def test_a_down_does_not_bring_back_the_path_that_a_named_volume_has_replaced(co
     compose("down")
     mount("./new:/d")
     [line] = lines_about(compose("up -d"), "shop_rows")
-    assert "left behind" in line
+    assert "/d changes from volume shop_rows" in line
 
 
-def test_after_a_rollback_the_data_is_where_the_service_has_it_again(shop, compose, install):
+@pytest.mark.parametrize(
+    ("before", "path"),
+    [
+        ("compose ps", "./other"),
+        ("compose down", "./db"),
+        ("compose down db", "./data/pg"),
+        ("service rm shop_db", "./other"),
+        ("stack rm --yes shop", "./other"),
+    ],
+)
+def test_after_a_rollback_the_data_is_where_the_service_has_last_had_it(
+    shop, compose, install, before, path
+):
     install(down=False)
     mount("./db:/d")
     compose("up -d --no-send ./db")
     compose("rollback")
-    mount("./other:/d")
+    shop.run(before)
+    mount(f"{path}:/d")
     assert f"its data is in {VOLUME}" in compose("up -d", STOPPED).err
+
+
+def test_after_a_rollback_and_a_down_the_abandoned_folder_does_not_pass_for_the_data(
+    shop, compose, install, pipeline
+):
+    install(down=False)
+    abandoned = volume_name("shop", "./db")
+    mount("./db:/d")
+    compose("up -d --no-send ./db")
+    put(shop.engine.folder(abandoned), MONDAY)
+    compose("rollback")
+    compose("down")
+    compose("fetch")
+    assert (files_of("data"), list(Path().glob("db/table"))) == (TUESDAY, [])
+    mount("./third:/d")
+    assert f"its data is in {VOLUME}" in compose("up -d", STOPPED, caller=pipeline).err
+    mount("./db:/d")
+    [line] = lines_about(compose("up -d"), VOLUME)
+    assert f"/d changes from volume {VOLUME} to volume {abandoned}" in line
+
+
+def test_a_named_volume_that_a_rollback_has_brought_back_is_named_after_a_down(compose):
+    name_volume("rows")
+    compose("up -d")
+    mount("./data:/d")
+    compose("up -d")
+    compose("rollback")
+    compose("down")
+    assert len(lines_about(compose("up -d"), "shop_rows")) == 1
+
+
+def test_a_volume_that_down_has_removed_is_not_said_to_be_left_behind(compose):
+    name_volume("rows")
+    compose("up -d")
+    compose("down -v --yes")
+    name_volume("tables")
+    assert lines_about(compose("up -d"), "shop_rows") == []
+
+
+@pytest.mark.parametrize(
+    ("before", "service", "target"),
+    [("ps", "pg", "/d"), ("down", "pg", "/d"), ("down", "db", "/e")],
+)
+def test_a_part_of_a_data_folder_under_another_name_or_target_says_that_the_rest_is_left(
+    compose, install, before, service, target
+):
+    install(down=False)
+    compose(before)
+    mount(f"./data/pg:{target}", service=service)
+    [line] = lines_about(compose("up -d --remove-orphans"), "left behind")
+    assert VOLUME in line
+    assert re.search("(except|only) pg", line)
+    compose("down")
+    assert lines_about(compose("up -d"), "left behind") == []
+
+
+def test_the_name_of_a_renamed_service_is_free_for_one_with_other_data(shop, compose, install):
+    install(down=False)
+    mount("./data:/d", service="pg")
+    compose("up -d --remove-orphans")
+    two_services("./new:/d", pg=["./data:/d"])
+    assert lines_about(compose("up -d"), VOLUME) == []
+    assert (seen(shop), seen(shop, "shop_pg")) == ({}, TUESDAY)
+
+
+def test_a_pruned_service_is_named_once_and_does_not_come_back_on_an_empty_folder(compose, install):
+    install(down=False)
+    mount(service="web")
+    assert len(lines_about(compose("up -d --remove-orphans"), "left behind")) == 1
+    compose("down")
+    assert lines_about(compose("up -d"), "left behind") == []
+    two_services("./db:/d", web=[])
+    assert f"its data is in {VOLUME}" in compose("up -d", STOPPED).err
+
+
+@pytest.mark.parametrize("before", ["ps", "down"])
+def test_data_that_gets_another_target_is_not_said_to_be_lost(compose, install, before):
+    install(down=False)
+    compose(before)
+    mount("./data:/d/pg")
+    result = compose("up -d")
+    [line] = lines_about(result, "/d changes")
+    assert line.endswith("its data is now at /d/pg")
+    assert not re.search("has the data of|left behind", result.err)
+
+
+def test_a_data_folder_of_a_service_that_0_6_has_removed_cannot_be_renamed_unnoticed(
+    compose, install, monkeypatch
+):
+    monkeypatch.setattr(removed_services, "record_removal", lambda *_: None)
+    install()
+    mount("./db:/d")
+    assert f"its data is in {VOLUME}" in compose("up -d", STOPPED).err
+
+
+def two_services(item, **others):
+    mounts = {"db": [item], **others}
+    services = {name: {"image": "db:17", "volumes": mounts[name]} for name in mounts}
+    put(".", {"compose.yml": json.dumps({"services": services})})
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [("stop", "start"), ("restart",), ("up -d web", "restart web"), ("up -d --no-recreate",)],
+)
+def test_no_command_is_refused_for_a_mount_that_it_does_not_change(shop, compose, one_offs, lines):
+    two_services("./data:/d", web=[])
+    compose("up -d")
+    put(shop.engine.folder(VOLUME), TUESDAY)
+    two_services("./db:/d", web=[])
+    for line in lines:
+        assert lines_about(compose(line), "./db") == []
+    assert (shop.running(), seen(shop)) == (["db", "web"], TUESDAY)
+    compose("up -d", STOPPED)
+    compose("run db", STOPPED)
+    compose("run web", 7)
+    assert len(one_offs()) == 1
+
+
+def test_a_command_is_not_refused_for_the_files_of_a_mount_that_it_does_not_deploy(compose):
+    put("conf", {"settings": "mine"})
+    two_services("./conf:/conf:ro", web=[])
+    compose("up -d")
+    compose("down db")
+    shutil.rmtree("conf")
+    put("site", {"photo": random.Random(1).randbytes(600_000).hex()})
+    two_services("./conf:/conf:ro", web=[], proxy=["./site:/site:ro"])
+    compose("up -d web")
+    compose("restart web")
+    assert "has no files here" in compose("up -d db", 8).err
+    assert "into the image" in compose("up -d proxy", 8).err
 
 
 @pytest.mark.parametrize("target", ["/e", "/d/data"])

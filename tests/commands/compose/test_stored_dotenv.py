@@ -75,6 +75,46 @@ def test_an_error_in_the_stack_file_names_the_variable_in_place_of_its_value(
     assert "REPLICAS" not in refusal
 
 
+@pytest.mark.parametrize(
+    "setting",
+    [
+        *("volumes: ['./${KEY}:/x']", "volumes: ['/${KEY}:/x']"),
+        *("logging: {driver: '${KEY}'}", "cap_add: ['${KEY}']"),
+    ],
+)
+def test_lines_about_paths_and_refusals_of_rights_name_the_variable_too(
+    shop, compose, monkeypatch, setting
+):
+    shop.run("client create ci --role deployer --stack shop --deploy-only --out ../certs")
+    monkeypatch.setattr("swarmlet.cli.common.limited_access.TlsAddress", object)
+    store(shop, b"KEY=HunterTwo\n")
+    shop.write(f"services: {{web: {{image: 'app:1', {setting}}}}}")
+    result = compose("up --dry-run", 0 if "./" in setting else 7, caller=PIPELINE)
+    assert "${KEY}" in result.err
+    assert "hunter" not in (result.out + result.err).lower()
+
+
+def test_short_values_and_those_that_the_file_shows_garble_no_message(shop, compose):
+    store(shop, b"ONE=1\nHOST=web\nROLE=postgres\nWORD=converged\n")
+    service = "{image: 'app:1', command: ['$ONE', '$HOST', '$ROLE'], env_file: .env}"
+    shop.write(f"services: {{postgres-web1: {service}}}")
+    said = compose("up --wait").err
+    assert "shop_postgres-web1" in said
+    assert "${" not in said
+
+
+def test_the_history_names_a_changed_file_and_the_stored_file_once(shop, compose):
+    store(shop, b"KEY=hunter2\n")
+    shop.write("services: {web: {image: '${IMAGE}', env_file: .env, volumes: ['./conf:/conf:ro']}}")
+    for text, image in (("one", "app:1"), ("two", "db:17")):
+        Path("conf").write_text(text)
+        compose("up --wait", env={"IMAGE": image})
+    shown = compose("history --diff 2", caller=PIPELINE).out
+    assert "service shop_web  Image, mount /conf" in shown
+    assert "db:17" not in shown
+    assert shown.count(".env") == 1
+
+
 @pytest.mark.parametrize("caller", [DEPLOYER, PIPELINE])
 def test_a_deployer_of_the_stack_can_read_it_but_not_change_or_remove_it(cluster, shop, caller):
     store(shop, b"COLOUR=blue")

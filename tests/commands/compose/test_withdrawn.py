@@ -153,6 +153,20 @@ def test_stack_deploy_also_warns_of_an_old_secret(shop, source, subject):
     assert f"{subject} {SECRET_RETURNS}" in deploy("old")
 
 
+@pytest.mark.parametrize(
+    ("file", "warnings"), [(WITH_SECRET, 1), (WITH_CONFIG, 0), (WITH_MOUNT, 0)]
+)
+def test_a_rollback_warns_of_an_old_secret_as_a_deployment_does(
+    compose, shop, deploy, file, warnings
+):
+    shop.write(file)
+    deploy(1, ANN, "--wait")
+    deploy(2, ANN, "--wait")
+    for line in ("rollback --dry-run", "rollback"):
+        assert compose(line).err.count(f"warning: this rollback {SECRET_RETURNS}") == warnings
+    assert "brings back" not in compose("rollback --to 2").err
+
+
 @pytest.fixture
 def rotated(shop, deploy):
     """Ann has changed the secret from 1 to 2. Returns the name of its first version."""

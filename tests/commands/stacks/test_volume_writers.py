@@ -53,6 +53,13 @@ def test_a_renamed_service_with_another_image_starts_only_after_the_old_one_has_
     assert mounted(shop) == {"redis": DATA}
 
 
+def test_the_rename_of_two_sharers_is_refused_in_one_sentence_that_names_both(shop, sharing):
+    up(shop, file(a=database(), b=database()))
+    said = up(shop, file(c=database(), d=database()), status=8).err
+    assert said.count("would write") == 1
+    assert "put shop_a and shop_b back" in said
+
+
 def test_a_stopped_service_gives_way_and_then_waits_until_a_file_lets_it_share(shop, sharing):
     shop.deploy(file(redis=database()))
     shop.run("service stop shop_redis")
