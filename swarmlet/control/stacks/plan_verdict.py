@@ -114,7 +114,7 @@ class PlanJudge:
             return self._of_rollback(service, own)
         if own.progress is Readiness.FAILED:
             return own
-        if own.is_monitored and self._plan.goal is Goal.STARTED:
+        if own.is_monitored and self._plan.goal is Goal.STARTED and not self.is_atomic:
             own = Verdict(Readiness.RUNNING)  # as in Compose; a crash still fails the update
         return self._objection(service, health) or own
 

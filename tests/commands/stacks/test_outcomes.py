@@ -99,6 +99,14 @@ def test_up_ends_before_dockers_monitor_period_and_a_later_crash_still_fails_its
     assert states(shop) == ["succeeded", "failed"]
 
 
+def test_an_atomic_up_waits_out_dockers_monitor_period(shop):
+    for image in ("app:1", "app:2"):
+        web = {"image": image, "restart": "always"}
+        shop.write({"x-swarmlet": {"atomic": True}, "services": {"web": web}})
+        shop.run(f"{UP} -d")
+    assert shop.service("web")["UpdateStatus"]["State"] == "completed"
+
+
 def test_a_version_that_the_next_up_follows_at_once_is_one_to_roll_back_to(shop):
     for image in ("app:1", "app:2", "app:3"):
         shop.write({"services": {"web": {"image": image, "restart": "always"}}})
