@@ -304,11 +304,12 @@ class _SchedulingPass:
                     replacing_lost.append(task)
                 else:
                     unpinned.append(task)
+        # These come first, or a replacement would take the room that an update has freed for one.
+        if unpinned:
+            self._schedule_unpinned(unpinned, group, needs)
         if replacing_lost:
             by_use = replace(needs, measured_room=self._measured_room)
             self._schedule_unpinned(replacing_lost, group, by_use)
-        if unpinned:
-            self._schedule_unpinned(unpinned, group, needs)
 
     def _can_take(self, node_id: str, needs: TaskRequirements) -> bool:
         load = self._nodes.loads.get(node_id)
