@@ -47,6 +47,7 @@ from swarmlet.model.validate.specs import (
 )
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.model.volumes.writers import SHARES
+from swarmlet.state.outcomes import is_known_to_serve
 from swarmlet.state.plans import running_plan
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.stopping import is_held, is_stopped, waits_for_job
@@ -162,6 +163,7 @@ async def request_warnings(
     """The warnings that follow from a request alone, whenever its service is written."""
     spec = admitted.requested
     ignored = await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec)
+    in_use = _specs_in_use(call.backend.view(), old) if old else []
     return [
         *await call.step(service_warnings, spec),
         *map(SpecNotice, bypassed_guards(old.spec if old else None, spec)),
@@ -169,7 +171,7 @@ async def request_warnings(
         *map(SpecNotice, ignored),
         *admitted.warnings,
         *_lost_schedule(call, old, spec),
-        *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),
+        *(await call.step(_changed_volumes, in_use, admitted.spec) if in_use else ()),
     ]
 
 
@@ -367,9 +369,14 @@ def _with_replicas(call: ApiCall, admitted: Admitted, old: Service | None) -> Ad
     return admitted._replace(spec=spec, scaling=scaling, warnings=notices)
 
 
-def _changed_volumes(service: Service, new: ServiceSpec) -> list[SpecNotice]:
+def _specs_in_use(view: StoreView, service: Service) -> list[ServiceSpec]:
+    """The specs that a service's tasks may run."""
+    has_old_tasks = service.has_open_update and not is_known_to_serve(view, service)
+    if service.previous_spec and has_old_tasks:
+        return [service.spec, service.previous_spec]
+    return [service.spec]
+
+
+def _changed_volumes(in_use: list[ServiceSpec], new: ServiceSpec) -> list[SpecNotice]:
     """Warnings about volumes that differ between the new spec and the specs that tasks run."""
-    in_use = [service.spec]
-    if service.previous_spec and service.has_open_update:
-        in_use.append(service.previous_spec)
     return list(dict.fromkeys(each for old in in_use for each in changed_volume_warnings(old, new)))
