@@ -14,6 +14,7 @@ from swarmlet.features.schedules.leader import JobLogCollector
 from swarmlet.features.stacks.cleaner import StackCleaner
 from swarmlet.features.stacks.leader import deployment_loop, plan_loop
 from swarmlet.features.stacks.puller import PlanPuller
+from swarmlet.features.stacks.rehearsals.leader import RehearsalLeader
 from swarmlet.features.volumes.database_leader import DatabaseController
 from swarmlet.features.volumes.leader import VolumeController
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
@@ -38,6 +39,7 @@ def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]
         plan_loop(leader, puller.results),
         puller,
         StackCleaner(leader, node),
+        RehearsalLeader(leader, node),
         VolumeController(leader, node, saver.permit_backup, databases.heard_logs),
         databases,
     ]

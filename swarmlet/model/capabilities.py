@@ -124,3 +124,4 @@ SAVED_LOG_TIMES: Final = Capability("0.7", "cannot store up to when a database's
 KEPT_CONTAINERS: Final = Capability("0.7", "gives each task a new container and host name")
 LARGE_PLANS: Final = Capability("0.7", "cannot store a plan of this size")
 LASTING_ONE_OFFS: Final = Capability("0.7", "cannot detach a one-off, or give it ports")
+STACK_REHEARSALS: Final = Capability("0.7", "cannot rehearse a deployment")

@@ -7,6 +7,9 @@ from typing import Final
 #: Label of everything that belongs to a stack; its value is the stack's name.
 STACK_LABEL: Final = "com.docker.stack.namespace"
 
+#: Label of the services, containers and networks of a rehearsal: the stack that they are a copy of.
+COPY_OF_LABEL: Final = "swarmlet.copy-of"
+
 #: Label of a stack's service: its image as the stack file has it, without a digest.
 IMAGE_LABEL: Final = "com.docker.stack.image"
 

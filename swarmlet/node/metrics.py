@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from swarmlet import __version__
 from swarmlet.control import health
 from swarmlet.control.schedules import timing as schedules
+from swarmlet.model.naming import COPY_OF_LABEL
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.node.agent import Agent
 from swarmlet.node.membership import Membership
@@ -97,6 +98,8 @@ def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
             view, service
         ):  # jobs have no steady task count
             continue
+        if COPY_OF_LABEL in service.spec.labels:
+            continue  # an alert on these figures would page somebody for a rehearsal
         counts = yield from health.count_tasks(view, service)
         name = (service.spec.name,)
         yield MetricSample(metrics.SERVICE_WANTED, counts.wanted, name)

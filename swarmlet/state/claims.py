@@ -108,6 +108,8 @@ def _unclaimed_names(view: StoreView, claims: Mapping[str, Claims]) -> list[tupl
 
 
 def record_service(store: Store, spec: ServiceSpec, *, by_admin: bool) -> None:
+    if store.rehearsal_in(stack_of(spec)):
+        return  # claims are never pruned, and each copy has new names
     record_stacks(store, [stack := stack_of(spec)])
     for kind, name in used_names(spec):
         claims = store.claims.get(kind.name, {})

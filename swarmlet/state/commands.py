@@ -45,6 +45,7 @@ from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
 from swarmlet.model.stack_plans import Plan, PlanFailure, PlanPart, PlanState, TakenStep
+from swarmlet.model.stack_rehearsals import Rehearsal
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
@@ -697,6 +698,15 @@ class CleanUp(Command, frozen=True, kw_only=True):
     begun_volume: str = ""
     #: With this, it only notes the generation of the plan's first leader.
     generation: int | None = None
+
+
+class PutRehearsal(Command, frozen=True, kw_only=True):
+    """Store a rehearsal, if the stored one has its ``version``. Since format 11.
+
+    A new one is refused while the name of its copy is in use.
+    """
+
+    rehearsal: Rehearsal
 
 
 class EndPlan(Command, frozen=True, kw_only=True):

@@ -119,6 +119,7 @@ V0_6: Final = FORMATS["0.6"]
 #: A one-off may run without a client, and may take its service's connections.
 #: A node says how much memory it keeps for itself, and a new service cannot reserve that.
 #: A node says how much memory its tasks use, and how much they can use.
+#: A deployment may be rehearsed on a copy of its stack, whose names nobody claims.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT

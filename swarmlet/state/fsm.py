@@ -66,7 +66,7 @@ from swarmlet.state import (
 from swarmlet.state.attachments import allocate_attachments
 from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
 from swarmlet.state.https import certificates, routes
-from swarmlet.state.stacks import deployments, plan_commands, removed_services, standing
+from swarmlet.state.stacks import deployments, plan_commands, rehearsals, removed_services, standing
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 from swarmlet.state.tables import NamedTable
@@ -86,6 +86,7 @@ FEATURES: Final = (
     outcomes,
     plan_commands,
     recovery,
+    rehearsals,
     repositories,
     schedules,
     deployments,

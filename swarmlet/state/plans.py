@@ -31,6 +31,9 @@ def planned_specs(view: StoreView) -> Iterator[ServiceSpec]:
     for stack in sorted(view.plans):
         if plan := running_plan(view, stack):
             yield from filter(None, (decode_spec(step.spec) for step in plan.pending()))
+    for _, rehearsal in sorted(view.rehearsals.items()):
+        steps = (step for plan in rehearsal.plans for step in plan.steps)
+        yield from filter(None, (decode_spec(step.spec) for step in steps))
 
 
 def store_plan(store: Store, stack: str, plan: Plan) -> None:

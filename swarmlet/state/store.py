@@ -47,6 +47,7 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.since import Introduced, knows
 from swarmlet.model.specs import Labels, PortConfig, Role
 from swarmlet.model.stack_plans import Plan
+from swarmlet.model.stack_rehearsals import Rehearsal
 from swarmlet.model.stack_standing import StackStanding
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
@@ -206,6 +207,8 @@ class StoreView:
         self.standings = KeyedTable(StackStanding, since=formats.V0_7, watched=False)
         #: By name (:mod:`.stacks.removed_services`).
         self.removed_services = KeyedTable(RemovedService, since=formats.V0_7, watched=False)
+        #: The rehearsals of deployments, by their IDs.
+        self.rehearsals = KeyedTable(Rehearsal, since=formats.V0_7)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():
@@ -301,6 +304,10 @@ class StoreView:
     def is_rehearsal(self) -> bool:
         """Whether the real cluster runs elsewhere, so that this one must reach nothing outside."""
         return self.cluster is not None and self.cluster.is_rehearsal
+
+    def rehearsal_in(self, stack: str) -> Rehearsal | None:
+        """The rehearsal whose copy a stack is."""
+        return next((r for r in self.rehearsals.values() if r.holds_name and r.copy == stack), None)
 
     def last_edit_index(self, ident: str) -> int:
         """The index at which a user last changed the cluster or a node; 0 if it does not exist.

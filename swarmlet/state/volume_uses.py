@@ -4,6 +4,7 @@ The tasks themselves cannot tell that for long: they leave the history, and go w
 :mod:`swarmlet.control.volumes.left_data` reads the record.
 """
 
+from swarmlet.model.naming import COPY_OF_LABEL
 from swarmlet.model.objects import Task
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.uses import VolumeUse, written_volumes
@@ -24,6 +25,8 @@ def record(store: Store, before: Task, task: Task) -> None:
         return
     if not task.slot or task.job_iteration is not None:
         return  # a global service's volume belongs to the node, and a job has ever new slots
+    if store.effective_format >= formats.V0_7 and COPY_OF_LABEL in task.spec.container.labels:
+        return  # a rehearsal throws its volumes away, so none is left behind
     service = store.service(task.service_id)
     if service is not None and labels.is_opted_out(service.spec.labels):
         return

@@ -67,6 +67,7 @@ from swarmlet.model.stack_plans import (
     StepEffect,
     TakenStep,
 )
+from swarmlet.model.stack_rehearsals import Rehearsal, RehearsalPhase
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
@@ -118,6 +119,7 @@ from swarmlet.state.commands import (
     PutNode,
     PutOutcome,
     PutRecovery,
+    PutRehearsal,
     PutRepositoryCheck,
     PutSecret,
     PutService,
@@ -546,6 +548,16 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
             NoteClusterBackup,
             repository_id=st.sampled_from("ab"),
             progress=st.builds(BackupProgress, answered=expects, kept=_some(_backup_ids)),
+        ),
+        st.builds(
+            PutRehearsal,
+            rehearsal=st.builds(
+                Rehearsal,
+                id=_deployment_ids,
+                stack=_stacks,
+                version=expects,
+                phase=st.sampled_from(RehearsalPhase),
+            ),
         ),
         st.builds(JoinLine, stack=_stacks, plan=_plans),
         st.builds(

@@ -47,6 +47,8 @@ def require_own_command(view: StoreView, caller: Caller, command: commands.AnyCo
             | commands.EndPlan(unused_files=())
         ):
             require_own_stack(caller, command.stack)
+        case commands.PutRehearsal(rehearsal=rehearsal):
+            require_own_stack(caller, rehearsal.stack)
         case commands.ReplaceVolumeGroups():
             new_names = (name for group in command.groups for name in group.names)
             for name in (*command.expect, *new_names):

@@ -188,6 +188,11 @@ async def require_enterable(call: ApiCall, task: Task) -> None:
     if service is None:
         raise NotAllowed(f"service {task.service_name} was removed; only an admin can enter it")
     action = f"enter service {service.spec.name}, which exceeds the grants of its stack"
+    if rehearsal := view.rehearsal_in(stack_of(service.spec)):
+        # A copy has no grants of its own, so its original was judged.
+        if service.spec.name in rehearsal.admins_only:
+            raise NotAllowed(f"client {call.caller.name} may not {action}")
+        return
     refuse(call, action, verdict.judge_stored(view, service, task))
     has_volumes = any(m.type == "volume" and m.source for m in task.spec.container.mounts)
     if has_volumes and (

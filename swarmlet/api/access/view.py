@@ -33,6 +33,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.origins import stack_of_dotenv
 from swarmlet.model.stack_plans import Plan
+from swarmlet.model.stack_rehearsals import Rehearsal
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
@@ -166,6 +167,11 @@ class ScopedView(StoreView):
             "deployments": self._deployments,
             "plans": self._plans,
             "standings": lambda stack, row: row if self._caller.sees_stack(stack) else None,
+            "rehearsals": lambda _, row: (
+                Rehearsal(id=row.id, stack=row.stack, phase=row.phase)
+                if self._caller.sees_stack(row.stack)
+                else None
+            ),
             "held_for_jobs": self._row_of_service,
             "outcomes": self._row_of_service,
             "removed_services": lambda _, row: row if self._caller.sees_stack(row.stack) else None,

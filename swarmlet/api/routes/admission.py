@@ -27,6 +27,7 @@ from swarmlet.control.running_jobs import way_out
 from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.sidecars import admission as sidecars
 from swarmlet.control.sidecars.admission import Planned
+from swarmlet.control.stacks.rehearsals.rights import require_no_copy
 from swarmlet.control.volumes import other_writers
 from swarmlet.control.volumes.notes import volume_warnings
 from swarmlet.control.volumes.settings import require_backup_place
@@ -80,6 +81,7 @@ async def admit(
     A spec that a rollback restores was validated when it was stored, perhaps by an older release.
     It skips validation and normalization, but not the checks of whether it may run today.
     """
+    require_no_copy(call.backend.view(), spec, old)
     is_new = not is_restored
     warnings: list[SpecNotice] = []
     if is_new:

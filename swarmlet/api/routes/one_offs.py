@@ -29,6 +29,7 @@ from swarmlet.errors import (
 from swarmlet.manager.core.assignments import all_payloads, one_off_assignment
 from swarmlet.model import capabilities
 from swarmlet.model.access.grants import MANAGERS
+from swarmlet.model.naming import COPY_OF_LABEL
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.one_offs import OneOffRequest, with_request
 from swarmlet.model.specs import TaskSpec
@@ -153,6 +154,8 @@ def _require_allowed(call: ApiCall, service: Service, task: Task, request: OneOf
     """Refuse a deployer a one-off that it could not deploy, or enter, as a task of the service."""
     if call.caller.is_admin:
         return
+    if COPY_OF_LABEL in service.spec.labels:  # a copy has neither the grants nor the quota
+        raise NotAllowed("only an admin can run a one-off in a rehearsal", advice="use exec")
     container = with_request(task.spec.container, request)
     as_asked = replace(task, spec=replace(task.spec, container_spec=container))
     action = f"run a one-off of {service.spec.name}, which would exceed the grants of its stack"

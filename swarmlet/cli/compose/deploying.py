@@ -63,19 +63,29 @@ def deploy_services(
     options: DeployOptions,
 ) -> dict[str, DesiredService]:
     """Deploy the loaded services, and report or prune orphans. Other services stay as is."""
+    options = options_for(project, loaded, treatments, options)
+    deployed = deploy_stack(app, loaded, project.name, project.existing, options)
+    note_deployment(app)
+    return deployed
+
+
+def options_for(
+    project: ComposeProject,
+    loaded: LoadedStack,
+    treatments: Mapping[str, Treatment],
+    options: DeployOptions,
+) -> DeployOptions:
+    """The options of a deployment that changes only the loaded services, and prunes orphans."""
     in_hand = {spec.name for spec in loaded.specs()}
     if options.prune or not project.is_set("COMPOSE_IGNORE_ORPHANS"):
         in_hand.update(map(project.full_name, project.orphans))
-    options = options._replace(
+    return options._replace(
         # Also those that a colleague creates while this command waits for its turn.
         spared={*project.existing, *map(project.full_name, project.outline)} - in_hand,
         treatments={project.full_name(name): each for name, each in treatments.items()},
         is_brief=True,
         turns=project.turns,
     )
-    deployed = deploy_stack(app, loaded, project.name, project.existing, options)
-    note_deployment(app)
-    return deployed
 
 
 def choose_images(

@@ -15,6 +15,7 @@ from swarmlet.cli.compose.logs import as_in_compose
 from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.progress import reporting_starts
 from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.compose.rehearse import rehearse
 from swarmlet.cli.errors import BadValue, UnsupportedCommand, UsageError, parse_option
 from swarmlet.cli.logs import LogOptions
 from swarmlet.cli.stacks.changes import DesiredService
@@ -63,12 +64,15 @@ class _UpOptions(_CreateOptions):
     abort_on_container_failure: bool
     exit_code_from: str
     no_start: bool
+    rehearse: bool
+    keep: bool
 
 
 @click.command(
     epilog=example(
         "swarmlet compose up -d",
         "swarmlet compose up -d --build --no-deps web",
+        "swarmlet compose up --rehearse",
         "swarmlet compose up setup",
     )
 )
@@ -91,6 +95,10 @@ class _UpOptions(_CreateOptions):
 @SEND
 @NO_SEND
 @click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
+@click.option(
+    "--rehearse", is_flag=True, help="Only try it, on an isolated copy of the project and its data."
+)
+@click.option("--keep", is_flag=True, help="With --rehearse: keep the copy for an hour.")
 @click.option(
     "--attach", multiple=True, metavar="SERVICE", type=SHORT_NAME, help="Show only its logs."
 )
@@ -167,6 +175,10 @@ def up(app: App, /, names: tuple[str, ...], **how: Unpack[_UpOptions]) -> int:
     treatments = {name: _treatment(how, is_chosen=name in chosen) for name in selected}
     if how["no_recreate"]:
         treatments |= dict.fromkeys(map(project.fit_name, replicas), Treatment.SCALE)
+    if how["rehearse"]:
+        options = deploying.options_for(project, loaded, treatments, options)
+        rehearse(app, loaded, project.name, project.existing, options, keeps=how["keep"])
+        return 0
 
     def deploy() -> None:
         with reporting_starts(app, project, selected):
@@ -228,7 +240,11 @@ def _require_distinct_container_names(project: ComposeProject, loaded: LoadedSta
 
 
 def _require_compatible(how: _UpOptions) -> None:
+    if how["keep"] and not how["rehearse"]:
+        raise UsageError("--keep needs --rehearse", advice="add that, or leave it out")
     is_given = {
+        "--rehearse": how["rehearse"],
+        "--dry-run": how["dry_run"],
         "--build": how["build"],
         "--no-build": how["no_build"],
         "--force-recreate": how["force_recreate"],
@@ -246,8 +262,10 @@ def _require_compatible(how: _UpOptions) -> None:
         ("--force-recreate", "--no-recreate"),
         ("--always-recreate-deps", "--no-recreate"),
         ("--abort-on-container-exit", "--abort-on-container-failure"),
+        ("--rehearse", "--dry-run"),
+        ("--rehearse", "--no-start"),
         *product(
-            ("--detach", "--wait", "--no-start"),
+            ("--detach", "--wait", "--no-start", "--rehearse"),
             ("--abort-on-container-exit", "--abort-on-container-failure", "--exit-code-from"),
         ),
     ):

@@ -13,7 +13,7 @@ from swarmlet.model.access import grants as kinds
 from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import GrantKind
 from swarmlet.model.images.store import HUB, ImageReference
-from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.naming import COPY_OF_LABEL, STACK_LABEL
 from swarmlet.model.objects import Config, Network, Secret, Service
 from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.state import claims
@@ -79,11 +79,11 @@ class Owners:
         }
 
     def users(self, kind: GrantKind, name: str) -> set[str]:
-        """The stacks whose services use a thing now."""
+        """The stacks whose services use a thing now. A copy's files count as its original's."""
         if network := kind is kinds.NETWORK and self._view.network_by_name(name):
             return {stack_of(service.spec) for service in self._view.services_in(network.id)}
         return {
-            stack_of(service.spec)
+            service.spec.labels.get(COPY_OF_LABEL) or stack_of(service.spec)
             for service in self._view.services()
             if claims.matching(kind, _names_in(service.spec, kind), name)
         }

@@ -84,6 +84,8 @@ def find_problems(
     work = yield from find_work(view, now)
     found += work_problems(view, work, {problem.id for problem in found}, now)
 
+    # A copy is there to fail, and its command reports that.
+    found = [problem for problem in found if not view.rehearsal_in(problem.stack)]
     if not view.has_all_stacks:
         found = [problem.without_task_names() for problem in found]
     by_id = {problem.id: with_shortage_as_cause(view, problem) for problem in found}

@@ -106,6 +106,8 @@ def find_risks(
     found: list[Risk] = []
     accepted = ACCEPTED.get(view.cluster_labels, frozenset())
     for stack, data in stacks.items():
+        if view.rehearsal_in(stack):
+            continue
         # Nobody but an admin could follow the advice about the cluster itself.
         with_cluster = caller.is_admin and not stack
         risks = (

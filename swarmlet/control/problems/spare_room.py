@@ -5,6 +5,7 @@ from collections.abc import Generator, Sequence
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.nodeset import NodeInfo, load_of
 from swarmlet.control.placement.measured_room import Leftover, leftovers, memory_use
+from swarmlet.model.naming import COPY_OF_LABEL
 from swarmlet.model.paths import name_some
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.risks import Risk, RiskKind
@@ -17,7 +18,7 @@ def no_room_risk(view: StoreView) -> Generator[None, None, Risk | None]:
     loads = []
     for node in sorted(view.nodes(), key=lambda node: node.display_name):
         if node.id not in view.down_nodes():
-            loads.append(load_of(view, node))
+            loads.append(_without_copies(view, load_of(view, node)))
             yield None
     found = []
     for lost in loads:
@@ -34,6 +35,14 @@ def no_room_risk(view: StoreView) -> Generator[None, None, Risk | None]:
         f"{format_bytes(size)} of its tasks ({name_some([s.spec.name for s in services])})",
         advice="add a node or memory, or run fewer replicas; swarmlet stats shows who uses it",
     )
+
+
+def _without_copies(view: StoreView, load: NodeInfo) -> NodeInfo:
+    """Leave out the tasks of rehearsals, which end when a node is lost."""
+    for service in filter(None, map(view.service, list(load.services))):
+        if COPY_OF_LABEL in service.spec.labels:
+            del load.services[service.id]
+    return load
 
 
 def _leftovers_of(view: StoreView, lost: NodeInfo, loads: Sequence[NodeInfo]) -> list[Leftover]:

@@ -1,6 +1,6 @@
 """Builds the requests to nodes for the current phase of a volume operation."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
@@ -12,7 +12,7 @@ from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.backup_secrets import exact
-from swarmlet.model.volumes.databases import DatabaseAccess
+from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupSpec,
@@ -152,6 +152,19 @@ def _copies_on(group: VolumeGroup, node_id: str) -> tuple[int, ...]:
 
 def max_pause_of(view: StoreView, group: VolumeGroup) -> float:
     return labels.MAX_PAUSE.get(group_labels(view, group), labels.DEFAULT_MAX_PAUSE) / SECOND
+
+
+def reading_of(
+    view: StoreView, group: VolumeGroup | None, names: Collection[str]
+) -> tuple[float, DatabaseAccess | None]:
+    """How a node reads volumes at one instant: its longest pause, and the database among them."""
+    if group is None:
+        return labels.DEFAULT_MAX_PAUSE / SECOND, None
+    database = None
+    if group.database and volume_of(group.database.path) in names:
+        live = databases.access(view, group) if set(names) <= set(group.names) else None
+        database = live or DatabaseAccess(path=group.database.path, is_live=False)
+    return max_pause_of(view, group), database
 
 
 def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> rpc.FencedRequest:

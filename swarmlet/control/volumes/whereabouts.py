@@ -29,7 +29,7 @@ def find_whereabouts(view: StoreView, name: str, node_id: str) -> Whereabouts | 
         return replace(
             _seen_from(view, node_id, holders), is_managed=True, is_unsettled=is_unsettled
         )
-    if holders := _nodes_of_users(view, name):
+    if holders := nodes_of_users(view, name):
         return _seen_from(view, node_id, holders)
     return None
 
@@ -46,7 +46,7 @@ def _managed_holders(group: VolumeGroup) -> list[str]:
     return [group.primary] if group.primary else list(group.candidates)
 
 
-def _nodes_of_users(view: StoreView, name: str) -> list[str]:
+def nodes_of_users(view: StoreView, name: str) -> list[str]:
     """The nodes on which tasks use a volume, or else those on which each slot has last used it."""
     tasks = [task for task in _tasks_with(view, name) if task.node_id]
     # What an earlier task has left on a node is not the data of the one that runs now.

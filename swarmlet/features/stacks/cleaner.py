@@ -21,6 +21,7 @@ from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.objects import Config, Network, NodeState, Secret
 from swarmlet.model.stack_plans import Cleanup, FailureCause, Plan, PlanFailure
+from swarmlet.model.stack_rehearsals import copy_name
 from swarmlet.model.volumes.reports import VOLUME_REMOVAL_TIMEOUT, VolumeRemoval, describe_left
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.clock import SECOND
@@ -84,6 +85,8 @@ class StackCleaner(LeaderTask):
         if wanted.has_volumes and plan.generation is None:
             note = CleanUp(stack=stack, id=plan.id, generation=leader.generation)
             await leader.proposer.propose(note)
+        elif wanted.is_whole and leader.replica.view.rehearsal_in(copy_name(stack)):
+            await self._changed.wait()  # it ends now, and has the stack's secrets until then
         elif cleanup.is_due(leader.replica.view, plan):
             failure = await _Sweep(leader, self._node, stack, plan, self._changed).run(wanted)
             await leader.proposer.propose(EndPlan(stack=stack, id=plan.id, failure=failure))

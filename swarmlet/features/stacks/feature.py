@@ -33,6 +33,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFou
 from swarmlet.features.base import Feature
 from swarmlet.features.stacks import lifecycle, plans, uploads, wanted
 from swarmlet.features.stacks.host_paths import PathFinder, check_paths
+from swarmlet.features.stacks.rehearsals import routes as rehearsals
 from swarmlet.model import capabilities
 from swarmlet.model.api import stacks as declared
 from swarmlet.model.api.stacks import (
@@ -414,6 +415,13 @@ ROUTES: Final = routes(
 )
 
 STACKS: Final = Feature(
-    routes=(*ROUTES, *plans.ROUTES, *wanted.ROUTES, *uploads.ROUTES, *lifecycle.ROUTES),
+    routes=(
+        *ROUTES,
+        *plans.ROUTES,
+        *wanted.ROUTES,
+        *uploads.ROUTES,
+        *lifecycle.ROUTES,
+        *rehearsals.ROUTES,
+    ),
     parts=(PathFinder, uploads.PartHolder),
 )

@@ -14,6 +14,7 @@ from swarmlet.api.handler import ApiCall
 from swarmlet.api.routes import services
 from swarmlet.api.routing import typed_route
 from swarmlet.control.stacks.addresses import require_addresses
+from swarmlet.control.stacks.rehearsals.rights import require_no_copy
 from swarmlet.control.stacks.rollback import with_present_files
 from swarmlet.control.stacks.running import running_stack
 from swarmlet.errors import InvalidInput
@@ -21,7 +22,7 @@ from swarmlet.features.stacks import plans, uploads
 from swarmlet.features.stacks.contradictions import require_fitting_treatments
 from swarmlet.model.api.docker.base import Editable
 from swarmlet.model.api.docker.services import ApiService, EditableService
-from swarmlet.model.api.plan_routes import PlanProgress
+from swarmlet.model.api.plan_routes import PlanProgress, PlanRequest
 from swarmlet.model.api.wanted_stacks import (
     DEPLOY_STACK,
     PREVIEW_STACK,
@@ -101,6 +102,12 @@ async def preview_stack(call: ApiCall, request: PreviewRequest) -> PlanPreview:
     return PlanPreview(**asdict(report), changes_nothing=changes_nothing)
 
 
+async def plan_request(call: ApiCall, request: DeployRequest) -> PlanRequest:
+    """The plan that a deployment would get now. Nothing is changed."""
+    request = await uploads.with_parts(call, request)
+    return (await _plan(call, await _resolved(call, request), ())).as_request(request)
+
+
 async def _plan(call: ApiCall, wanted: WantedStack, jobs_run: Collection[str]) -> PlannedDeployment:
     stack = call.params["name"]
     view = call.backend.view()
@@ -150,6 +157,7 @@ def _resolved_spec(view: StoreView, stack: str, sent: Json) -> Json:
         raise InvalidInput(
             f"Services: each spec needs a Name, a ContainerSpec and the label {STACK_LABEL}={stack}"
         )
+    require_no_copy(view, spec, None)
 
     def with_id(attachment: NetworkAttachment) -> NetworkAttachment:
         network = view.network_by_name(attachment.target)

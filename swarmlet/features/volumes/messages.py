@@ -6,7 +6,7 @@ import msgspec
 
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.volumes.checks import Damage
-from swarmlet.model.volumes.databases import DatabaseOrder, DatabaseReport
+from swarmlet.model.volumes.databases import DatabaseAccess, DatabaseOrder, DatabaseReport
 from swarmlet.model.volumes.requests import (
     FencedRequest,
     FetchVolumes,
@@ -46,6 +46,34 @@ class TryDatabase(msgspec.Struct, frozen=True, tag=True):
     path: str
     task: Assignment
     payloads: Payloads
+
+
+class CopyVolumes(msgspec.Struct, frozen=True, kw_only=True):
+    """Copy volumes as they are at one instant. Tasks may be paused for ``max_pause`` seconds.
+
+    Each copy is a new volume of the node, with the ``labels``, and ``prefix`` before its name.
+    """
+
+    #: The version stamp that each volume must have, by its name.
+    stamps: dict[VolumeName, int]
+    max_pause: float
+    database: DatabaseAccess | None
+    prefix: VolumeName
+    labels: dict[str, str]
+
+
+class VerifyCopy(msgspec.Struct, frozen=True):
+    """Run a ``verify-command`` in the container of a rehearsal's task."""
+
+    container: str
+    command: str
+
+
+class RemoveCopies(msgspec.Struct, frozen=True):
+    """Remove the volumes of the rehearsal with this ID, whose names begin with ``prefix``."""
+
+    rehearsal: str
+    prefix: VolumeName
 
 
 class TransferStep(msgspec.Struct, frozen=True):
@@ -128,6 +156,15 @@ SHIP_LOG: Final = NodeMethod[str, None]("ship-log", str)
 #: A database's log for a copy. The receiver checks that the caller has sent that copy.
 STREAM_LOG: Final = NodeMethod[StreamLog, VolumeReply](
     "stream-log", StreamLog, VolumeReply, callers=Callers.ANY_CERTIFICATE
+)
+
+#: The requests for the rehearsal of a deployment. Since 0.7.
+COPY_VOLUMES: Final = NodeMethod[CopyVolumes, VolumeReply](
+    "copy-volumes", CopyVolumes, VolumeReply, in_process=False
+)
+VERIFY_COPY: Final = NodeMethod[VerifyCopy, VolumeReply]("verify-copy", VerifyCopy, VolumeReply)
+REMOVE_COPIES: Final = NodeMethod[RemoveCopies, None](
+    "remove-copies", RemoveCopies, in_process=False
 )
 
 

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.access import stack_patterns
-from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.naming import COPY_OF_LABEL, STACK_LABEL
 
 
 class ClientRole(enum.StrEnum):
@@ -70,7 +70,10 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return any(stack_patterns.intersect(own, selector) for own in self.stacks)
 
     def sees(self, labels: Mapping[str, str]) -> bool:
-        return self.sees_stack(labels.get(STACK_LABEL, ""))
+        """Whether the caller sees an object. The copy in a rehearsal is seen with its original."""
+        return self.sees_stack(labels.get(STACK_LABEL, "")) or (
+            COPY_OF_LABEL in labels and self.has_stack(labels[COPY_OF_LABEL])
+        )
 
     def describe_stacks(self) -> str:
         """The caller's stacks in a message: ``stack shop``, or ``stacks blog, shop``."""

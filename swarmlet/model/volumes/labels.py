@@ -195,7 +195,7 @@ VERIFY_COMMAND: Final = Label(
     str,
     "--backup-verify-command",
     "COMMAND",
-    "Run this shell command on the restored backup, after the health check.",
+    "Run this shell command on a restored backup or a rehearsal's copy, after the health check.",
     since="0.3",
 )
 
@@ -207,7 +207,7 @@ _REQUIRES: Final = (
 )
 
 #: Labels that have no effect without a place for backups: the service's own, or the cluster's.
-NEED_PLACE: Final = (SCHEDULE, KEEP, VERIFY, VERIFY_COMMAND)
+NEED_PLACE: Final = (SCHEDULE, KEEP, VERIFY)
 
 GIVE_PLACE: Final = "set that label, or let an admin run swarmlet backup enable PLACE"
 

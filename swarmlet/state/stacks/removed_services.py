@@ -22,6 +22,8 @@ def record_removal(store: Store, spec: ServiceSpec) -> None:
     stack = stack_of(spec)
     if not stack or store.effective_format < formats.V0_7:
         return
+    if store.rehearsal_in(stack):
+        return  # a copy leaves no volumes
     mounts = mounts_in(spec)
     if not any(storage.is_named_volume for storage in mounts.by_target.values()):
         return

@@ -288,3 +288,16 @@ def test_a_copy_takes_over_with_the_old_image_after_a_refused_update(make_playgr
         playground.kill(db.host)
         db.wait_on(db.other_host)
         assert test_postgres.ids(db) == "1"
+
+
+def test_a_rehearsal_tries_a_major_upgrade_on_the_real_tables(app):
+    def rehearse(image):
+        words = ("compose", "-f", app.file(image), "up", "--rehearse")
+        return app.cluster.swarmlet("m1", *words, check=False)
+
+    started = app.sql("select pg_postmaster_start_time()")
+    refused = rehearse(PLAIN)
+    assert (refused.returncode, "incompatible" in refused.stderr) == (9, True), refused.stderr
+    upgraded = rehearse(UPGRADING)
+    assert upgraded.returncode == 0, upgraded.stderr
+    assert (app.version, app.sql("select pg_postmaster_start_time()")) == (OLD_VERSION, started)

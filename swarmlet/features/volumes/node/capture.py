@@ -315,9 +315,17 @@ class VolumeCapture:
 
     @asynccontextmanager
     async def at_one_instant(
-        self, names: Sequence[str], seconds: float, database: DatabaseAccess | None
+        self,
+        names: Sequence[str],
+        seconds: float,
+        database: DatabaseAccess | None,
+        *,
+        must_copy: bool = False,
     ) -> AsyncGenerator[Mapping[str, Path]]:
-        """Yield a folder with consistent files for each volume. No task is paused in the block."""
+        """Yield a folder with consistent files for each volume. No task is paused in the block.
+
+        With ``must_copy``, no folder is the volume itself, so the caller may take them away.
+        """
         if not (database and database.is_live):
             await self._quiescer.refuse_futile_pause(names, seconds, "export")
             async with self._cloned(names, seconds, "export") as clones:
@@ -330,6 +338,8 @@ class VolumeCapture:
         before = await _scan_and_flush(volumes)
         size = sum(scan.changed_size for scan in before.values())
         if lack := await _lack_of_room(volumes[names[0]], size, _count_entries(before.values())):
+            if must_copy:
+                raise FailedPrecondition(f"its disk {lack}")
             if await self._storage.writers(names) or await _waits_for_copy(volumes, database):
                 raise FailedPrecondition(
                     f"volume {names[0]} is copied on its node first, but the disk there {lack}",

@@ -11,39 +11,16 @@ from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
-from swarmlet.model.secret_files import files_of, mount_at
-from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
+from swarmlet.model.isolation import on_copies
+from swarmlet.model.secret_files import files_of
+from swarmlet.model.specs import ContainerSpec, Mount
 from swarmlet.model.volumes.requests import VERIFY_LABEL
 from swarmlet.rpc.core.messages import Assignment, Payloads
 
 
-def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
-    """A container spec that mounts ``volumes`` instead of its own, and can change nothing else.
-
-    It keeps its runtime, but loses its devices and privileges. Other volumes are empty, and only
-    read-only bind mounts are kept.
-    """
-    mounts: list[Mount] = []
-    filled = [mount_at(spec, file.path) for file in files_of(spec) if file.is_archive]
-    for mount in spec.mounts:
-        if mount in filled and mount.source not in volumes:
-            continue  # its archive is mounted in its place
-        if mount.type == "volume":
-            source = volumes.get(mount.source, "")
-            own = mount.volume_options or VolumeOptions()
-            options = VolumeOptions(no_copy=own.no_copy, subpath=own.subpath) if source else None
-            read_only = mount.read_only and bool(source)
-            mounts.append(
-                replace(mount, source=source, volume_options=options, read_only=read_only)
-            )
-        elif mount.type == "tmpfs" or (mount.read_only and not mount.source.endswith(".sock")):
-            mounts.append(mount)
-    return replace(spec, mounts=tuple(mounts), labels=spec.runtime_labels)
-
-
 def withheld_mounts(spec: ContainerSpec, volumes: Mapping[str, str]) -> list[Mount]:
-    """The mounts of a task whose files its :func:`isolated` container lacks."""
-    kept = {mount.target for mount in isolated(spec, volumes).mounts if mount.source}
+    """The mounts of a task whose files its isolated container lacks."""
+    kept = {mount.target for mount in on_copies(spec, volumes).mounts if mount.source}
     kept.update(file.path for file in files_of(spec))
     return [mount for mount in spec.mounts if mount.source and mount.target not in kept]
 
@@ -74,7 +51,7 @@ class IsolatedContainers:
         files = self._files.with_payloads(payloads)
         try:
             prepared = await files.prepare(task, self._templates.for_task)
-            container = isolated(task.spec.container, volumes)
+            container = on_copies(task.spec.container, volumes)
             spec = replace(task.spec, container_spec=container, log_driver=None)
             task = replace(task, spec=spec)
             image = await self._puller.engine_name(task)

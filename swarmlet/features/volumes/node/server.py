@@ -1,8 +1,8 @@
 """Serves the requests of managers about volumes, and the transfers of other nodes."""
 
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Collection, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from collections.abc import AsyncGenerator, Collection, Generator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import Final
 
 import msgspec
@@ -46,6 +46,7 @@ from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
 from swarmlet.features.volumes.node.postgres.receiver import LogReceivers
 from swarmlet.features.volumes.node.postgres.trial_start import TrialStarts
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
+from swarmlet.features.volumes.node.rehearsal_copies import RehearsalCopies
 from swarmlet.features.volumes.node.restores import VolumeRestores
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.features.volumes.node.transfer import VolumeReceiver, VolumeSender
@@ -90,6 +91,7 @@ class VolumeServer(NodePart):
         self._capture = VolumeCapture(self._storage, agent.pauser, quiescer, modes)
         containers = IsolatedContainers(engine, agent.puller, agent.payloads)
         verifier = VerificationRunner(engine, containers)
+        RehearsalCopies(context, self._storage, self._capture, verifier, self._reading)
         self._programs = ProgramRunner(engine)
         self._restores = VolumeRestores(self._storage, self._programs, verifier.run)
         self._guards = DatabaseGuards(context, self._storage)
@@ -183,14 +185,20 @@ class VolumeServer(NodePart):
             await stream.wait_closed()  # else the manager's next send would fail, and hide it
 
     async def _export(self, request: ExportTogether, stream: ArchiveStream) -> None:
+        with self._reading(list(request.stamps)):
+            await send_together(self._storage, self._capture, request, stream)
+
+    @contextmanager
+    def _reading(self, names: Sequence[str]) -> Generator[None]:
+        """Give up a block that reads volumes if their data is replaced meanwhile."""
         with trio.CancelScope() as scope:
-            self._running[scope] = _background_fences(list(request.stamps), "export")
+            self._running[scope] = _background_fences(names, "export")
             try:
-                await send_together(self._storage, self._capture, request, stream)
+                yield
             finally:
                 del self._running[scope]
         if scope.cancelled_caught:
-            raise FailedPrecondition("a volume was moved, restored or removed during its export")
+            raise FailedPrecondition("a volume was moved, restored or removed while it was read")
 
     def _cancel(self, fences: Collection[str]) -> None:
         for scope, held in self._running.items():

@@ -42,9 +42,10 @@ class VerificationRunner:
         task = await self._containers.prepare(name, request.task)
         async with self._containers.created(task, request.payloads, volumes) as container_id:
             await self._engine.start(container_id)
-        return await self._check(container_id, request.trial.command)
+        return await self.check(container_id, request.trial.command)
 
-    async def _check(self, container_id: str, command: str) -> str:
+    async def check(self, container_id: str, command: str) -> str:
+        """Run a container's health check, then the command. Raises FailedPrecondition."""
         check = convert.parse_container(await self._engine.inspect(container_id)).check
         if check is None and not command:
             raise RequestRefused(

@@ -7,8 +7,7 @@ import msgspec
 import trio
 
 from swarmlet.api.handler import ApiCall, ApiResponse
-from swarmlet.control.volumes import databases
-from swarmlet.control.volumes.node_requests import max_pause_of
+from swarmlet.control.volumes.node_requests import reading_of
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.archive_stream import (
     EXPORT_TOGETHER,
@@ -38,7 +37,6 @@ from swarmlet.model.api.volume_operations import (
     VolumeUploadQuery,
 )
 from swarmlet.model.quantities import quote_input
-from swarmlet.model.volumes.databases import DatabaseAccess, volume_of
 from swarmlet.rpc.channel import ConnectionLost, OlderPeer
 from swarmlet.rpc.nodes import NodeMethod, closed_on_error
 from swarmlet.rpc.tls_stream import TlsStream
@@ -100,14 +98,10 @@ async def _export_together(call: ApiCall, names: list[str]) -> ApiResponse:
                 f"volume {name} is not kept together with {call.params['name']}",
                 advice="if one of them has just moved, try again",
             )
-    view = call.backend.view()
-    database = None
-    if group.database and volume_of(group.database.path) in names:
-        live = databases.access(view, group) if set(names) <= set(group.names) else None
-        database = live or DatabaseAccess(path=group.database.path, is_live=False)
+    max_pause, database = reading_of(call.backend.view(), group, names)
     request = ExportTogether(
         stamps={name: other.stamp for name, other in groups.items()},
-        max_pause=max_pause_of(view, group),
+        max_pause=max_pause,
         database=database,
     )
     return await _exported(call, group.primary, EXPORT_TOGETHER, request)

@@ -68,6 +68,8 @@ VERDICTS = {
         POST /swarmlet/stacks/{name}/plans/{id}/cancel, POST /swarmlet/stacks/{name}/lifecycle,
         POST /swarmlet/stacks/{name}/parts,
         POST /swarmlet/stacks/{name}/deploy, POST /swarmlet/stacks/{name}/preview,
+        POST /swarmlet/stacks/{name}/rehearsals, GET /swarmlet/stacks/{name}/rehearsals,
+        DELETE /swarmlet/stacks/{name}/rehearsals/{id},
         POST /swarmlet/stacks/{name}/rollback, GET /swarmlet/volumes/{name}/backups,
         POST /swarmlet/volumes/{name}/move, POST /swarmlet/volumes/{name}/backup,
         POST /swarmlet/volumes/{name}/restore, POST /swarmlet/volumes/{name}/verify,

@@ -1,7 +1,7 @@
 """The container that verifies a backup cannot reach production."""
 
-from swarmlet.features.volumes.node.isolation import isolated
 from swarmlet.model.host_access import PRIVILEGED
+from swarmlet.model.isolation import on_copies
 from swarmlet.model.specs import ContainerSpec, Driver, Mount, VolumeOptions
 
 
@@ -15,7 +15,7 @@ def test_a_verification_container_writes_only_to_restored_and_empty_volumes():
         Mount(type="bind", source="/var/run/docker.sock", target="/e", read_only=True),
     )
     labels = {PRIVILEGED.name: "true", "swarmlet.runtime": "runsc"}
-    spec = isolated(ContainerSpec(mounts=mounts, labels=labels), {"data": "restored"})
+    spec = on_copies(ContainerSpec(mounts=mounts, labels=labels), {"data": "restored"})
     assert spec.labels == {"swarmlet.runtime": "runsc"}
     assert [(m.source, m.target, m.volume_options) for m in spec.mounts] == [
         ("restored", "/a", VolumeOptions(subpath="x")),
