@@ -88,6 +88,7 @@ BENCHES = (
         "volumes", _late("volumes", "pauses"), 5, "namespace"
     ),  # it makes hosts on each file system
     Bench("recovery", _late("recovery", "measure"), 3, "namespace"),
+    Bench("rehearsal", _late("rehearsal", "measure"), 3, "namespace"),
     Bench("backup-checks", _late("backup_checks", "measure"), 1, "nothing"),
     Bench("log-cost", _late("log_cost", "measure"), 1, "nothing"),
     Bench("way-in", _late("way_in", "measure"), 3, "namespace"),
