@@ -15,6 +15,7 @@ import trio
 
 from swarmlet.features import http_client
 from swarmlet.features.images.blobs import DigestMismatch
+from swarmlet.features.images.recent_manifests import ManifestRequest, RecentManifests
 from swarmlet.model.images import manifests
 from swarmlet.model.images.manifests import ImagePlatform
 from swarmlet.model.images.store import HUB, INDEX_TYPES, MAX_MANIFEST_BYTES, ImageReference
@@ -148,7 +149,13 @@ def _parse_login(header: str) -> _Login:
 class RemoteRepository:
     """One repository at one endpoint. ``login`` is an ``X-Registry-Auth``, or "" for none."""
 
-    def __init__(self, endpoint: RegistryAddress, reference: ImageReference, login: str) -> None:
+    def __init__(
+        self,
+        endpoint: RegistryAddress,
+        reference: ImageReference,
+        login: str,
+        recent: RecentManifests | None = None,
+    ) -> None:
         path = reference.name.removeprefix(f"{reference.registry}/")
         if reference.registry == HUB and "/" not in path:
             path = f"library/{path}"
@@ -156,6 +163,8 @@ class RemoteRepository:
         self._endpoint = endpoint
         self._path = path
         self._login = _Login() if endpoint.is_mirror else _parse_login(login)
+        self._login_header = login
+        self._recent = recent or RecentManifests()
         self._authorizations: dict[str, str] = {}
 
     async def read(self, digest: str, kind: str = "manifests") -> bytes:
@@ -163,6 +172,16 @@ class RemoteRepository:
 
         Raises ConnectionLost or DigestMismatch.
         """
+        if kind != "manifests":
+            return await self._fetch(digest, kind)
+        request = ManifestRequest(f"{self.url}/v2/{self._path}", digest, self._login_header)
+        manifest = self._recent.get(request)
+        if manifest is None:
+            manifest = await self._fetch(digest, kind)
+            self._recent.put(request, manifest)
+        return manifest
+
+    async def _fetch(self, digest: str, kind: str) -> bytes:
         async with self.open(f"{kind}/{digest}") as response:
             await response.read_body(MAX_MANIFEST_BYTES)
         data = bytes(response.body[:MAX_MANIFEST_BYTES])

@@ -30,6 +30,7 @@ from swarmlet.features.images.blobs import BlobStore
 from swarmlet.features.images.catalog import ImageCatalog
 from swarmlet.features.images.leader import ImageLeader
 from swarmlet.features.images.messages import CatalogRequest, ImageReply, ManagersUnreachable
+from swarmlet.features.images.recent_manifests import RecentManifests
 from swarmlet.features.images.registry import ImageCallback, serve_registry
 from swarmlet.features.images.remote import (
     RegistryAddress,
@@ -117,6 +118,7 @@ class ImageService:
         self._catalog: ImageCatalog | None = None
         self._connections = trio.CapacityLimiter(MAX_CONNECTIONS)
         self._anonymous: dict[trio.CancelScope, None] = {}
+        self._manifests = RecentManifests()
         self._damaged = Wakeup()
         #: Why the repairs and the cleaning of the store have stopped, or "".
         self.failure = ""
@@ -364,7 +366,7 @@ class ImageService:
             endpoints = await find_endpoints(reference.registry, await self.engine.info())
 
         async def copy_from(endpoint: RegistryAddress) -> StoredImage:
-            remote = RemoteRepository(endpoint, reference, download.login)
+            remote = RemoteRepository(endpoint, reference, download.login, self._manifests)
             return await self._download(remote, reference, architectures)
 
         image = await first_answer(endpoints, copy_from)
@@ -375,7 +377,8 @@ class ImageService:
         """Read a pinned image's platform from its registry. Raises SwarmletError."""
 
         async def read_from(endpoint: RegistryAddress) -> ImagePlatform | None:
-            return await RemoteRepository(endpoint, reference, login).platform_of(reference.digest)
+            remote = RemoteRepository(endpoint, reference, login, self._manifests)
+            return await remote.platform_of(reference.digest)
 
         endpoints = await find_endpoints(reference.registry, await self.engine.info())
         return await first_answer(endpoints, read_from)
@@ -384,7 +387,7 @@ class ImageService:
         """Read the ``VOLUME`` paths of an image from its registry. Raises SwarmletError."""
 
         async def read_from(endpoint: RegistryAddress) -> list[str]:
-            remote = RemoteRepository(endpoint, reference, login)
+            remote = RemoteRepository(endpoint, reference, login, self._manifests)
             digest = reference.digest or await remote.digest_of_tag(reference.tag)
             if not DIGEST.fullmatch(digest):
                 raise ConnectionLost(f"{remote.url} names no digest for {reference.name}")

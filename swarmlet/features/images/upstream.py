@@ -43,7 +43,7 @@ class UpstreamImage:
     def download(self, architectures: Collection[str]) -> StoredImage:
         """Fetch the image for these architectures, and return its record. Raises SwarmletError.
 
-        The manifests always come from the registry, which so confirms that the login may read them.
+        The manifests never come from the store: the registry must confirm the login.
         """
         reference = self._reference
         read = cache(self._read)

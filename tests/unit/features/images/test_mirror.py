@@ -275,3 +275,14 @@ async def test_a_copy_whose_files_all_nodes_have_lost_is_downloaded_again(cluste
     layer.unlink()
     await cluster.nodes["m1"].repair(await cluster.nodes["m1"].sweep())
     await eventually(layer.exists)
+
+
+async def test_one_deployment_fetches_a_manifest_once_but_not_for_another_login(cluster, server):
+    name = name_of(server, "private", AMD[-1])
+    reference, node = ImageReference.parse(name), cluster.nodes["m1"]
+    await node.platform_of(reference, PASSWORD)
+    await node.volumes_in_registry(reference, PASSWORD)
+    await copy(cluster, name, PASSWORD)
+    assert server.fetched[digest_of(AMD[-1])] == 1
+    with pytest.raises(Unavailable, match="HTTP 401"):
+        await node.platform_of(reference, "")
