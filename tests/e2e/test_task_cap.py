@@ -14,12 +14,14 @@ HOSTS = (1, 1)
 PODMAN = {"w1": str(Path(__file__).with_name("podman_engine"))} if shutil.which("podman") else {}
 OPTIONS = PlaygroundOptions(engines=PODMAN)
 
-#: Prints the limit of memory of the cgroup above a container's process, in either version.
-LIMIT_ABOVE = """
+#: Finds the limit of memory of the cgroup above a container's process, in either version.
+FIND_LIMIT = """
 pid=$(docker inspect -f '{{.State.Pid}}' $(docker ps -qf name=%s))
 above=$(dirname $( (grep :memory: /proc/$pid/cgroup || grep ^0:: /proc/$pid/cgroup) | cut -d: -f3))
-cat /sys/fs/cgroup/memory$above/memory.limit_in_bytes || cat /sys/fs/cgroup$above/memory.max
+v1=/sys/fs/cgroup/memory$above/memory.limit_in_bytes v2=/sys/fs/cgroup$above/memory.max
 """
+LIMIT_ABOVE = f"{FIND_LIMIT} cat $v1 || cat $v2"
+LIFT_LIMIT = f"{FIND_LIMIT} echo -1 >$v1 || echo max >$v2"
 
 USE_SYSTEMD = """
 sed -i 's/^{/{"exec-opts": ["native.cgroupdriver=systemd"], /' /etc/docker/daemon.json
@@ -43,6 +45,11 @@ def test_the_cgroup_that_an_engine_makes_itself_is_capped(hosts, host):
     eventually(lambda: is_capped(limit()), "the cap is set")
     facts = hosts.client(host).get("/swarmlet/host")["TaskCap"]
     assert (facts["Memory"], facts["Obstacle"], facts["Outside"]) == (int(limit()), "", 0)
+
+    hosts.playground.run(host, "sh", "-c", LIFT_LIMIT % host)  # as under an earlier release
+    assert not is_capped(limit())
+    hosts.bounce_daemon(host)
+    eventually(lambda: is_capped(limit()), "a new daemon caps the containers that run")
 
 
 @pytest.mark.release
