@@ -96,7 +96,9 @@ def needed_in_engine(
 
 def replaced_in_engine(uses: Collection[ImageUse], names: Iterable[str]) -> frozenset[str]:
     """The image names whose repository a service still uses, in any version."""
-    repositories = {ImageReference.parse(use.image).repository for use in uses}
+    # An ID would read as a tag of the repository "sha256", and so replace every other image.
+    named = (use.image for use in uses if not IMAGE_ID.fullmatch(use.image))
+    repositories = {ImageReference.parse(image).repository for image in named}
     return frozenset(n for n in names if ImageReference.parse(n).repository in repositories)
 
 

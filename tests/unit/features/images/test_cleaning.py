@@ -179,3 +179,11 @@ async def test_a_low_disk_keeps_only_needed_images_and_those_of_a_person(node, h
     with suppress(Unavailable):
         await node.cleaner.clean(5)
     assert node.engine.numbers == [2, 3]
+
+
+async def test_a_service_that_names_its_image_by_id_replaces_no_other_image(node):
+    await node.release(pinned(1))
+    node.remove_service()
+    deploy(node.world, digest(7))
+    await node.cleaner.clean(5)
+    assert node.engine.numbers == [1]
