@@ -1,6 +1,6 @@
 """Refuses a deployment that cannot work, before anything is built or created."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import services
@@ -33,19 +33,32 @@ def require_workable(
     options: DeployOptions,
 ) -> None:
     """Raise SwarmletError if the files cannot be deployed over the stack's services."""
-    desired = {spec.name: spec for spec in decode(loaded.stack.services, list[ServiceSpec])}
+    desired = specs_from_file(loaded, existing, options)
     current = {name: service.details.spec for name, service in existing.items()}
     meaning.require_same_data(app, desired, current)
     _require_backup_places(app, desired, current)
     _require_closed_groups(app, desired, current)
     if loaded.as_compose:
-        require_privileges(app, loaded.stack.services)
+        require_privileges(app, [spec for spec in loaded.stack.services if spec["Name"] in desired])
     else:
         meaning.require_passable_checks(desired, current)
         meaning.require_mounted_paths(app, loaded.local_paths, desired, current)
     services.require_startable(app, _to_run(loaded, existing, options))
     if loaded.as_compose and not (existing or options.imported):
         compose_projects.require_no_begun_import(app, name)
+
+
+def specs_from_file(
+    loaded: LoadedStack, existing: Collection[str], options: DeployOptions
+) -> dict[str, ServiceSpec]:
+    """The specs that services get. A restart must not be refused for edits that it ignores."""
+    kept = {
+        name
+        for name, treatment in options.treatments.items()
+        if name in existing and treatment.keeps_settings
+        if treatment is not Treatment.IDLE  # its one-off gets the file's settings
+    }
+    return {spec.name: spec for spec in loaded.specs() if spec.name not in kept}
 
 
 def _to_run(

@@ -21,7 +21,7 @@ from swarmlet.cli.stacks import (
 )
 from swarmlet.cli.stacks import networks as stack_networks
 from swarmlet.cli.stacks.build import build_images
-from swarmlet.cli.stacks.checks import require_workable
+from swarmlet.cli.stacks.checks import require_workable, specs_from_file
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
@@ -121,7 +121,7 @@ class Preparation:
         current = {name: service.details.spec for name, service in existing.items()}
         loaded = self._with_image_volumes(self._app, options)
         stack = loaded.stack
-        in_file = {spec.name: spec for spec in loaded.specs()}
+        in_file = specs_from_file(loaded, existing, options)
         compose_projects.require_harmless(self._app, in_file, current, imported=options.imported)
         files = config.desired_files(stack.files, loaded.data)
         files, old_secrets = returns.check_secrets(

@@ -469,3 +469,15 @@ def test_an_argument_of_a_build_is_required_only_for_a_build_and_before_it(compo
     compose("up -d", env={"MODE": "other"})
     assert "TOKEN empty for shop_web" in compose("up -d --build", 7).err
     assert builder.built() == ["shop_web"]
+
+
+def test_a_restart_is_not_refused_for_an_edit_of_the_file_that_it_does_not_apply(
+    compose, write, up
+):
+    write()
+    up()
+    write(privileged=True)
+    for line in ("up -d", "run web true"):
+        assert "does not allow" in compose(line, 1).err
+    for line in ("restart", "stop", "start", "up -d --no-recreate"):
+        compose(line)
