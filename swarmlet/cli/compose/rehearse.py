@@ -60,11 +60,18 @@ def rehearse(
         with if_route_is_unknown(older):  # or the answer says which right the client lacks
             ask(app.client, LIST_REHEARSALS, Nothing(), name=stack)
         raise older
-    # The record of which paths are data would decide how production's next deployment reads them.
-    files = [file for file in loaded.stack.files if file.name != memory_name(stack)]
-    loaded = loaded._replace(stack=loaded.stack._replace(files=files))
-    preparation = Preparation(app, loaded, stack, existing, options)
+    preparation = Preparation(app, _without_path_record(loaded, stack), stack, existing, options)
     _Rehearsing(app, stack, options.turns, options, keeps=keeps).run(preparation)
+
+
+def _without_path_record(loaded: LoadedStack, stack: str) -> LoadedStack:
+    """Leave out the record of which paths are data. Production's next deployment would obey it."""
+    pairs = zip(loaded.stack.files, loaded.data, strict=True)
+    kept = [(file, data) for file, data in pairs if file.name != memory_name(stack)]
+    files = [file for file, _ in kept]
+    return loaded._replace(
+        stack=loaded.stack._replace(files=files), data=[data for _, data in kept]
+    )
 
 
 class _Rehearsing:

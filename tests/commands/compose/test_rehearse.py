@@ -92,6 +92,23 @@ def test_no_message_is_sent_about_a_copy(site):
     assert ("shop_web" in samples, COPY in samples) == (True, False)
 
 
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_the_projects_own_files_reach_the_copy_and_leave_no_record(site, is_deployed):
+    (site.folder / "site.conf").write_text("first")
+    (site.folder / "uploads").mkdir()
+    mounts = 'volumes: ["./site.conf:/site.conf:ro", "./uploads:/uploads"]'
+    site.write(FILE.replace("configs: [site]", mounts))
+    if is_deployed:
+        site.run("compose up --wait")
+    (site.folder / "site.conf").write_text("second")
+    here = set(site.folder.rglob("*"))
+    with site.untouched():
+        result = site.rehearse()
+    assert ("copying shop_data, shop_uploads" in result.err) == is_deployed, result.err
+    assert "the node's" not in result.err
+    assert (site.leftovers(), set(site.folder.rglob("*"))) == ([], here)
+
+
 def test_a_failed_verify_command_fails_it(site):
     site.write(FILE.replace("#VERIFY", "deploy: {x-swarmlet: {backup: {verify-command: check}}}"))
     assert "shop_db  passed its verify-command" in site.rehearse().err
