@@ -10,8 +10,9 @@ from swarmlet.model import isolation
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.naming import COPY_OF_LABEL
 from swarmlet.model.objects import Service
+from swarmlet.model.serving import ServingRule, rule_of
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.specs import TaskSpec
+from swarmlet.model.specs import ServiceSpec, TaskSpec, stack_of
 from swarmlet.state.store import StoreView
 
 
@@ -20,6 +21,12 @@ def contained(view: StoreView, spec: TaskSpec) -> TaskSpec:
     if view.is_rehearsal or COPY_OF_LABEL in spec.container.labels:
         return isolation.without_outside(spec)
     return spec
+
+
+def serving_rule(view: StoreView, spec: ServiceSpec) -> ServingRule:
+    """Where a service's tasks must listen. A copy has the rule of its original."""
+    rehearsal = view.rehearsal_in(stack_of(spec))
+    return (rehearsal.serving.get(spec.name) if rehearsal else None) or rule_of(spec)
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:

@@ -11,7 +11,13 @@ from swarmlet.model.compose_projects import COPYING_LABEL
 from swarmlet.model.external_proxies import traefik_labels
 from swarmlet.model.https.routes import unnumbered
 from swarmlet.model.labels import Place
-from swarmlet.model.naming import AS_COMPOSE_LABEL, FORMER_LABELS, VERSION_LABEL
+from swarmlet.model.naming import (
+    AS_COMPOSE_LABEL,
+    COPY_OF_LABEL,
+    FORMER_LABELS,
+    REHEARSAL_LABEL,
+    VERSION_LABEL,
+)
 from swarmlet.model.reboots import PROGRESS
 from swarmlet.model.service_labels import PREFIX, SETTINGS
 from swarmlet.model.specs import ServiceSpec
@@ -19,7 +25,8 @@ from swarmlet.model.volumes import requests as volume_requests
 
 #: The labels that swarmlet writes. They come back from clients that copy or update an object.
 WRITTEN: Final = {
-    Place.SERVICE: {autoscaling.CURRENT_LABEL, AS_COMPOSE_LABEL},
+    Place.SERVICE: {autoscaling.CURRENT_LABEL, AS_COMPOSE_LABEL, COPY_OF_LABEL},
+    Place.CONTAINER: {COPY_OF_LABEL, REHEARSAL_LABEL},
     Place.PLAIN_CONTAINER: {
         "swarmlet.task",
         "swarmlet.attached",
@@ -29,6 +36,7 @@ WRITTEN: Final = {
         volume_requests.VERIFY_LABEL,
     },
     Place.VOLUME: {
+        REHEARSAL_LABEL,
         volume_requests.ASIDE_LABEL,
         volume_requests.RESTORED_LABEL,
         volume_requests.RESTORE_ID_LABEL,
@@ -36,6 +44,7 @@ WRITTEN: Final = {
         volume_requests.VERIFY_LABEL,
     },
     Place.NODE: {*FORMER_LABELS.values(), PROGRESS.name},
+    Place.NETWORK: {COPY_OF_LABEL},
     Place.SECRET: {VERSION_LABEL},
     Place.CONFIG: {VERSION_LABEL, COPYING_LABEL, LEFT_LABEL, STOPPED_LABEL},
 }

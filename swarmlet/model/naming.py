@@ -10,6 +10,9 @@ STACK_LABEL: Final = "com.docker.stack.namespace"
 #: Label of the services, containers and networks of a rehearsal: the stack that they are a copy of.
 COPY_OF_LABEL: Final = "swarmlet.copy-of"
 
+#: Label of a copy's volumes and containers: the ID of its rehearsal.
+REHEARSAL_LABEL: Final = "swarmlet.rehearsal"
+
 #: Label of a stack's service: its image as the stack file has it, without a digest.
 IMAGE_LABEL: Final = "com.docker.stack.image"
 

@@ -6,14 +6,12 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.objects import Author, Network
+from swarmlet.model.serving import ServingRule
 from swarmlet.model.stack_plans import Plan, PlanFailure
 from swarmlet.runtime.clock import SECOND, Instant
 
 #: How long a copy stays that a user has asked to keep.
 KEPT_FOR: Final = 3600 * SECOND
-
-#: Label of a copy's volumes and containers: the ID of its rehearsal.
-REHEARSAL_LABEL: Final = "swarmlet.rehearsal"
 
 
 def copy_name(stack: str) -> str:
@@ -80,6 +78,8 @@ class Rehearsal(_Record, frozen=True, kw_only=True):
     plans: tuple[Plan, ...] = ()
     #: The services that first run their present image, by their names in production.
     run_first: tuple[str, ...] = ()
+    #: By service of the copy: where production would want it to listen. It has no port or route.
+    serving: dict[str, ServingRule] = {}
     #: The ``verify-command`` of each service of the copy that has one and has yet to pass it.
     commands: dict[str, str] = {}
     #: The copy's services that no deployer may enter, since their originals exceed the grants.

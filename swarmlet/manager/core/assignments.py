@@ -21,7 +21,7 @@ from swarmlet.model.logs.settings import select_log_labels
 from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
 from swarmlet.model.pressure import END_TASKS
 from swarmlet.model.secret_files import payloads_of
-from swarmlet.model.serving import ServingRule, moved_targets, rule_of
+from swarmlet.model.serving import ServingRule, moved_targets
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, Role, TaskSpec, stack_of
 from swarmlet.rpc.core.messages import Assignment, Payloads, SessionSettings
 from swarmlet.security import ca_rotation
@@ -134,14 +134,14 @@ def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule 
     """The ports that a task must listen on. A sidecar may listen on its main service's ports."""
     if not view.supports(capabilities.READINESS) or service.spec.is_job or not task.is_active:
         return None
-    rule = rule_of(service.spec)
-    inherited = inherited_ports(view, task)
+    rule = rehearsal.serving_rule(view, service.spec)
+    inherited = inherited_ports(view, task) or rule.inherited
     moved = moved_targets(service.previous_spec, service.spec)
     inherited += tuple(after for before, after in moved if before in inherited)
     main = main_of(view, service)
     main_task = view.task(task.main_task)
     if main and main_task:
-        shared = rule_of(main.spec)
+        shared = rehearsal.serving_rule(view, main.spec)
         declared = (*rule.declared, *shared.declared)
         rule = replace(rule, listen=rule.listen and shared.listen, declared=declared)
         # Which of them the group needs depends on the version of its main task.

@@ -109,6 +109,15 @@ def test_the_projects_own_files_reach_the_copy_and_leave_no_record(site, is_depl
     assert (site.leftovers(), set(site.folder.rglob("*"))) == ([], here)
 
 
+@pytest.mark.parametrize(
+    "way_in", ['ports: ["8080:80"]', "deploy: {x-swarmlet: {http: {hosts: a.test, port: 80}}}"]
+)
+def test_a_version_that_does_not_listen_where_production_needs_it_fails(site, way_in):
+    site.write(FILE.replace('ports: ["8080:80"]', way_in))
+    site.rehearse(WEB="app:2")
+    assert "80" in error_of(site.rehearse("--wait-timeout=30", status=9, WEB="deaf:1"))
+
+
 def test_a_failed_verify_command_fails_it(site):
     site.write(FILE.replace("#VERIFY", "deploy: {x-swarmlet: {backup: {verify-command: check}}}"))
     assert "shop_db  passed its verify-command" in site.rehearse().err
@@ -121,6 +130,7 @@ def test_a_kept_copy_is_reached_raises_no_alarm_and_goes_after_its_time(site):
     result = site.rehearse("--keep", status=9, WEB="crashes:1")
     assert "the copy stays for 60 min" in result.err
     assert "started" in site.run(f"compose -p {COPY} logs db").out
+    assert "no such label" not in site.run(f"service why {COPY}_db").out
     site.cluster.sleep(300)
     status = site.cluster.run("status", "--format=json")
     assert status.status == quiet.status

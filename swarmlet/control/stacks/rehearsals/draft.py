@@ -12,6 +12,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.naming import COPY_OF_LABEL, STACK_LABEL
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
 from swarmlet.model.objects import THE_CLUSTER, Network
+from swarmlet.model.serving import ServingRule, moved_targets, rule_of
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Goal, Plan, PlanKind, PlanStep
@@ -75,6 +76,7 @@ def with_copy(
         networks=tuple(networks.values()),
         plans=(*first, plan),
         run_first=tuple(rehearsal.in_production(step.service) for step in first_steps),
+        serving={rehearsal.in_copy(n): _serving_rule(view, each) for n, each in originals.items()},
         commands=_verify_commands(rehearsal, originals),
         admins_only=tuple(
             rehearsal.in_copy(name)
@@ -155,6 +157,20 @@ def _hostname(view: StoreView, original: Original) -> str:
         return ""
     tasks = sorted(view.tasks_of_service(original.present.id), key=lambda task: task.created_at)
     return tasks[-1].hostname if tasks else ""
+
+
+def _serving_rule(view: StoreView, original: Original) -> ServingRule:
+    """Where a new task would have to listen in production: at its routes, and as the old ones."""
+    rule = rule_of(original.spec)
+    present = original.present
+    tasks = view.active_tasks(present.id) if present else ()
+    listened = [set(task.status.listens or ()) for task in tasks if task.serves]
+    if present is None or not listened:
+        return rule
+    inherited = set.intersection(*listened)  # a standby has fewer ports, and the copy may be one
+    moved = moved_targets(present.spec, original.spec)
+    inherited.update([after for before, after in moved if before in inherited])
+    return replace(rule, inherited=tuple(sorted(inherited)))
 
 
 def _verify_commands(rehearsal: Rehearsal, originals: Mapping[str, Original]) -> dict[str, str]:

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from swarmlet.control import subnets
 from swarmlet.control.stacks.rehearsals.data import obstacle
+from swarmlet.model.naming import REHEARSAL_LABEL
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.stack_plans import FailureCause, PlanFailure, PlanKind, PlanState
 from swarmlet.model.stack_rehearsals import (
     KEPT_FOR,
-    REHEARSAL_LABEL,
     Rehearsal,
     RehearsalPhase,
     RehearsedJob,

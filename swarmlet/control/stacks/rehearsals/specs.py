@@ -25,7 +25,13 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.access.grants import WORKERS_ONLY
 from swarmlet.model.autoscaling import replica_range
 from swarmlet.model.dependencies import DEPENDS_ON, dependencies_in, label_text
-from swarmlet.model.naming import AS_COMPOSE_LABEL, COPY_OF_LABEL, IMAGE_LABEL, STACK_LABEL
+from swarmlet.model.naming import (
+    AS_COMPOSE_LABEL,
+    COPY_OF_LABEL,
+    IMAGE_LABEL,
+    REHEARSAL_LABEL,
+    STACK_LABEL,
+)
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.specs import (
     ContainerSpec,
@@ -37,7 +43,7 @@ from swarmlet.model.specs import (
     TaskSpec,
     UpdateConfig,
 )
-from swarmlet.model.stack_rehearsals import REHEARSAL_LABEL, Rehearsal
+from swarmlet.model.stack_rehearsals import Rehearsal
 from swarmlet.model.volumes import labels as volume_labels
 from swarmlet.runtime.clock import SECOND
 

@@ -21,7 +21,7 @@ from swarmlet.features.volumes.messages import (
 from swarmlet.features.volumes.node.capture import VolumeCapture
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.features.volumes.node.verification import VerificationRunner
-from swarmlet.model.stack_rehearsals import REHEARSAL_LABEL
+from swarmlet.model.naming import REHEARSAL_LABEL
 from swarmlet.model.volumes.requests import SNAPSHOTS, VolumeReply
 
 #: Returns a block that is given up if one of these volumes is moved, restored or removed.
