@@ -16,6 +16,7 @@ from swarmlet.control import restart
 from swarmlet.control.autoscaling.sleepers import may_group_sleep
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
+from swarmlet.control.outcomes import incidents, trial
 from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, makes_same_containers
 from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskCause, TaskState
@@ -23,11 +24,8 @@ from swarmlet.model.serving import is_optional
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import has_local_data
-from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
-
-#: A task whose predecessors failed counts as working once it has run this long.
-STEADY_AFTER: Final = 60 * SECOND
 
 #: A larger spec is not kept: with the present and the previous one it must fit into a log entry.
 MAX_BYTES: Final = 200 * 1024
@@ -126,29 +124,31 @@ def _working_version(view: StoreView, service: Service, now: Instant) -> Fallbac
     template = TaskTemplate(view, service)
     own = list(filter(template.is_up_to_date, view.tasks_of_service(service.id)))
     if service.has_open_update:  # its version is unproven
-        works = any(_is_steady(view, task, now) for task in own)
+        works = any(_is_steady(view, service, task, now) for task in own)
     else:
         has_run = may_group_sleep(view, service) or any(task.running_at for task in own)
-        works = has_run and not _keeps_failing(view, own, now)
+        works = has_run and not _keeps_failing(view, service, own, now)
     return Fallback(service.spec, service.spec_version, service.registry_auth) if works else earlier
 
 
-def _keeps_failing(view: StoreView, tasks: Collection[Task], now: Instant) -> bool:
+def _keeps_failing(
+    view: StoreView, service: Service, tasks: Collection[Task], now: Instant
+) -> bool:
     """Whether these tasks are in a crash loop: repeated failures, and no task runs steadily."""
-    if any(_is_steady(view, task, now) for task in tasks):
+    if any(_is_steady(view, service, task, now) for task in tasks):
         return False
-    return any(_has_failed_twice(view, task) for task in tasks)
+    return any(_follows_crashes(view, service, task) for task in tasks)
 
 
-def _is_steady(view: StoreView, task: Task, now: Instant) -> bool:
+def _is_steady(view: StoreView, service: Service, task: Task, now: Instant) -> bool:
     if not task.is_active or task.status.state is not TaskState.RUNNING:
         return False
-    return now - task.up_since >= STEADY_AFTER or not _has_failed_twice(view, task)
+    return now - task.up_since >= trial.FIRST_MINUTE or not _follows_crashes(view, service, task)
 
 
-def _has_failed_twice(view: StoreView, task: Task) -> bool:
-    attempts = (t for t in view.tasks_in_slot(task.slot_key) if t.spec_version == task.spec_version)
-    return sum(map(restart.ended_by_itself, attempts)) > 1
+def _follows_crashes(view: StoreView, service: Service, task: Task) -> bool:
+    incident = incidents.before(view, service, task)
+    return incident is not None and incident.streak > 1
 
 
 def available(view: StoreView, service: Service) -> Service | None:

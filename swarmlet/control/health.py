@@ -14,11 +14,11 @@ import msgspec
 
 from swarmlet.control import lost_nodes, restart, updater
 from swarmlet.control.access.confinement import is_manager
-from swarmlet.control.failure_texts import without_docker_prefix
 from swarmlet.control.filters import FilterReason, TaskRequirements
 from swarmlet.control.nodeset import NodeInfo, load_of
 from swarmlet.control.schedules.timing import is_scheduled_job
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.slot_problems import SlotProblem
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable
 from swarmlet.model.access.grants import command_to_allow_managers
@@ -52,27 +52,6 @@ Steps = Generator[None, None, _T]
 
 #: The tasks of each slot, in the order of the slots.
 _Slots = list[list[Task]]
-
-
-class SlotProblem(msgspec.Struct, frozen=True):
-    """Why one slot does not run: the cause, the task that shows it, and how often it occurred."""
-
-    cause: SlotProblemCause
-    task: Task
-    times: int = 1
-
-    @property
-    def message(self) -> str:
-        if self.cause is SlotProblemCause.RESTARTING:
-            return "ended with exit code 0, and is started again"
-        if self.cause is SlotProblemCause.CHECK_FAILS:
-            return self.task.status.failed_check
-        return " ".join(self.task.status.reason.split()) or self.task.status.state.api_name
-
-    @property
-    def plain_message(self) -> str:
-        """The problem's ``message``, without Docker's prefix before the task's error."""
-        return SlotProblem(self.cause, without_docker_prefix(self.task)).message
 
 
 class TaskCounts(msgspec.Struct, frozen=True):

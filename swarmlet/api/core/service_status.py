@@ -6,11 +6,12 @@ from collections.abc import Iterable, Iterator
 from swarmlet.api.core.json_stream import Fragments, json_array, json_struct
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import connectivity, health, serving
-from swarmlet.control.health import SlotProblem, unmet_requirements
+from swarmlet.control.health import unmet_requirements
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.control.releases.status import awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.sidecars.versions import release_owner
+from swarmlet.control.slot_problems import SlotProblem
 from swarmlet.model import causes
 from swarmlet.model.api.docker.services import ApiTaskCounts
 from swarmlet.model.objects import Service, Task, TaskCause

@@ -6,11 +6,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control import restart
-from swarmlet.control.health import ServiceHealth, SlotProblem
 from swarmlet.control.outcomes import proof, siblings, trial
+from swarmlet.control.slot_problems import SlotProblem
 from swarmlet.model.defaults import MONITOR, restart_policy
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
-from swarmlet.model.outcomes import Crash, CrashKind, Incident, VersionOutcome
+from swarmlet.model.outcomes import Crash, CrashKind, Incident
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import SlotKey, StoreView
@@ -23,16 +23,19 @@ MAX_INCIDENTS: Final = 10
 
 
 def present(
-    view: StoreView, service: Service, health: ServiceHealth, known: VersionOutcome
+    view: StoreView, service: Service, reasons: Iterable[SlotProblem]
 ) -> tuple[Incident, ...]:
-    """The ``known`` incidents of a service with the crashes since, the longest streak first."""
+    """A service's stored incidents with the crashes since, the longest streak first.
+
+    ``reasons`` are those of its health.
+    """
     down = dict.fromkeys(
         reason.task.slot_key
-        for reason in health.reasons
+        for reason in reasons
         if reason.cause not in {SlotProblemCause.ENDED, SlotProblemCause.NO_PLACE}
     )
     incidents: dict[SlotKey, Incident | None] = {}
-    for incident in known.incidents:
+    for incident in _stored(view, service):
         key = slot_of(service, incident)
         if key in down or _is_wanted(view, service, key):
             incidents[key] = incident
@@ -44,6 +47,16 @@ def present(
     )
     worst_first = sorted(filter(None, counted), key=lambda incident: -incident.streak)
     return tuple(worst_first[:MAX_INCIDENTS])
+
+
+def _stored(view: StoreView, service: Service) -> tuple[Incident, ...]:
+    outcome = view.outcomes.get(service.id)
+    if outcome is None:
+        return ()
+    if outcome.spec_version == service.spec_version:
+        return outcome.incidents
+    # A correction must not be blamed for the crashes of the version that it corrects.
+    return tuple(replace(incident, streak=0) for incident in outcome.incidents)
 
 
 def before(view: StoreView, service: Service, task: Task) -> Incident | None:

@@ -13,9 +13,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control import failure_texts
-from swarmlet.control.health import ServiceHealth, SlotProblem, health_of
+from swarmlet.control.health import ServiceHealth, health_of
 from swarmlet.control.outcomes import incidents, outage_grace, siblings, trial
 from swarmlet.control.sidecars.versions import release_owner
+from swarmlet.control.slot_problems import SlotProblem
 from swarmlet.model import serving
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service
@@ -56,7 +57,7 @@ def outcome_of(
         # Its last run may have failed, and its next one may be days away.
         return _serving(replace(known, incidents=()))
 
-    known = replace(known, incidents=incidents.present(view, service, health, known))
+    known = replace(known, incidents=incidents.present(view, service, health.reasons))
     if known.incidents and not known.was_proven:
         grace_until = max(known.grace_until, outage_grace.end_after_outages(view, service))
         known = replace(known, grace_until=grace_until)
@@ -105,9 +106,7 @@ def _known_outcome(view: StoreView, service: Service) -> VersionOutcome:
         return new
     if stored.spec_version == service.spec_version:
         return stored
-    # A correction must not be blamed for the crashes of the version that it corrects.
-    going_on = tuple(replace(incident, streak=0) for incident in stored.incidents)
-    return replace(new, version=stored.version, incidents=going_on)
+    return replace(new, version=stored.version)
 
 
 # --- failures -------------------------------------------------------------------------------------

@@ -12,7 +12,6 @@ from swarmlet.control.evictions import slot_name
 from swarmlet.control.exclusions import is_only_barred
 from swarmlet.control.health import (
     ServiceHealth,
-    SlotProblem,
     Steps,
     TaskCounts,
     evaluate_health,
@@ -25,6 +24,7 @@ from swarmlet.control.outcomes.attempts import progress_deadline
 from swarmlet.control.problems.subjects import fault_id, open_problem, service_problem
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.slot_problems import SlotProblem
 from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.control.volumes.protection import takeover_note
 from swarmlet.model.access.grants import command_to_allow_managers

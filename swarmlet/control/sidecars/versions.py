@@ -8,8 +8,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import restart, updater
-from swarmlet.control.outcomes import outage_grace, proof
+from swarmlet.control import updater
+from swarmlet.control.health import health_of
+from swarmlet.control.outcomes import incidents, outage_grace, proof
 from swarmlet.control.outcomes.updates import is_too_many
 from swarmlet.control.releases.status import steps_of
 from swarmlet.model import capabilities
@@ -143,10 +144,10 @@ def fail_main(view: StoreView, main: Service, failed: Task, now: Instant) -> lis
 
 
 def is_broken(view: StoreView, sidecar: Service) -> bool:
-    """Whether a sidecar keeps its groups from serving: no task of it runs, or one has exited."""
-    tasks = view.tasks_of_service(sidecar.id)
-    has_failed = any(restart.ended_by_itself(task) for task in tasks)
-    return has_failed or not any(task.is_active and task.is_up for task in tasks)
+    """Whether a sidecar keeps its groups from serving: no task runs, or it has an incident."""
+    if not any(task.is_up for task in view.active_tasks(sidecar.id)):
+        return True
+    return bool(incidents.present(view, sidecar, health_of(view, sidecar).reasons))
 
 
 def _came_with_undone(view: StoreView, sidecar: Service, main: Service) -> bool:

@@ -2,10 +2,11 @@
 
 from collections.abc import Container
 
-from swarmlet.control.health import ServiceHealth, SlotProblem, total_completions
+from swarmlet.control.health import ServiceHealth, total_completions
 from swarmlet.control.releases.status import awaits_promotion
 from swarmlet.control.running_jobs import tasks_at_work
 from swarmlet.control.sidecars.versions import release_owner
+from swarmlet.control.slot_problems import SlotProblem
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.dependencies import DependencyCondition
 from swarmlet.model.naming import AS_COMPOSE_LABEL

@@ -193,6 +193,15 @@ def test_a_version_that_keeps_crashing_is_not_kept_as_fallback():
     assert world.change().found().fallback is None
 
 
+def test_crashes_that_were_hours_apart_do_not_cost_a_version_its_place_as_fallback():
+    world = Updating(replicas=1)
+    for _ in range(2):
+        world.pass_time(3600)
+        crash(world, world.running()[0])
+        world.after(6)
+    assert world.change().found().fallback.spec.task_template.container.image == GOOD
+
+
 @pytest.mark.parametrize(("has_data", "running"), [(False, {GOOD: 1}), (True, {})])
 def test_a_failed_update_of_a_sleeping_service_runs_the_old_version_unless_it_used_a_volume(
     has_data, running

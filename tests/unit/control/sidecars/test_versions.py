@@ -194,9 +194,14 @@ def test_rollback_of_a_service_keeps_an_older_sidecar_that_is_broken(world):
     assert groups(world) == [OLD, OLD]
 
 
-def test_stack_rollback_removes_a_working_sidecar_last(world):
+@pytest.mark.parametrize("has_crashed_once", [False, True])
+def test_stack_rollback_removes_a_working_sidecar_last(world, has_crashed_once):
     world.deploy(web())
     world.deploy(log(), web("web:2"))
+    if has_crashed_once:
+        world.tick(70)
+        world.report(world.running("shop_log")[0].id, TaskState.FAILED)
+        world.tick(200)
     world.start_rollback()
     assert "web:2" in world.running_images("shop_web")
     while "web:2" in world.running_images("shop_web"):
