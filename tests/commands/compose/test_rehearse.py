@@ -7,6 +7,7 @@ from urllib.parse import quote
 import pytest
 from msgspec.structs import replace
 from swarmlet.api.routes import one_offs
+from swarmlet.control.forwarding import find_record
 from swarmlet.errors import NotAllowed
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.capabilities import STACK_REHEARSALS
@@ -116,6 +117,15 @@ def test_a_version_that_does_not_listen_where_production_needs_it_fails(site, wa
     site.write(FILE.replace('ports: ["8080:80"]', way_in))
     site.rehearse(WEB="app:2")
     assert "80" in error_of(site.rehearse("--wait-timeout=30", status=9, WEB="deaf:1"))
+
+
+def test_the_copys_tasks_are_only_in_internal_networks_of_its_own(site):
+    site.rehearse("--keep")
+    view = site.cluster.world.view
+    tasks = (task for task in view.tasks() if task.service_name.startswith(COPY))
+    [network] = {view.network(each.network_id).id for task in tasks for each in task.attachments}
+    assert find_record(view, network).internal
+    assert all(service.spec.name.startswith(COPY) for service in view.services_in(network))
 
 
 def test_a_failed_verify_command_fails_it(site):
@@ -323,6 +333,21 @@ class TestDeployer:
         [task] = view.active_tasks(service.id)
         with pytest.raises(NotAllowed, match="only an admin"):
             one_offs._require_allowed(mock.Mock(caller=DEPLOYER), service, task, mock.Mock())
+
+    def test_it_gets_no_copy_of_another_stacks_volume_that_has_a_name_of_its_own(self, site):
+        engine = site.cluster.machines["n2"].engine
+        engine.create_volume("shop_eu_data", {"com.docker.stack.namespace": "shop_eu"})
+        (engine.folder("shop_eu_data") / "rows").touch()
+        site.write(FILE.replace("data: {}", "data: {name: shop_eu_data}"))
+        assert "belongs to another stack" in site.rehearse(status=7, caller=DEPLOYER).err
+
+    def test_only_a_client_that_may_read_data_gets_a_verify_commands_output(self, site):
+        engine = site.cluster.machines["n2"].engine
+        engine.exit_code, engine.exec_output = 1, b"ann@example.com"
+        site.write(FILE.replace("#VERIFY", "deploy: {x-swarmlet: {backup: {verify-command: x}}}"))
+        assert "ann@" in site.rehearse(status=9, caller=DEPLOYER).err
+        limited = replace(DEPLOYER, deploy_only=True)
+        assert "ann@" not in site.rehearse(status=9, caller=limited).err
 
     def test_it_cannot_end_an_admins_rehearsal(self, site):
         site.rehearse("--keep")

@@ -98,6 +98,22 @@ def test_a_crash_during_the_copy_never_leaves_an_empty_one(site, steps):
     assert_all_is_well(site, before)
 
 
+def test_a_volume_that_a_crash_has_left_unfilled_is_copied_again(site, monkeypatch):
+    before = writes(site)
+    node = site.cluster.machines["n4"]
+    create = node.engine.create_volume
+
+    def create_and_crash(name, labels):
+        monkeypatch.setattr(node.engine, "create_volume", create)
+        node.kill()
+        return create(name, labels)
+
+    monkeypatch.setattr(node.engine, "create_volume", create_and_crash)
+    site.rehearse("--keep")
+    [copy] = (name for name in node.engine.volumes if COPY in name)
+    assert read_writes(node.engine.folder(copy))[: len(before)] == before != []
+
+
 @pytest.mark.parametrize("phase", few_of(PHASES, always=USUAL))
 def test_a_node_that_was_away_loses_its_copy_when_it_is_back(site, phase):
     before = writes(site)
