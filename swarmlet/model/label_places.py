@@ -32,6 +32,7 @@ WRITTEN: Final = {
         "swarmlet.attached",
         "swarmlet.dns",
         "swarmlet.one-off",
+        "swarmlet.one-off.detached",
         volume_requests.PROGRAM_LABEL,
         volume_requests.VERIFY_LABEL,
     },

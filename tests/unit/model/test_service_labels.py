@@ -21,7 +21,7 @@ JOB = "services:\n  a:\n    image: x\n    deploy:\n      mode: global-job\n     
 
 PACKAGE = Path(swarmlet.__file__).parent
 #: Strings of the source that look like labels, and are neither labels nor modules.
-NOT_LABELS = {"swarmlet.sock", "swarmlet.conf"}
+NOT_LABELS = {"swarmlet.sock", "swarmlet.conf", "swarmlet.slice"}
 
 
 def module_name(path):
