@@ -55,7 +55,7 @@ def _registry() -> Registry:
 
 
 class _Repository:
-    def __init__(self, _endpoint, reference: ImageReference, login: str) -> None:
+    def __init__(self, _endpoint, reference: ImageReference, login: str, _recent=None) -> None:
         self._reference = reference
         self._login = login
 
