@@ -35,9 +35,10 @@ from swarmlet.model.service_health import (
     ServiceState,
     SlotProblemCause,
 )
-from swarmlet.model.specs import stack_of
+from swarmlet.model.specs import decode_spec, stack_of
 from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
+from swarmlet.state.stacks.deployments import is_same_version
 from swarmlet.state.store import StoreView
 
 #: How often in a row a task's start must be refused. One attempt may fail for a port that is about
@@ -66,12 +67,7 @@ def outcome_of(
     if status is not None and service.is_paused:
         plain_reason = failure_texts.of_update(view, status)
         paused = _failed(known, OutcomeCause.UPDATE_PAUSED, status.message, plain_reason)
-        if known.cause is OutcomeCause.UPDATE_PAUSED:
-            return replace(paused, is_blamed=known.is_blamed)  # its incident may be over
-        # Not by the task that has failed the update: after a grace period, that one is long gone.
-        crashes = [incident.last for incident in known.incidents if incident.streak]
-        is_excused = bool(crashes) and all(crash.is_excused for crash in crashes)
-        return replace(paused, is_blamed=not is_excused)
+        return replace(paused, is_blamed=_is_blamed_for_pause(view, service, known))
 
     # The steps of a release take as long as their author chose. A release that waits for tasks is
     # judged like any other update.
@@ -106,7 +102,16 @@ def _known_outcome(view: StoreView, service: Service) -> VersionOutcome:
         return new
     if stored.spec_version == service.spec_version:
         return stored
-    return replace(new, version=stored.version)
+    # Else a crash after a restart would count against the deployment that has brought the version.
+    was_proven = stored.was_proven and _was_only_adjusted(view, service, stored.spec_version)
+    return replace(new, version=stored.version, was_proven=was_proven)
+
+
+def _was_only_adjusted(view: StoreView, service: Service, since: int) -> bool:
+    """Whether a service is as in this earlier spec version, but for scaling, restarts and such."""
+    first_change = next((each for each in view.history(service.id) if each.version > since), None)
+    earlier = decode_spec(first_change.before) if first_change else None
+    return earlier is not None and is_same_version(earlier, service.spec)
 
 
 # --- failures -------------------------------------------------------------------------------------
@@ -177,6 +182,17 @@ def _asked_at(view: StoreView, service: Service) -> Instant:
     times += (deployment.written_at for deployment in view.deployments.get(stack, ())[-1:])
     times += (plan.began_at for plan in view.plans.get(stack, ()) if plan.steps)
     return max(times)
+
+
+def _is_blamed_for_pause(view: StoreView, service: Service, known: VersionOutcome) -> bool:
+    if known.cause is OutcomeCause.UPDATE_PAUSED:  # the incident that has paused it may be over
+        return known.is_blamed or any(_is_blamed(known, each) for each in known.incidents)
+    # Not by the task that has failed the update: after a grace period, that one is long gone.
+    crashes = [incident.last for incident in known.incidents if incident.streak]
+    if not crashes or not all(crash.is_excused for crash in crashes):
+        return True
+    # A service that is back explains the crashes, but not that they outlast the grace period.
+    return not (siblings.is_one_away(view, service) or siblings.may_be_broken_by(view, service))
 
 
 def _is_blamed(known: VersionOutcome, incident: Incident) -> bool:

@@ -5,17 +5,17 @@ was lost or has booted during the update, failed tasks do not pause or roll it b
 update stands still for a *grace period*. If a task proves the version meanwhile (:mod:`.proof`),
 the crashes are excused. Otherwise the update fails when the period ends.
 
-The same holds while an outage or a later change takes another service of the stack away
-(:mod:`.siblings`).
+The same holds while another service of the stack is away, by an outage, a later change or its own
+update (:mod:`.siblings`).
 """
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control.outcomes import proof, siblings, trial
+from swarmlet.control.outcomes import proof, siblings
 from swarmlet.model import capabilities
 from swarmlet.model.defaults import progress_timeout
 from swarmlet.model.objects import Service, Task
@@ -23,6 +23,9 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.store import StoreView
+
+#: While an absence lasts, the period grows by this time. Else each decision would write a new end.
+_STEP: Final = 15 * SECOND
 
 
 class Grace(NamedTuple):
@@ -49,7 +52,8 @@ def find(
     period = progress_timeout(service.spec.task_template)
     # A time in the future is from before the clock was set back.
     outage = max((at for at in _outages(view, service) if at <= now), default=0)
-    absences = (a for a in siblings.absences(view, service) if any(map(a.may_have_ended, failed)))
+    known = (*siblings.absences(view, service), *siblings.starts_beside(view, service))
+    absences = (absence for absence in known if any(map(absence.may_have_ended, failed)))
     ends = [outage and outage + period, *(_end_of(absence, period, now) for absence in absences)]
     until = Instant(max(ends))
     if until > status.grace_until:
@@ -70,10 +74,9 @@ def find(
 
 def _end_of(absence: siblings.Absence, period: int, now: Instant) -> int:
     """Until when another service's absence is known to excuse crashes."""
-    # In whole minutes, or each decision would write a new end.
-    next_minute = now - now % trial.FIRST_MINUTE + trial.FIRST_MINUTE
+    next_step = now - now % _STEP + _STEP
     # A service that never comes back must not keep the update open for ever.
-    return min(absence.ends_at or next_minute, absence.began_at + period)
+    return min(absence.ends_at or next_step, absence.began_at + period)
 
 
 def is_running(service: Service) -> bool:
@@ -115,7 +118,7 @@ def notes(_view: StoreView, service: Service, now: Instant) -> Iterator[str]:
     minutes = math.ceil((end - now) / (60 * SECOND))
     limit = f"up to {format_duration(minutes * 60 * SECOND)} more " if minutes > 0 else ""
     yield (
-        "the new version may crash only because of an outage or a later change, so the update has "
+        "the new version may crash only because of an outage or another service, so the update has "
         f"not failed yet: it waits {limit}for {proof.awaited_run(service)}"
     )
 

@@ -85,13 +85,15 @@ def _follows_crashes(view: StoreView, task: Task) -> bool:
 
 def _time_to_settle(service: Service) -> int:
     """How long a service may take to answer its clients, after it counts as serving."""
+    # A database without a check counts as serving while it still loads its data.
+    return PATIENCE if _has_check(service) else trial.FIRST_MINUTE
+
+
+def _has_check(service: Service) -> bool:
     container = service.spec.template.container
     health = container.healthcheck
     has_health_check = health is not None and health.test[:1] not in ((), ("NONE",))
-    if has_health_check or readiness_check(container.labels):
-        return PATIENCE
-    # A database without a check counts as serving while it still loads its data.
-    return trial.FIRST_MINUTE
+    return has_health_check or bool(readiness_check(container.labels))
 
 
 class Absence(NamedTuple):
@@ -117,13 +119,50 @@ def absences(view: StoreView, service: Service) -> list[Absence]:
     return [absence for absence in found if absence.began_at > deployed_at]
 
 
+def starts_beside(view: StoreView, service: Service) -> Iterator[Absence]:
+    """The times in which a new version has left another service without a task that serves.
+
+    Only its check shows that. Without one, each bad update would have to outwait its neighbours.
+    """
+    for other in _siblings(view, service):
+        if other.spec.is_job or not _has_check(other):
+            continue
+        tasks = view.tasks_of_service(other.id)
+        new = [task for task in tasks if task.spec_version == other.spec_version]
+        # The services of one bad release would otherwise excuse each other.
+        if any(map(restart.ended_by_itself, new)) or not any(task.is_active for task in new):
+            continue
+        began_at = other.update_status.started_at if other.update_status else other.created_at
+        old = [task for task in tasks if task.spec_version < other.spec_version and task.running_at]
+        serves_since = min((task.up_since for task in new if task.serves), default=0)
+        if not serves_since and not any(task.serves for task in old):
+            yield Absence(began_at)
+        elif serves_since and all(0 < task.ended_at <= serves_since for task in old):
+            yield Absence(began_at, Instant(serves_since + PATIENCE))
+
+
 def may_have_caused(view: StoreView, service: Service, crashed: Task) -> bool:
     """Whether something that happened to the stack after a task's deployment may have ended it."""
-    deployed_at = _deployed_at(view, service)
-    # A later version may break this one for good, as by a new password of its database.
-    if deployed_at and any(_later_changes(view, service, deployed_at)):
+    if may_be_broken_by(view, service):
         return True
     return any(absence.may_have_ended(crashed) for absence in absences(view, service))
+
+
+def may_be_broken_by(view: StoreView, service: Service) -> set[int]:
+    """The numbers of the later versions of a service's stack that have changed other services.
+
+    Each may have broken it for good, as by a new password of its database.
+    """
+    deployed_at = _deployed_at(view, service)
+    changes = _later_changes(view, service, deployed_at) if deployed_at else ()
+    return {change.number for change in changes}
+
+
+def is_one_away(view: StoreView, service: Service) -> bool:
+    """Whether a service that the stack has lacked since this one's deployment is still not back."""
+    deployed_at = _deployed_at(view, service)
+    found = (each for other in _siblings(view, service) for each in _absences_of(view, other))
+    return any(0 < deployed_at < each.began_at and each.ends_at is None for each in found)
 
 
 def was_taken_away(view: StoreView, service: Service, since: Instant) -> bool:
@@ -132,6 +171,7 @@ def was_taken_away(view: StoreView, service: Service, since: Instant) -> bool:
 
 
 class _Change(NamedTuple):
+    number: int
     at: Instant
     is_removal: bool
 
@@ -143,7 +183,7 @@ def _later_changes(view: StoreView, service: Service, deployed_at: Instant) -> I
             continue
         for name, change in later.changes.items():
             if name != service.spec.name and change.before and change.before != change.after:
-                yield _Change(later.started_at, is_removal=not change.after)
+                yield _Change(later.number, later.started_at, is_removal=not change.after)
 
 
 def _absences_of(view: StoreView, service: Service) -> Iterator[Absence]:

@@ -347,7 +347,8 @@ def _late_failures(
                 return
             skipped = changed_later | (written - unproven)
         if deployment.state is DeploymentState.SUCCEEDED and not deployment.is_rollback:
-            if failure := verdict.late_failure(view, deployment, skipped):
+            failure = verdict.late_failure(view, deployment, skipped)
+            if failure := failure or verdict.late_breakage(view, stack, deployment):
                 yield _fail_command(stack, deployment, failure)
         if not view.supports(capabilities.LATE_FAILURES):
             return

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.control import failure_texts, updater
 from swarmlet.control.health import ServiceHealth, health_of
-from swarmlet.control.outcomes import trial
+from swarmlet.control.outcomes import siblings, trial
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.model import older_texts
 from swarmlet.model.deployment_states import DeploymentState
@@ -138,6 +138,28 @@ def late_failure(
             if outcome.cause is OutcomeCause.NOT_RESTARTED:
                 verdict = verdict.with_ending(", in its first minute")
             return verdict.of(name)
+    return None
+
+
+def late_breakage(view: StoreView, stack: str, deployment: Deployment) -> Verdict | None:
+    """The failure, if any, of an unproven service that has begun to crash after this deployment.
+
+    The deployment is its excuse. Otherwise the history would show a success for both of them.
+    """
+    for service in stack_services(view, stack):
+        outcome = view.outcomes.get(service.id)
+        if outcome is None or outcome.spec_version != service.spec_version:
+            continue
+        if outcome.state is not OutcomeState.FAILED or outcome.was_proven or outcome.is_blamed:
+            continue
+        has_begun_since = any(
+            each.began_at >= deployment.started_at and each.last.ended_at > outcome.grace_until
+            for each in outcome.incidents
+        )
+        if not has_begun_since or siblings.is_one_away(view, service):
+            continue
+        if deployment.number in siblings.may_be_broken_by(view, service):
+            return _verdict_on(outcome).of(service.spec.name)
     return None
 
 

@@ -151,6 +151,21 @@ def test_an_application_that_crashes_until_its_database_is_up_is_deployed_and_it
     assert states(shop) == ["succeeded"]
 
 
+def test_an_application_that_crashes_until_its_database_is_up_is_updated_along_with_it(
+    shop, monkeypatch
+):
+    def file(version):
+        db = {"image": "slow:1", "healthcheck": CHECK, "environment": [f"V={version}"]}
+        return {"services": {"db": db, "web": {"image": f"app:{version}"}}}
+
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 45)
+    shop.deploy(file(1))
+    crash_for(shop.cluster, "app:2", 50)
+    shop.deploy(file(2), "--atomic")
+    shop.cluster.sleep(120)
+    assert (states(shop), shop.running_images("web")) == (["succeeded"] * 2, ["app:2"])
+
+
 @pytest.mark.parametrize(
     "deploy", [{"mode": "replicated-job"}, {"restart_policy": {"condition": "on-failure"}}]
 )

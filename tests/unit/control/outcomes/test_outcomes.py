@@ -7,7 +7,7 @@ from swarmlet.control.outcomes.recorder import OutcomeRecorder
 from swarmlet.control.stacks.rollback_target import default_target
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.outcomes import OutcomeCause, OutcomeState
-from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
+from swarmlet.model.specs import HealthConfig, Placement, RestartPolicy, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats, fsm
 from swarmlet.state.commands import STALE, PutOutcome, SetStopped, decode, encode
@@ -44,6 +44,18 @@ def web(image="app:1", **how):
 
 def db(image="db:1"):
     return member("db", image, replicas=1)
+
+
+def checked(service):
+    template = service.spec.task_template
+    container = replace(template.container, healthcheck=HealthConfig(test=("CMD", "true")))
+    spec = replace(service.spec, task_template=replace(template, container_spec=container))
+    return replace(service, spec=spec)
+
+
+def restarted(service):
+    template = replace(service.spec.task_template, force_update=1)
+    return replace(service, spec=replace(service.spec, task_template=template))
 
 
 def stored(world, name="web"):
@@ -214,6 +226,68 @@ def test_an_update_that_pauses_because_its_database_stays_stopped_is_not_blamed(
     keep_crashing(world, "web", seconds=600, after=1)
     assert world.named("web").is_paused
     assert world.states() == ["succeeded", "succeeded"]
+
+
+@pytest.mark.parametrize("level", [formats.V0_6, formats.NEWEST])
+@pytest.mark.parametrize("recovers", [True, False])
+def test_an_update_outlasts_the_start_of_a_database_that_its_deployment_replaces(
+    world, recovers, level
+):
+    write_format(world, level)
+    world.deploy(checked(db()), web())
+    world.send(checked(db("slow")), web("app:2"), atomic=True)
+    world.tick(3)
+    keep_crashing(world, "web", seconds=100, after=1)
+    world.fates = {}
+    keep_crashing(world, "web", seconds=5 if recovers else 45, after=1)
+    world.tick(150)
+    assert world.running_images("web") == ["app:2" if recovers else "app:1"]
+    assert world.states()[1] == ("succeeded" if recovers else "failed")
+
+
+@pytest.mark.parametrize(
+    ("image", "update", "seconds"),
+    [("bad", None, 20), ("slow", UpdateConfig(parallelism=1, order="start-first"), 5)],
+)
+def test_a_service_that_crashes_too_or_serves_throughout_excuses_no_update(
+    world, image, update, seconds
+):
+    world.deploy(checked(member("db", replicas=1, update=update)), checked(web()))
+    world.send(checked(member("db", image, replicas=1, update=update)), checked(web("bad")))
+    world.tick(seconds)
+    assert world.named("web").is_paused
+
+
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+@pytest.mark.parametrize("after", [1, 8, 20])
+def test_a_version_is_blamed_if_its_crashes_outlast_the_restart_of_another_service(
+    world, order, after
+):
+    update = UpdateConfig(parallelism=1, order=order)
+    world.deploy(db(), web(update=update))
+    world.deploy(db(), web("app:2", update=update))
+    world.write(restarted(db()))
+    keep_crashing(world, "web", seconds=150, after=after)
+    assert world.states() == ["succeeded", "failed"]
+
+
+def test_a_deployment_fails_if_the_version_that_it_excuses_keeps_crashing(world):
+    world.deploy(db(), web())
+    world.deploy(db(), web("app:2"))
+    world.deploy(db("db:2"), web("app:2"))
+    keep_crashing(world, "web", seconds=150)
+    assert world.states() == ["succeeded", "succeeded", "failed"]
+
+
+def test_a_restart_does_not_take_its_proof_from_a_version(world):
+    world.deploy(web())
+    world.tick(70)
+    world.write(restarted(web()))
+    keep_crashing(world, "web", seconds=10, after=1)
+    world.send(restarted(web(labels={"swarmlet.ready.timeout": "20s"})))
+    keep_crashing(world, "web", seconds=100, after=1)
+    assert stored(world).state is OutcomeState.FAILED
+    assert world.states()[0] == "succeeded"
 
 
 def test_an_update_serves_while_it_waits_out_the_default_monitor_period(world):
