@@ -31,8 +31,19 @@ class WantedVersion(_Record, frozen=True, kw_only=True):
     redeployed: tuple[str, ...] = ()
 
 
+class UnfinishedPlan(_Record, frozen=True, kw_only=True):
+    """A start, stop or removal that has reached some of its services, and not others.
+
+    Both lists lose the services that a later plan deploys, starts, stops or removes.
+    """
+
+    id: str
+    reached: tuple[str, ...]
+    left: tuple[str, ...]
+
+
 class StackStanding(_Record, frozen=True, kw_only=True):
-    """What rollbacks and ``status`` need to know of a stack. Numbers are those of its history."""
+    """What rollbacks, starts and ``status`` need of a stack. Numbers are those of its history."""
 
     #: The newest last. The earlier ones count again if a later one fails after its success.
     proven: tuple[ProvenSettings, ...] = ()
@@ -46,6 +57,10 @@ class StackStanding(_Record, frozen=True, kw_only=True):
     mixed: tuple[int, ...] = ()
     #: By service: the failed version that has changed it together with others.
     failed_in: dict[str, int] = {}
+    #: The newest last, which may still run.
+    unfinished: tuple[UnfinishedPlan, ...] = ()
+    #: By service: the migrations that deployments have begun without bringing it its new version.
+    migrations_ahead: dict[str, tuple[str, ...]] = {}
 
     @property
     def last_proven(self) -> int:

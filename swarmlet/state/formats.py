@@ -114,7 +114,8 @@ V0_6: Final = FORMATS["0.6"]
 #: A database knows its setup, the results of its trial replays, and whether it has unlogged tables.
 #: Two services of a stack may have one port, if only one of them runs.
 #: The mounts of a stack's removed services are kept.
-#: A stack has a standing: its wanted and its proven versions.
+#: A stack has a standing: its wanted and its proven versions, and what its plans have left
+#: undone. A start, stop or removal that is half done keeps its plan.
 #: A plan has a hash of its request. One that waits may have parts, and may change nothing.
 #: A one-off may run without a client, and may take its service's connections.
 #: A node says how much memory it keeps for itself, and a new service cannot reserve that.

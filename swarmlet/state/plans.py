@@ -41,8 +41,11 @@ def store_plan(store: Store, stack: str, plan: Plan) -> None:
     by_id = {each.id: each for each in (*store.plans.get(stack, ()), plan)}
     ended = [each for each in by_id.values() if not each.is_open]
     still_open = [each for each in by_id.values() if each.is_open]
-    # It tells what is left half done, however many restarts and one-offs have followed it.
-    unfinished = [each for each in _last_unfinished(ended) if each not in ended[-KEPT:]]
+    # These tell what is left half done, however many restarts and one-offs have followed them.
+    needed = {each.id for each in _last_unfinished(ended)}
+    if standing := store.standings.get(stack):
+        needed.update(each.id for each in standing.unfinished)
+    unfinished = [each for each in ended[:-KEPT] if each.id in needed]
     store.put(store.plans, stack, (*unfinished, *ended[-KEPT:], *still_open))
 
 

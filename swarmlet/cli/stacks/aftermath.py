@@ -7,21 +7,18 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.cli.stacks import rollback
+from swarmlet.cli.stacks import older_history, rollback
 from swarmlet.cli.stacks.history import read_history
 from swarmlet.display.changes import OPEN_STATES
 from swarmlet.errors import SwarmletError
 from swarmlet.model import older_texts
-from swarmlet.model.api.stacks import RollbackPlan
+from swarmlet.model.api.stacks import DeploymentProgress, RollbackPlan
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import ServiceSpec
 
 #: The maximum number of services that an error names; the others are counted.
 _MAX_NAMES: Final = 20
-
-#: The states of a version that is worth returning to.
-_GOOD_STATES: Final = frozenset({DeploymentState.SUCCEEDED, DeploymentState.UNRECORDED})
 
 
 class Aftermath:
@@ -41,9 +38,11 @@ class Aftermath:
             record = rollback.find_deployment(self._app, self._stack, deployment_id)
             if record is None:
                 return
-            if record.state == DeploymentState.FAILED:
-                explain = self._explain_rollback if record.atomic else self._explain_leftovers
-                explain(error, record.version)
+            has_failed = record.state == DeploymentState.FAILED
+            if has_failed and record.atomic:
+                self._explain_rollback(error, record.version)
+            elif has_failed:
+                self._explain_leftovers(error, record)
             elif record.atomic:
                 add_outcome(error, "nothing was taken back", self._history_advice)
         except SwarmletError:
@@ -53,16 +52,18 @@ class Aftermath:
     def _history_advice(self) -> str:
         return f"see swarmlet stack history {self._stack}"
 
-    def _explain_leftovers(self, error: SwarmletError, version: int) -> None:
+    def _explain_leftovers(self, error: SwarmletError, failed: DeploymentProgress) -> None:
+        version = failed.version
         history = read_history(self._app, self._stack)
         if history and history[0].version > version:
             # A rollback to the version before this one would undo a colleague's work too.
             outcome = f"{self._stack} has changed again since, in version {history[0].version}"
             add_outcome(error, outcome, self._history_advice)
             return
-        whole = (entry for entry in history if not entry.is_halfway)
-        good = (entry.version for entry in whole if entry.state in _GOOD_STATES)
-        target = next((number for number in good if number < version), version - 1)
+        proven = failed.proven_before
+        if proven is None:
+            proven = older_history.proven_before(history, version)
+        target = proven or version - 1
         plan = rollback.request(self._app, self._stack, target, dry_run=True)
         changed = plan.services(Action.UPDATE, Action.CREATE, Action.REMOVE)
         if not changed:

@@ -1,6 +1,6 @@
 """Judges the conditions of ``depends_on`` by the health of the service that is waited for."""
 
-from collections.abc import Container
+from collections.abc import Iterable
 
 from swarmlet.control.health import ServiceHealth, total_completions
 from swarmlet.control.releases.status import awaits_promotion
@@ -13,9 +13,9 @@ from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.schedules.labels import is_unscheduled_job
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
-from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
 from swarmlet.model.start_order import ends_wait
 from swarmlet.state.stacks.deployments import stack_services
+from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.store import StoreView
 
 
@@ -130,38 +130,9 @@ def running_migrations(view: StoreView, stack: str) -> list[str]:
     return [job for job in jobs if job in awaited]
 
 
-def abandoned_migrations(view: StoreView, stack: str, services: Container[str]) -> set[str]:
+def abandoned_migrations(view: StoreView, stack: str, services: Iterable[str]) -> set[str]:
     """The migration jobs at which deployments failed, leaving these services on the old version."""
-    jobs_by_service: dict[str, set[str]] = {}
-    for plan in _deployments_since_rollback(view, stack):
-        pending = {step.service for step in plan.pending()}
-        written = {step.service for step in plan.steps if step.writes} - pending
-        for step in plan.steps:
-            follows_files = step.action is StepAction.RUN and not step.keeps_settings
-            if step.service not in services or not follows_files:
-                continue
-            if step.service in pending:
-                # A job that the plan has not reached has changed no data.
-                begun = _migrations_before(step) & written
-                jobs_by_service.setdefault(step.service, set()).update(begun)
-            else:
-                jobs_by_service.pop(step.service, None)  # it has caught up with the earlier jobs
-    jobs = set[str]().union(*jobs_by_service.values())
+    ahead = standing_of(view, stack).migrations_ahead
+    jobs = {job for name in services for job in ahead.get(name, ())}
     # A start must still wait for one that runs on after a cancellation.
     return jobs - set(running_migrations(view, stack))
-
-
-def _deployments_since_rollback(view: StoreView, stack: str) -> list[Plan]:
-    """The plans of a stack's deployments that have begun since its last rollback."""
-    rollbacks = (version for version in view.deployments.get(stack, ()) if version.is_rollback)
-    undone_at = max((rollback.started_at for rollback in rollbacks), default=0)
-    later = (plan for plan in view.plans.get(stack, ()) if plan.began_at >= undone_at)
-    return [plan for plan in later if plan.kind is PlanKind.DEPLOYMENT]
-
-
-def _migrations_before(step: PlanStep) -> set[str]:
-    """The jobs after which the old version of a step's service may no longer suit its data."""
-    jobs = set(step.stops_for)
-    if step.writes:  # a service that was stopped already has not had to stop for its job
-        jobs |= step.awaited_completions()
-    return jobs

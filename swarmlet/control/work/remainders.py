@@ -12,7 +12,7 @@ from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepEffect
-from swarmlet.model.stack_standing import WantedVersion
+from swarmlet.model.stack_standing import UnfinishedPlan, WantedVersion
 from swarmlet.model.stacks import Deployment
 from swarmlet.state.plans import running_plan
 from swarmlet.state.stacks.deployments import (
@@ -53,12 +53,12 @@ def undoing_of(history: Sequence[Deployment], version: Deployment) -> Deployment
 
 
 def _candidates(view: StoreView, stack: str) -> Iterator[Remainder]:
-    plans = view.plans.get(stack, ())
     yield from _of_wanted_versions(view, stack)
-    for plan in reversed(plans):
-        # After half a restart, all services run as they should.
-        if plan.failure and plan.kind in {PlanKind.START, PlanKind.STOP, PlanKind.REMOVAL}:
-            yield _of_lifecycle(view, stack, plan)
+    plans = view.plans.get(stack, ())
+    if failed := {plan.id: plan for plan in plans if plan.failure}:
+        for unfinished in reversed(standing_of(view, stack).unfinished):
+            if unfinished.id in failed:
+                yield _of_lifecycle(view, failed[unfinished.id], unfinished)
     if plans and plans[-1].failure:
         yield from _of_cleanup(view, stack, plans[-1])
 
@@ -156,33 +156,17 @@ def _of_rollback(
 # --- starts, stops and removals -------------------------------------------------------------------
 
 
-def _of_lifecycle(view: StoreView, stack: str, plan: Plan) -> Remainder:
+def _of_lifecycle(view: StoreView, plan: Plan, unfinished: UnfinishedPlan) -> Remainder:
     """The services that a failed start, stop or removal has handled, and those it has not."""
-    decided_later = _decided_later(view, stack, plan)
-    reached = plan.reached()
-    taken: list[PlanStep] = []
-    pending: list[PlanStep] = []
-    for step in plan.steps:
-        if step.service in decided_later:
-            continue  # the advice would undo what somebody has asked for since
-        if step.service in reached:
-            taken.append(step)
-        elif view.service(step.service_id):  # nothing is left to do for a service that is gone
-            pending.append(step)
+    taken = [step for step in plan.steps if step.service in unfinished.reached]
+    left = (step for step in plan.steps if step.service in unfinished.left)
+    # Nothing is left to do for a service that is gone.
+    pending = [step for step in left if view.service(step.service_id)]
     if plan.kind is PlanKind.START:
         return _of_start(view, plan, taken, pending)
     if plan.kind is PlanKind.STOP:
         return _of_stop(view, plan, taken, pending)
     return _of_removal(view, plan, pending)
-
-
-def _decided_later(view: StoreView, stack: str, plan: Plan) -> set[str]:
-    """The services that a later plan has deployed, started, stopped or removed."""
-    names: set[str] = set()
-    for other in view.plans[stack]:
-        if other.began_index > plan.began_index and other.kind is not PlanKind.RESTART:
-            names |= other.reached()
-    return names
 
 
 def _of_start(

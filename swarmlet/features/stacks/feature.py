@@ -209,6 +209,7 @@ async def inspect_deployment(call: ApiCall, _: Nothing) -> DeploymentProgress:
         waits_for=verdict.reason,
         in_release=verdict.progress is Readiness.IN_RELEASE,
         awaits_start=verdict.progress is Readiness.STOPPED,
+        proven_before=standing_of(view, stack).proven_before(deployment.number),
     )
     if deployment.state is DeploymentState.APPLYING and deployment.returns_to is not None:
         order = RunningRollback(view, stack, deployment, call.backend.now())

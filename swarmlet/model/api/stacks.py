@@ -58,6 +58,8 @@ class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
     awaits_start: bool = False
     #: What keeps a rollback from writing its next service.
     next_waits_for: str = ""
+    #: The last proven version before it; 0 if there is none, None from swarmlet 0.6 and older.
+    proven_before: int | None = None
 
 
 class DroppedGuard(ApiBody, frozen=True):

@@ -8,6 +8,7 @@ from swarmlet.model.stack_standing import StackStanding
 from swarmlet.model.stacks import Deployment
 from swarmlet.state import formats
 from swarmlet.state.stacks import standing_rules as rules
+from swarmlet.state.stacks.unfinished import with_progress
 from swarmlet.state.store import Store, StoreView
 
 _Event = ParamSpec("_Event")
@@ -46,6 +47,9 @@ def _replayed(view: StoreView, stack: str) -> StackStanding:
     plans = [plan for plan in view.plans.get(stack, ()) if plan.state is not PlanState.WAITING]
     by_id = {plan.id: plan for plan in plans}
     standing = StackStanding()
+    for older in plans:
+        if not whole or older.began_at < whole[0].started_at:  # it has outlasted its history
+            standing = with_progress(standing, older)
     for count, version in enumerate(whole, start=1):
         history = whole[:count]
         plan = by_id.get(version.id)

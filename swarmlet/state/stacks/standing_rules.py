@@ -21,6 +21,7 @@ from swarmlet.model.stack_plans import Goal, Plan, PlanKind, PlanStep, StepActio
 from swarmlet.model.stack_standing import ProvenSettings, StackStanding, WantedVersion
 from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import SECOND
+from swarmlet.state.stacks.unfinished import with_progress
 
 History = Sequence[Deployment]
 
@@ -44,6 +45,7 @@ def version_begun(standing: StackStanding, history: History) -> StackStanding:
     if new.returns_to is None:
         left = dict.fromkeys(new.services, Action.CREATE)  # or update, if the service exists
     else:
+        standing = replace(standing, migrations_ahead={})  # the jobs get their earlier specs too
         undone = (each for each in earlier if each.number > new.returns_to)
         left = {name: Action.UPDATE for each in undone for name in each.changes}
     wanted = WantedVersion(number=new.number, left=left, is_uncertain=not new.is_rollback)
@@ -119,6 +121,7 @@ def plan_begun(standing: StackStanding, history: History, plan: Plan) -> StackSt
 
 def plan_advanced(standing: StackStanding, history: History, plan: Plan) -> StackStanding:
     """A plan has taken steps."""
+    standing = with_progress(standing, plan)
     version = next((each for each in history if each.id == plan.id), None)
     # A plan without a version has found all its services as it wants them.
     number = version.number if version else history[-1].number + 1

@@ -10,6 +10,7 @@ from swarmlet.cli.stacks import rollback
 from swarmlet.client.api import RemoteError
 from swarmlet.model import capabilities
 from swarmlet.model.since import FORMATS
+from swarmlet.model.stack_standing import StackStanding
 
 from tests.commands.stacks.releases import release
 from tests.commands.stacks.shop import Shop, error_of
@@ -298,3 +299,18 @@ def test_with_older_managers_a_deployment_says_that_another_began_before_its_end
     assert shop.cluster.finish(first).status == status
     assert "somebody else changed shop during this deployment" in first.err
     assert shop.running_images("web") == ["app:3"]
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_the_advice_to_undo_a_deployment_passes_over_an_earlier_failure(
+    shop, monkeypatch, is_older
+):
+    if is_older:  # a manager of 0.6 does not name the proven version
+        monkeypatch.setattr(StackStanding, "proven_before", lambda *_: None)
+    shop.deploy({"services": {"web": {"image": "app:1"}}})
+    for attempt in "ab":
+        web = {"image": "crashes:1", "environment": {"ATTEMPT": attempt}}
+        failed = shop.deploy({"services": {"web": web}}, status=9)
+    *failures, good = shop.history()[:3]
+    assert [entry["State"] for entry in (*failures, good)] == ["failed", "failed", "succeeded"]
+    assert f"swarmlet stack rollback --to {good['Version']} shop" in error_of(failed)

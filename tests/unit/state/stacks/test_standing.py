@@ -2,16 +2,27 @@
 
 import msgspec
 import pytest
+from swarmlet.control.stacks.conditions import abandoned_migrations
 from swarmlet.control.stacks.rollback_target import default_target
 from swarmlet.control.work.remainders import find_remainder
-from swarmlet.model.dependencies import Dependency
+from swarmlet.model.dependencies import Dependency, DependencyCondition
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.objects import TaskState
-from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanKind, PlanStep
+from swarmlet.model.stack_plans import (
+    FailureCause,
+    Plan,
+    PlanFailure,
+    PlanKind,
+    PlanStep,
+    StepAction,
+    StepEffect,
+    TakenStep,
+)
 from swarmlet.model.stack_standing import ProvenSettings
 from swarmlet.model.stacks import Deployment
 from swarmlet.state import formats, fsm
-from swarmlet.state.commands import Batch, BeginPlan, EndPlan, decode, encode
+from swarmlet.state.commands import Batch, BeginPlan, EndPlan, SetStopped, TakeSteps, decode, encode
+from swarmlet.state.plans import KEPT, find_plan
 from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.store import Store
 
@@ -66,6 +77,21 @@ class FormatWorld(StackWorld):
         state = DeploymentState.FAILED
         self.ok(EndPlan(stack="shop", id=ident, failure=failure, version_state=state))
 
+    def run_plan(self, ident, kind, *steps, taken=1, writes=()):
+        """Take the first steps of a plan without a version, and cancel it if some are left."""
+        plan = Plan(id=ident, kind=kind, author=ANN, steps=steps)
+        self.ok(BeginPlan(stack="shop", plan=plan, after_deployment=self.history[-1].id))
+        done = tuple(TakenStep(step.service, StepEffect.UPDATED) for step in steps[:taken])
+        self.ok(TakeSteps(stack="shop", id=ident, expect=0, taken=done, writes=writes))
+        if steps[taken:]:
+            self.cancel(ident)
+        else:
+            self.ok(EndPlan(stack="shop", id=ident))
+
+    def restart_often(self, name):
+        for count in range(KEPT + 1):
+            self.run_plan(f"restart-{count}", PlanKind.RESTART, PlanStep(service=name))
+
 
 def waiting_for_db(level):
     world = FormatWorld(level)
@@ -114,6 +140,44 @@ def test_a_deployment_that_has_stopped_halfway_stays_wanted_without_its_plan(lev
     world.conclude()
     assert find_remainder(world.store, "shop") is None
     assert (world.stored.mixed, default_target(world.store, "shop")) == ((2,), 1)
+
+
+@pytest.mark.parametrize("level", WITH_PLANS)
+def test_half_a_stop_is_reported_until_a_later_plan_decides_on_its_services(level):
+    world = FormatWorld(level)
+    world.deploy(member("db"), member("web"))
+    web, db = (
+        PlanStep(service=name, service_id=world.named(name).id, action=StepAction.STOP)
+        for name in ("web", "db")
+    )
+    stop = SetStopped(id=web.service_id, is_stopped=True)
+    world.run_plan("stop", PlanKind.STOP, web, db, writes=(stop,))
+    assert find_remainder(world.store, "shop").summary == "it has stopped web, but not db"
+    world.upgrade()
+    world.restart_often("db")
+    assert find_remainder(world.store, "shop").summary == "it has stopped web, but not db"
+    world.run_plan("start", PlanKind.START, PlanStep(service="db"))
+    assert find_remainder(world.store, "shop") is None
+    assert find_plan(world.store, "shop", "stop") is None
+
+
+@pytest.mark.parametrize("level", WITH_PLANS)
+def test_a_migration_stays_abandoned_until_its_program_is_deployed_or_rolled_back(level):
+    world = FormatWorld(level)
+    for image in ("app:1", "app:2"):
+        world.deploy(member("web", image), member("api", image), member("cron", image))
+    for name in ("web", "api", "cron"):
+        job = PlanStep(service=f"migrate-{name}", writes=True)
+        after = (Dependency(job.service, DependencyCondition.COMPLETED),)
+        program = PlanStep(service=name, writes=True, after=after)
+        world.run_plan(name, PlanKind.DEPLOYMENT, job, program)
+    assert abandoned_migrations(world.store, "shop", {"web"}) == {"migrate-web"}
+    world.upgrade()
+    world.restart_often("cron")
+    world.run_plan("again", PlanKind.DEPLOYMENT, PlanStep(service="api"))
+    assert abandoned_migrations(world.store, "shop", {"web", "api"}) == {"migrate-web"}
+    world.roll_back_stack()
+    assert not abandoned_migrations(world.store, "shop", {"web", "api", "cron"})
 
 
 def test_a_stack_of_the_same_name_inherits_no_proven_version():
