@@ -136,6 +136,8 @@ def from_click(error: "click.ClickException") -> CliError:
         return CliError(message)
     command = error.ctx.command_path if error.ctx else "swarmlet"
     fix = f"{command} --help shows the options and an example"
+    if command == "swarmlet":
+        fix = "swarmlet help lists the commands and options"
     if isinstance(error, click.BadOptionUsage):
         fix = FLAGS_WITHOUT_VALUE.get(error.option_name, fix)
     if isinstance(error, click.NoSuchOption):

@@ -42,7 +42,8 @@ def advise(path: Sequence[str], typed: Sequence[str]) -> str:
 
 
 def _see_help(path: Sequence[str]) -> str:
-    return f"{' '.join(['swarmlet', *path])} --help lists the commands"
+    command = f"swarmlet {' '.join(path)} --help" if path else "swarmlet help"
+    return f"{command} lists the commands"
 
 
 def _describe(ways: Sequence[Way]) -> str:

@@ -28,6 +28,7 @@ from swarmlet.cli.errors import (
     from_click,
     render_error,
 )
+from swarmlet.cli.group_help import GROUP_EXAMPLES, GROUP_NOTES
 from swarmlet.cli.headings import command_sections, option_sections, write_sections
 from swarmlet.cli.interruption import Terminated
 from swarmlet.cli.spelling import respell
@@ -36,6 +37,7 @@ from swarmlet.cli.tree import (
     ALIASES,
     COMPLETING,
     CONNECT_WHILE_LOADING,
+    CORE,
     NOT_SUPPORTED,
     ROOT,
     CommandTree,
@@ -46,74 +48,6 @@ from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
 
 # --- lazy groups --------------------------------------------------------------------------------
-
-#: The examples at the end of each group's help.
-GROUP_EXAMPLES: Final = {
-    "work": ("swarmlet work ls", "swarmlet work follow shop"),
-    "certificate": ("swarmlet certificate ls", "swarmlet certificate root > root.pem"),
-    "volume": ("swarmlet volume ls", "swarmlet volume move shop_data wrk-2"),
-    "swarmlet": (
-        "swarmlet setup root@203.0.113.1 root@203.0.113.2 root@203.0.113.3",
-        "swarmlet compose up -d",
-        "swarmlet service --help",
-    ),
-    "node": ("swarmlet node ls", "swarmlet node add root@203.0.113.4"),
-    "service": ("swarmlet service create --name web --replicas 3 nginx:1.29",),
-    "backup": (
-        "swarmlet backup enable --env-file backup.env s3:https://s3.example.com/prod",
-        "swarmlet backup ls",
-    ),
-    "notify": ("swarmlet notify add https://ntfy.sh/TOPIC", "swarmlet notify test"),
-    "route": (
-        "swarmlet route ls",
-        "swarmlet service update --route-add shop.example.com,port=80 shop_web",
-    ),
-    "job": ("swarmlet job ls", "swarmlet job history shop_backup"),
-    "task": ("swarmlet task ls --filter service=shop_web",),
-    "stack": ("swarmlet stack deploy -c shop.yml shop",),
-    "compose": ("swarmlet compose up -d", "swarmlet compose -f production.yml logs -f web"),
-    "network": ("swarmlet network create backend", "swarmlet network ls"),
-    "image": ("swarmlet image push app:2", "swarmlet image ls"),
-    "secret": ("swarmlet secret create site.key ./site.key",),
-    "config": ("swarmlet config create site.conf ./site.conf",),
-    "client": ("swarmlet client create laptop --out ~/.docker",),
-    "grant": ("swarmlet grant add shop --host shop.example.com", "swarmlet grant ls"),
-    "context": (
-        "swarmlet context create prod tcp://mgr-1 tcp://mgr-2 --certs ~/laptop",
-        "swarmlet context create lab ssh://root@lab-1",
-        "swarmlet --context prod service ls",
-    ),
-    "swarm": ("sudo swarmlet swarm init",),
-    "system": ("swarmlet system prune", "swarmlet system backup /backup/prod.swarm"),
-}
-
-#: What people look for in a group's help, and would not find among its commands.
-GROUP_NOTES: Final = {
-    "backup": "To restore a whole cluster from its backups, use swarmlet setup. To restore one "
-    "volume, use swarmlet volume restore. swarmlet system backup saves only the state, in a file.",
-    "certificate": "Each route gets its certificate by itself; see swarmlet route --help.",
-    "compose": "A project is a stack, so stack history and stack rollback apply. Put replicas, "
-    "HTTPS and backups into compose.swarmlet.yml, which is merged last.",
-    "config": "A config cannot change. If it comes from a stack file, the next deployment "
-    "replaces it. Otherwise create a new one, and give it to the service with service update "
-    "--config-rm and --config-add.",
-    "image": "stack deploy --build builds and pushes. For a private registry, use docker login and "
-    "stack deploy --with-registry-auth. To see whether there are newer images: stack deploy "
-    "--diff, or compose pull.",
-    "job": "A scheduled job is a service, so service logs, update and rm apply. To create one: "
-    "service create --mode replicated-job --schedule CRON. For a command that runs only once, use "
-    "swarmlet run.",
-    "route": "A route leads a host name to a service, by HTTPS. To add or remove one: service "
-    "update --route-add or --route-rm.",
-    "secret": "A secret cannot change. If it comes from a stack file, the next deployment "
-    "replaces it. Otherwise create a new one, and give it to the service with service update "
-    "--secret-rm and --secret-add. To read one: swarmlet exec SERVICE cat /run/secrets/NAME.",
-    "service": "A service keeps containers of one image running. The service web of the stack shop "
-    "is called shop_web.",
-    "volume": "A node creates a volume when a service mounts it. To back up all volumes, use "
-    "swarmlet backup enable. For copies and per-service backups, see the options --volume-* and "
-    "--backup-* of service update. To copy files in or out, use swarmlet cp.",
-}
 
 
 class LazyGroup(click.Group):
@@ -260,6 +194,13 @@ def _root(
 
 
 class _Root(LazyGroup):
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write only the core commands, so that the help fits one screen."""
+        write_sections(formatter, {CORE: command_sections(ctx)[CORE]})
+        formatter.write_paragraph()
+        formatter.write_text("swarmlet help lists all commands and options.")
+        formatter.write_text("swarmlet COMMAND --help explains one command.")
+
     def invoke(self, ctx: click.Context) -> object:
         """Run the command. A closed pipe (``| head``) gives exit status 0, not click's 1."""
         try:
@@ -283,7 +224,7 @@ cli: Final = _Root(
     name="swarmlet",
     callback=_root,
     invoke_without_command=True,
-    help="A lightweight cluster manager with Docker Swarm's simplicity.",
+    help="Run your Compose files on a cluster, with HTTPS, backups and failover.",
     epilog=example(*GROUP_EXAMPLES["swarmlet"]),
     context_settings={"help_option_names": ["-h", "--help"]},
     params=[

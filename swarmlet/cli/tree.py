@@ -383,6 +383,7 @@ ROOT: Final[CommandTree] = {
     ),
     "info": _entry("system.info:info", "Show the state of this node and its cluster"),
     "version": _entry("system.info:version", "Show the versions of command line and daemon"),
+    "help": _entry("system.help:help_", "List all commands, or explain one"),
     "completion": _entry("system.info:completion", "Print the completion script of a shell"),
     "man": _entry("system.man:man", "Write man pages into a folder"),
     "playground": CommandEntry(
@@ -401,19 +402,23 @@ ROOT: Final[CommandTree] = {
     "swarm": GroupEntry("Docker's names for the commands above", CLUSTER, hidden=True),
 }
 
-#: The sections of ``swarmlet --help``. A command that is in none stands under "Other commands".
+#: The heading of the commands for the commonest jobs. ``swarmlet --help`` shows only these.
+CORE: Final = "Core commands"
+
+#: The sections of ``swarmlet help``. A command that is in none stands under "Other commands".
 COMMAND_HEADINGS: Final = {
+    CORE: (
+        "setup", "compose up", "status", "compose logs", "top", "compose rollback",
+        "backup enable", "volume restore",
+    ),
     "Daily commands": (
-        "compose", "stack deploy", "service ls", "status", "top", "logs", "exec", "run", "restart",
-        "cp", "forward", "as-docker",
+        "compose", "logs", "exec", "run", "restart", "stop", "start", "cp", "forward", "as-docker",
     ),
-    "Applications": (
-        "stack", "service", "task", "job", "stop", "start", "route", "certificate",
-    ),
+    "Applications": ("stack", "service", "task", "job", "route", "certificate"),
     "What applications use": ("volume", "secret", "config", "image", "network"),
     "Watching": ("work", "stats", "events", "audit", "notify", "web", "doctor", "info", "version"),
     "Cluster and machines": (
-        "setup", "node", "backup", "upgrade", "update", "system", "rebalance", "import", "export",
+        "node", "backup", "upgrade", "update", "system", "rebalance", "import", "export",
     ),
     "Access": ("context", "client", "grant", "ca"),
     "On a node, by hand": (

@@ -6,7 +6,7 @@ from fnmatch import filter as matching
 import pytest
 from swarmlet.cli import hints
 from swarmlet.cli.errors import render_error
-from swarmlet.cli.main import GROUP_NOTES
+from swarmlet.cli.group_help import GROUP_NOTES
 from swarmlet.cli.tree import ROOT, GroupEntry
 from swarmlet.cli.ways import SYNONYMS, WAYS
 from swarmlet.client.api import RemoteError
@@ -109,11 +109,11 @@ def test_a_command_known_from_other_tools_gets_a_hint_and_sends_no_request(
         ("secret scale a", "swarmlet secret --help lists the commands"),
         ("system restart", "did you mean restore?"),
         ("service help", "swarmlet service --help lists the commands"),
-        ("rename a b", "swarmlet --help lists the commands"),
-        ("plugin install a", "swarmlet --help lists the commands"),
+        ("rename a b", "swarmlet help lists the commands"),
+        ("plugin install a", "swarmlet help lists the commands"),
         ("stack deploy --detach=false shop", "write --detach alone, or leave it out"),
         ("docker", "did you mean as-docker?"),
-        ("/", "swarmlet --help lists the commands"),
+        ("/", "swarmlet help lists the commands"),
     ],
 )
 def test_a_hint_never_suggests_a_command_that_does_something_else(cli, line, advice):
@@ -149,6 +149,6 @@ def test_each_verb_typed_without_its_group_gets_a_hint():
 
 @pytest.mark.parametrize("note", GROUP_NOTES.values(), ids=GROUP_NOTES)
 def test_the_options_that_the_help_of_a_group_names_exist(note):
-    paths = [path for path in ("service create", "service update", "stack deploy") if path in note]
+    paths = [path for path in ("service create", "service update", "compose up") if path in note]
     flags = ["--help", *(flag for path in paths for flag in flags_of(path))]
     assert [name for name in re.findall(r"--[\w*-]+", note) if not matching(flags, name)] == []
