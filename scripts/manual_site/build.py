@@ -21,7 +21,7 @@ def build_site(checkout: Path, workspace: Path) -> Path:
     shutil.copytree(HERE / "theme", workspace / "theme")
 
     settings = yaml.safe_load((HERE / "settings.yml").read_text())
-    settings["nav"] = read_navigation((workspace / "docs/README.md").read_text())
+    settings["nav"] = read_navigation((workspace / "docs/contents.md").read_text())
     (workspace / "mkdocs.yml").write_text(yaml.safe_dump(settings))
 
     command = [sys.executable, "-m", "zensical", "build", "--strict"]

@@ -19,8 +19,6 @@ def read_navigation(index: str) -> Entries:
         if heading := HEADING.fullmatch(line):
             level, title = heading.groups()
             group = []
-            if not parts:
-                group.append({"Overview": "README.md"})
             if level == "##":
                 part = group
                 parts.append({title: part})
@@ -31,4 +29,4 @@ def read_navigation(index: str) -> Entries:
                 if page not in listed:
                     listed.add(page)
                     group.append({title: page})
-    return parts
+    return [*parts, {"All pages": "contents.md"}]

@@ -12,7 +12,13 @@ from pathlib import Path
 from typing import TypedDict
 
 #: Pages that stand among the guides or the reference, but mention every subject in passing.
-BACKGROUND = ("", "measured/", "older-releases/", "reference/api/", "reference/log-events/")
+BACKGROUND = (
+    "contents/",
+    "measured/",
+    "older-releases/",
+    "reference/api/",
+    "reference/log-events/",
+)
 
 #: The sections with which a guide opens: its introduction, and the example of the usual case.
 OPENING = 2

@@ -1,4 +1,4 @@
-# The settings of Zensical. The navigation is added from docs/README.md.
+# The settings of Zensical. The navigation is added from docs/contents.md.
 site_name: swarmlet
 site_description: The manual of swarmlet, a cluster manager for 2 to 50 machines
 extra_css: [manual.css]

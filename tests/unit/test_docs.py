@@ -201,7 +201,7 @@ def test_a_wrong_command_in_the_docs_is_found(text):
 
 
 def test_the_index_of_the_manual_links_every_page():
-    index = (HERE / "docs/README.md").read_text()
+    index = (HERE / "docs/contents.md").read_text()
     pages = [path for at in (".", "reference") for path in HERE.glob(f"docs/{at}/*.md")]
-    names = {str(path.relative_to(HERE / "docs")) for path in pages} - {"README.md"}
+    names = {str(path.relative_to(HERE / "docs")) for path in pages} - {"contents.md"}
     assert {name for name in names if f"]({name})" not in index} == set()

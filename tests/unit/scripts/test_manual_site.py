@@ -17,7 +17,8 @@ from tests.needs import find_program, needs
 @pytest.fixture
 def checkout(tmp_path):
     (tmp_path / "docs").mkdir()
-    (tmp_path / "docs/README.md").write_text("# Manual\n\n## Start\n\n[Guide](guide.md)\n")
+    (tmp_path / "docs/README.md").write_text("# The basics\n")
+    (tmp_path / "docs/contents.md").write_text("# Manual\n\n## Start\n\n[Guide](guide.md)\n")
     (tmp_path / "examples").mkdir()
     (tmp_path / "examples/shop.yml").write_text("image: teashop\n")
     return tmp_path
@@ -37,7 +38,7 @@ def test_links_to_githubs_anchors_and_to_examples_work_in_the_site(checkout):
 @needs("chromium")
 def test_a_question_in_other_words_finds_the_guide_before_the_design(checkout):
     index = "# Manual\n\n## Start\n\n[Guide](guide.md)\n\n## Design\n\n[Design](design.md)\n"
-    (checkout / "docs/README.md").write_text(index)
+    (checkout / "docs/contents.md").write_text(index)
     (checkout / "docs/design.md").write_text("# Design\n\n## Removing nodes\n\nRemove a node.\n")
     write_guide(checkout, "It waits.\n\n## Removing nodes\n\nDrain it first.")
     site = build_site(checkout, checkout / "build")
@@ -90,8 +91,9 @@ See [the logs](logs.md).
 [Logs](logs.md), [the tutorial again](tutorial.md)
 """
     assert read_navigation(index) == [
-        {"Start": [{"Overview": "README.md"}, {"Tutorial": "tutorial.md"}]},
+        {"Start": [{"Tutorial": "tutorial.md"}]},
         {"Guides": [{"Watch": [{"Logs": "logs.md"}]}]},
+        {"All pages": "contents.md"},
     ]
 
 
