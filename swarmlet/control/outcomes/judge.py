@@ -110,8 +110,8 @@ def _known_outcome(view: StoreView, service: Service) -> VersionOutcome:
 def _was_only_adjusted(view: StoreView, service: Service, since: int) -> bool:
     """Whether a service is as in this earlier spec version, but for scaling, restarts and such."""
     first_change = next((each for each in view.history(service.id) if each.version > since), None)
-    earlier = decode_spec(first_change.before) if first_change else None
-    return earlier is not None and is_same_version(earlier, service.spec)
+    earlier = first_change.before if first_change else None
+    return earlier is not None and is_same_version(decode_spec(earlier), service.spec)
 
 
 # --- failures -------------------------------------------------------------------------------------
