@@ -1,7 +1,7 @@
 """The leader's end of all agent sessions: assignments out, statuses and heartbeats in.
 
 An agent first receives all assignments of its node, then changes. Reports are committed in batches
-and only then acknowledged. See docs/architecture.md, steps 5 and 6.
+and only then acknowledged. See docs/architecture.md, steps 7 and 8.
 """
 
 import datetime as dt
