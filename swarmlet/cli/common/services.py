@@ -19,6 +19,7 @@ from swarmlet.model.json_types import Json, JsonObject
 from swarmlet.model.naming import SCALE_CURRENT_LABEL, SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.publish_addresses import named_addresses
 from swarmlet.model.specs import PortConfig
+from swarmlet.model.stack_dialect import stack_command
 
 COLUMNS: Final = (
     Column("ID", "ID", 4),
@@ -60,6 +61,11 @@ def fetch_stack_services(app: App, name: str) -> list[EditableService]:
 
 def list_stack_services(app: App, name: str) -> list[ApiService]:
     return [service.details for service in fetch_stack_services(app, name)]
+
+
+def advised_command(app: App, stack: str, words: str) -> str:
+    """``stack_command`` for a stack as it is deployed now."""
+    return stack_command(stack, (each.spec for each in list_stack_services(app, stack)), words)
 
 
 def fetch_service(app: App, name: str) -> EditableService:

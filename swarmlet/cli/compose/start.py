@@ -19,8 +19,8 @@ from swarmlet.cli.stacks import lifecycle
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.model.api.wanted_stacks import Treatment
+from swarmlet.model.stack_dialect import is_compose_project
 from swarmlet.model.stack_plans import PlanKind
-from swarmlet.stack.compose.memory import is_remembered
 from swarmlet.stack.compose.outline import with_dependencies, with_dependents
 
 
@@ -80,7 +80,9 @@ def _require_decided(app: App, project: ComposeProject, chosen: Sequence[str]) -
         _, status = fetch_progress(app.client, project.deployed[name].details.id)
         # If no task runs, there is none to spare, and the restart may bring the corrected file.
         if status.running or status.step:
-            lifecycle.require_decided(status, retry="swarmlet compose up -d")
+            lifecycle.require_decided(
+                status, retry="swarmlet compose up -d", undo="swarmlet compose rollback"
+            )
 
 
 def _is_down(app: App, project: ComposeProject, name: str) -> bool:
@@ -113,7 +115,7 @@ def _deploy_as_they_are(
         app.note(f"{project.name}: only services of other profiles or files are deployed")
         return
     # The files get the meaning that they had in the last deployment.
-    as_compose = is_remembered([service.details.spec for service in project.deployed.values()])
+    as_compose = is_compose_project(service.details.spec for service in project.deployed.values())
     sources = project.sources()._replace(as_compose=as_compose, kept=treatments)
     loaded = deploying.load_services(app, project, treatments, sources)
     options = options._replace(known_images=dict.fromkeys(project.existing), atomic=False)

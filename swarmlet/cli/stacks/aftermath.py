@@ -16,6 +16,7 @@ from swarmlet.model.api.stacks import DeploymentProgress, RollbackPlan
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_dialect import stack_command
 
 #: The maximum number of services that an error names; the others are counted.
 _MAX_NAMES: Final = 20
@@ -31,10 +32,15 @@ class Aftermath:
         self._app = app
         self._stack = stack
         self._written = written
+        self._specs = list(written.values())
 
     def explain(self, error: SwarmletError, deployment_id: str) -> None:
         """Add the state of the stack to the error of a deployment."""
         try:
+            # A deployment that repeats a failed one has written nothing.
+            self._specs = self._specs or [
+                member.spec for member in list_stack_services(self._app, self._stack)
+            ]
             record = rollback.find_deployment(self._app, self._stack, deployment_id)
             if record is None:
                 return
@@ -48,9 +54,12 @@ class Aftermath:
         except SwarmletError:
             add_outcome(error, f"the state of {self._stack} is not known", self._history_advice)
 
+    def _command(self, words: str) -> str:
+        return stack_command(self._stack, self._specs, words)
+
     @property
     def _history_advice(self) -> str:
-        return f"see swarmlet stack history {self._stack}"
+        return f"see {self._command('history')}"
 
     def _explain_leftovers(self, error: SwarmletError, failed: DeploymentProgress) -> None:
         version = failed.version
@@ -73,7 +82,7 @@ class Aftermath:
         add_outcome(
             error,
             stays_changed(changed),
-            f"to undo the deployment: swarmlet stack {undo} {self._stack} ({rollback.LIMITS})",
+            f"to undo the deployment: {self._command(undo)} ({rollback.LIMITS})",
         )
 
     def _explain_rollback(self, error: SwarmletError, version: int) -> None:
@@ -93,7 +102,7 @@ class Aftermath:
         outcome = rollback.follow(app, stack, undo.id, timeout=None)
         if outcome.state in OPEN_STATES:
             result = "it is taken back when its stopped services start"
-            add_outcome(error, result, f"swarmlet stack start {stack}")
+            add_outcome(error, result, self._command("start"))
             return
         if outcome.state != DeploymentState.SUCCEEDED:
             failure = outcome.message or "another deployment began"
@@ -105,10 +114,10 @@ class Aftermath:
         self._warn_of_guards_taken_back()
         if target:
             result = f"{stack} is back at version {target}"
-            rest = f"swarmlet stack ps {stack} shows the tasks"
+            rest = f"{self._command('ps')} shows the tasks"
         else:
             result = "its services were removed"
-            rest = f"swarmlet stack rm {stack} removes what is left"
+            rest = f"{self._command('rm')} removes what is left"
         add_outcome(error, f"{result}; {rollback.describe_jobs(plan) or rollback.LIMITS}", rest)
 
     def _warn_of_guards_taken_back(self) -> None:

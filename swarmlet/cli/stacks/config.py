@@ -49,6 +49,7 @@ from swarmlet.model.api.plan_routes import StackTurns
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec, ServiceSpec
+from swarmlet.model.stack_dialect import is_compose_project
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.model.volumes.labels import is_tar_name
 from swarmlet.runtime import console
@@ -184,7 +185,7 @@ def load_stack(
     as_compose = sources.as_compose
     if as_compose is None:
         existing = (sources.existing or {}).values()
-        as_compose = memory.is_remembered([service.details.spec for service in existing])
+        as_compose = is_compose_project(service.details.spec for service in existing)
     parse_option("the name of the stack", service_name, name)
     with report_stack_errors(app, after=after):
         project = read_project(sources._replace(as_compose=as_compose), name if has_name else "")

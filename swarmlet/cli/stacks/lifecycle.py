@@ -198,11 +198,11 @@ def _to_replace(app: App, services: Sequence[ApiService]) -> list[ApiService]:
     return chosen
 
 
-def require_decided(status: ServiceProgress, *, retry: str = "") -> None:
+def require_decided(status: ServiceProgress, *, retry: str = "", undo: str = "") -> None:
     """Refuse to restart a service with a paused update or a release in progress.
 
-    All tasks would get a version that has failed, or is being tested. ``retry`` is the caller's own
-    command for going on with a paused update.
+    All tasks would get a version that has failed, or is being tested. ``retry`` and ``undo`` are
+    the caller's own commands for going on with a paused update, and for going back.
     """
     name = status.name
     if status.step:
@@ -213,9 +213,10 @@ def require_decided(status: ServiceProgress, *, retry: str = "") -> None:
         go_on = retry or f"swarmlet service update --force {name}"
     else:
         return
+    undo = undo or f"swarmlet service rollback {name}"
     raise FailedPrecondition(
         f"{name} has {state}, so nothing was restarted",
-        advice=f"to go back: swarmlet service rollback {name}; to go on: {go_on}",
+        advice=f"to go back: {undo}; to go on: {go_on}",
     )
 
 

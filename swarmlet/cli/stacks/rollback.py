@@ -8,6 +8,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT, F
 from swarmlet.cli.common.polling import poll
+from swarmlet.cli.common.services import advised_command
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
 from swarmlet.cli.https.route import print_urls
@@ -103,7 +104,7 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
     limits = describe_jobs(plan) or LIMITS
     if not plan.id and not any(map(_effect_of, plan.steps)):
         app.note(f"{stack}: its services are as in version {target} already; {limits}")
-        app.note(f"for other versions: swarmlet stack history {stack}")
+        app.note(f"for other versions: {advised_command(app, stack, 'history')}")
         return
     _print_steps(app, plan, dry=dry, fields=how["diff"])
     if plan.obstacles:
@@ -116,14 +117,14 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
     outcome = follow(app, stack, plan.id, timeout=limit)
     if outcome.state in OPEN_STATES:
         app.note(f"{stack} returns to version {target} when its stopped services start; {limits}")
-        app.note(f"to start them: swarmlet stack start {stack}")
+        app.note(f"to start them: {advised_command(app, stack, 'start')}")
         return
     if outcome.state != DeploymentState.SUCCEEDED:
         print_failed_log(app, outcome.failed_service or "", outcome.started_at)
         raise DidNotConverge(
             f"{stack} did not return to version {target}",
             why=outcome.message or "somebody else changed the stack meanwhile",
-            advice=f"swarmlet stack ps {stack}; swarmlet stack history {stack}",
+            advice="; ".join(advised_command(app, stack, verb) for verb in ("ps", "history")),
         )
     if any(map(_may_change_routes, plan.steps)):
         print_urls(app, stack=stack)

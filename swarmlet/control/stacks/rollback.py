@@ -41,7 +41,7 @@ from swarmlet.state.access import grants_of
 from swarmlet.state.commands import DeleteService, PutService, ServiceWrite
 from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.https.routes import is_leftover
-from swarmlet.state.stacks.deployments import changed_since
+from swarmlet.state.stacks.deployments import advised_command, changed_since
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
@@ -76,11 +76,11 @@ class Step(NamedTuple):
 # --- which version ------------------------------------------------------------------------------
 
 
-def require_version(stack: str, history: Sequence[Deployment], number: int) -> None:
-    if not any(deployment.number == number for deployment in history):
+def require_version(view: StoreView, stack: str, number: int) -> None:
+    if not any(deployment.number == number for deployment in view.deployments.get(stack, ())):
         raise NotFound(
             f"version {number} of stack {stack} is not in its history",
-            advice=f"swarmlet stack history {stack} lists the versions",
+            advice=f"{advised_command(view, stack, 'history')} lists the versions",
         )
 
 

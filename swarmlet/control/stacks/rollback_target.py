@@ -8,7 +8,7 @@ from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.stack_planning.history import changed_programs, make_a_difference
 from swarmlet.model.stack_standing import StackStanding
 from swarmlet.model.stacks import Deployment
-from swarmlet.state.stacks.deployments import last_announced
+from swarmlet.state.stacks.deployments import advised_command, last_announced
 from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.store import StoreView
 
@@ -19,7 +19,7 @@ def default_target(view: StoreView, stack: str) -> int:
     if len(history) < 2:
         raise FailedPrecondition(
             f"stack {stack} has no earlier version",
-            advice=f"to remove the stack: swarmlet stack rm {stack}",
+            advice=f"to remove the stack: {advised_command(view, stack, 'rm')}",
         )
     standing = standing_of(view, stack)
     if repeated := _target_of_repetition(history, standing):
@@ -37,7 +37,7 @@ def default_target(view: StoreView, stack: str) -> int:
     if not target:
         raise FailedPrecondition(
             f"stack {stack} has no earlier version that succeeded",
-            advice=f"choose one with --to from swarmlet stack history {stack}",
+            advice=f"choose one with --to from {advised_command(view, stack, 'history')}",
         )
     return target
 

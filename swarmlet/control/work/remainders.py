@@ -16,6 +16,7 @@ from swarmlet.model.stack_standing import UnfinishedPlan, WantedVersion
 from swarmlet.model.stacks import Deployment
 from swarmlet.state.plans import running_plan
 from swarmlet.state.stacks.deployments import (
+    advised_command,
     changed_since,
     is_same_version,
     stack_services,
@@ -120,7 +121,7 @@ def _of_deployment(
     advice = "deploy it again"
     if proven:
         # Without --to, a rollback after further changes would return to the mix.
-        undo = f"swarmlet stack rollback --to {proven} {stack}"
+        undo = advised_command(view, stack, f"rollback --to {proven}")
         advice += f"; or, if the earlier version suits its data: {undo}"
     return Remainder(version.id, "changed", done, left, advice, wanted.is_uncertain)
 
@@ -145,7 +146,8 @@ def _of_rollback(
     left = [s.name for s in steps if s.action in rollback.WRITES and s.name in wanted.left]
     advice = "deploy the version that you want"
     if version.returns_to:
-        advice += f"; or try again: swarmlet stack rollback --to {version.returns_to} {stack}"
+        again = advised_command(view, stack, f"rollback --to {version.returns_to}")
+        advice += f"; or try again: {again}"
     ident = version.id
     if version.author == THE_CLUSTER:  # it is listed as a part of the deployment that has failed
         failed = (each for each in view.deployments[stack] if each.number == version.number - 1)

@@ -18,7 +18,7 @@ from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.stack_plans import FailureCause, Goal, Plan, PlanKind, PlanState
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state.stacks.deployments import is_removed
+from swarmlet.state.stacks.deployments import advised_command, is_removed
 from swarmlet.state.store import StoreView
 
 #: Work is overdue after this many times its timeout, or the default timeout if that is longer.
@@ -193,7 +193,7 @@ def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
         advice = "wait for its end, or deploy the version that you want with --replace"
     elif is_written:
         reason = "all services have their new version already"
-        advice = f"to go back: swarmlet stack rollback {stack}"
+        advice = f"to go back: {advised_command(view, stack, 'rollback')}"
     else:
         reason = "its command writes the services itself"
         advice = "end that command with Ctrl-C"

@@ -62,7 +62,12 @@ from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
-from swarmlet.state.stacks.deployments import earlier_specs, is_removed, stack_services
+from swarmlet.state.stacks.deployments import (
+    advised_command,
+    earlier_specs,
+    is_removed,
+    stack_services,
+)
 from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
@@ -271,7 +276,7 @@ async def _roll_back(call: ApiCall, body: RollbackBody) -> RollbackPlan:
     history = _history(view, call)
     target = default_target(view, stack) if body.to is None else body.to
     if target or not body.dry_run:
-        rollback.require_version(stack, history, target)
+        rollback.require_version(view, stack, target)
     steps = rollback.plan(view, stack, history, target, automatic=False)
     by_deployer, now = not call.caller.is_admin, call.backend.now()
     steps = rollback.confined(call.unfiltered.view(), steps, by_deployer=by_deployer)
@@ -338,7 +343,7 @@ def _require_possible(
     if not any(step.action is Action.CREATE for step in steps) and not any(remaining):
         raise FailedPrecondition(
             f"version {target} of stack {stack} has no services",
-            advice=f"to remove the stack: swarmlet stack rm {stack}",
+            advice=f"to remove the stack: {advised_command(view, stack, 'rm')}",
         )
     if obstacles:
         raise FailedPrecondition(

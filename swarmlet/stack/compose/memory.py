@@ -1,10 +1,8 @@
 """The label by which a stack remembers that its file is read as Compose reads it."""
 
-from collections.abc import Collection
 from typing import Final
 
 from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack.compose.facts import Rewriting
 from swarmlet.stack.compose.nodes import map_entries, node_at, with_label
 from swarmlet.stack.load import YamlNode
@@ -18,13 +16,6 @@ def mark_services(root: YamlNode, _rewriting: Rewriting) -> YamlNode:
         return with_label(service, _LABELS, AS_COMPOSE_LABEL, "true")
 
     return map_entries(root, "services", marked)
-
-
-def is_remembered(deployed: Collection[ServiceSpec]) -> bool:
-    """Whether a stack with these services was last deployed with ``--as-compose``."""
-    # A rollback leaves jobs as they are, so their labels may be those of the version it undid.
-    witnesses = [spec for spec in deployed if not spec.is_job] or deployed
-    return any(AS_COMPOSE_LABEL in spec.labels for spec in witnesses)
 
 
 def is_rewritten(root: YamlNode) -> bool:

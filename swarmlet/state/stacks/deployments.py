@@ -18,6 +18,7 @@ from swarmlet.model.https.routes import RouteRecord, with_routes_of
 from swarmlet.model.objects import THE_CLUSTER, Author, Service
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
+from swarmlet.model.stack_dialect import stack_command
 from swarmlet.model.stack_plans import FailureCause, PlanFailure, PlanKind
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, ServiceChange
 from swarmlet.model.update_states import UpdateState
@@ -76,6 +77,11 @@ def changed_since(view: StoreView, stack: str, version: Deployment) -> set[str]:
 
 def stack_services(view: StoreView, stack: str) -> Iterator[Service]:
     return (service for service in view.services() if stack_of(service.spec) == stack)
+
+
+def advised_command(view: StoreView, stack: str, words: str) -> str:
+    """``stack_command`` for a stack of the store."""
+    return stack_command(stack, (service.spec for service in stack_services(view, stack)), words)
 
 
 def service_versions(view: StoreView, stack: str) -> dict[str, int]:

@@ -81,3 +81,28 @@ def test_an_image_that_was_rolled_back_returns_only_with_another_pull(compose, s
     compose("pull")
     compose("up -d")
     assert shop.version("web") == "2"
+
+
+def test_after_a_failed_up_the_error_and_status_advise_the_same_compose_command(
+    compose, shop, tmp_path, monkeypatch
+):
+    shop.write("services: {web: {image: 'app:1', restart: always}}")
+    compose("up --wait --pull never")
+    shop.write("services: {web: {image: 'crashes:1', restart: always}}")
+    error = compose("up --wait --pull never", 9).err
+    advice = "swarmlet compose -p shop rollback --to 1"
+    for said in (error, shop.run("status", 9).out):
+        assert advice in said
+        assert "stack rollback" not in said
+        assert "service rollback" not in said
+    monkeypatch.chdir(tmp_path)  # the advice needs no Compose file
+    shop.run(advice.removeprefix("swarmlet "))
+    assert shop.images() == {"web": "app:1"}
+
+
+def test_after_a_failed_first_up_the_advice_is_compose_down(compose, shop, tmp_path, monkeypatch):
+    shop.write("services: {web: {image: 'crashes:1', restart: always}}")
+    assert "swarmlet compose -p shop down" in compose("up --wait --pull never", 9).err
+    monkeypatch.chdir(tmp_path)
+    compose("-p shop down")
+    assert shop.services() == []

@@ -114,7 +114,7 @@ def test_an_unfinished_deployment_stays_a_problem_until_a_rollback_to_an_earlier
         shop.run(f"service update --env-add DEBUG={value} shop_worker")
     shop.run("stack rollback shop")
     assert shop.images()["worker"] == "app:2"
-    assert "swarmlet stack rollback --to 1 shop" in shop.run("status", 9).out
+    assert "swarmlet compose -p shop rollback --to 1" in shop.run("status", 9).out
     shop.run("stack rollback --to 1 shop")
     assert HALFWAY not in problems(shop)
 
