@@ -25,7 +25,7 @@ def copy_name(stack: str) -> str:
 class RehearsalPhase(enum.StrEnum):
     COPYING = "copying"
     DEPLOYING = "deploying"
-    #: The volumes' ``verify-command`` runs.
+    #: What the plan has left unfinished is awaited, and the volumes' ``verify-command`` runs.
     VERIFYING = "verifying"
     #: It has its outcome, and the copy stays until ``remove_at``.
     DECIDED = "decided"
@@ -80,6 +80,8 @@ class Rehearsal(_Record, frozen=True, kw_only=True):
     run_first: tuple[str, ...] = ()
     #: By service of the copy: where production would want it to listen. It has no port or route.
     serving: dict[str, ServingRule] = {}
+    #: The copy's services that are no jobs, but must end, since their originals have.
+    ending: tuple[str, ...] = ()
     #: The ``verify-command`` of each service of the copy that has one and has yet to pass it.
     commands: dict[str, str] = {}
     #: The copy's services that no deployer may enter, since their originals exceed the grants.

@@ -258,6 +258,8 @@ def _lines_of(report: RehearsalReport) -> Iterator[str]:
         if job := jobs.get(name):
             ending = "completed in" if job.has_completed else "failed after"
             yield f"service {name}  {ending} {job.took / NANOS:.1f} s"
+    if report.waits_for:
+        yield f"waiting for {report.waits_for}"
     for name in report.verified:
         yield f"service {name}  passed its verify-command"
 

@@ -36,6 +36,8 @@ class RehearsalReport(ApiBody, frozen=True, kw_only=True):
     #: The services that the copy's plan has started, by their names in production.
     started: tuple[str, ...] = ()
     jobs: tuple[RehearsedJob, ...] = ()
+    #: In words: the service for which it waits after the copy's plan has succeeded.
+    waits_for: str = ""
     #: The services that have passed their ``verify-command``.
     verified: tuple[str, ...] = ()
     #: Its ``Service`` is one of the copy.

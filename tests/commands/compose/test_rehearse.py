@@ -5,10 +5,12 @@ from unittest import mock
 from urllib.parse import quote
 
 import pytest
+import trio
 from msgspec.structs import replace
 from swarmlet.api.routes import one_offs
 from swarmlet.control.forwarding import find_record
 from swarmlet.errors import NotAllowed
+from swarmlet.features.volumes.node.verification import VerificationRunner
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.capabilities import STACK_REHEARSALS
 from swarmlet.model.objects import Node
@@ -133,6 +135,58 @@ def test_a_failed_verify_command_fails_it(site):
     assert "shop_db  passed its verify-command" in site.rehearse().err
     site.engine.exit_code = 1
     assert "shop_db: its verification has failed" in error_of(site.rehearse(status=9))
+
+
+class TestAfterThePlan:
+    #: Nothing waits for the migration, so it is no job.
+    UNAWAITED = FILE.replace("{migrate: {condition: service_completed_successfully}}", "[db]")
+
+    @pytest.fixture
+    def unawaited(self, site):
+        site.run("compose down")
+        site.write(self.UNAWAITED)
+        site.run("compose up --wait")
+        site.engine.works_longer = {"crashes": 40, "completes": 40}
+        return site
+
+    def test_a_migration_that_is_no_job_is_followed_to_its_end(self, unawaited):
+        result = unawaited.rehearse(status=9, MIGRATION="crashes:1")
+        assert "waiting for shop_migrate: it must run to its end" in result.err
+        assert "shop_migrate: non-zero exit (1)" in error_of(result)
+        assert "shop_migrate  completed in 41." in unawaited.rehearse().err
+
+    def test_the_timeout_ends_that_wait(self, unawaited):
+        result = unawaited.rehearse("--wait-timeout=20", status=9)
+        assert "as it has in production, after 20s" in error_of(result)
+
+    def test_a_server_is_not_waited_for(self, unawaited):
+        unawaited.write(self.UNAWAITED.replace("depends_on: [db]", "restart: always", 1))
+        unawaited.rehearse(MIGRATION="app:2")
+        unawaited.write(self.UNAWAITED.replace("restart: always", "restart: no"))
+        unawaited.run("compose up --wait")
+        unawaited.run("compose stop")
+        assert "waiting for shop_web" not in unawaited.rehearse().err
+
+    def test_a_slow_crash_loop_fails_and_a_single_crash_passes(self, site):
+        site.engine.works_longer = {"crashes": 20, "completes": 25}
+        site.engine.programs["writes:1"] = "crashes"
+        assert "shop_db: non-zero exit (1)" in error_of(site.rehearse(status=9))
+        del site.engine.programs["writes:1"]
+        command = site.start()
+        site.cluster.until(lambda: site.containers("rehearsal_migrate"))
+        [database] = site.containers("rehearsal_db")
+        site.engine.end(database["Id"], 1)
+        result = site.cluster.finish(command)
+        assert (result.status, "waiting for shop_db: it has crashed" in result.err) == (0, True)
+
+    def test_the_timeout_ends_a_verify_command(self, site, monkeypatch):
+        async def take_long(*_):
+            await trio.sleep(3000)
+
+        monkeypatch.setattr(VerificationRunner, "check", take_long)
+        site.write(FILE.replace("#VERIFY", "deploy: {x-swarmlet: {backup: {verify-command: x}}}"))
+        result = site.rehearse("--wait-timeout=30", status=9)
+        assert "shop_db: its verify-command has not ended, after 30s" in error_of(result)
 
 
 def test_a_kept_copy_is_reached_raises_no_alarm_and_goes_after_its_time(site):

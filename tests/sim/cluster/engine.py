@@ -121,6 +121,8 @@ class MachineEngine(FakeEngine):
         self.on_create = None
         #: By ``name:tag`` or digest: what an image's new containers do, whatever its name says.
         self.programs: dict[str, str] = {}
+        #: By program: the seconds before it does its work, for containers that lose their labels.
+        self.works_longer: dict[str, float] = {}
         #: Each start and stop that it was asked for, as in ``("start", "web")``.
         self.journal: list[tuple[str, str]] = []
         self.files = ContainerFiles(machine.root / "containers")
@@ -315,7 +317,8 @@ class MachineEngine(FakeEngine):
 
     async def _work(self, container: dict) -> None:
         pid, kind = container["State"]["Pid"], behaviour_of(container)
-        if seconds := container["Config"]["Labels"].get("works-longer"):
+        longer = container["Config"]["Labels"].get("works-longer")
+        if seconds := longer or self.works_longer.get(kind):
             await trio.sleep(float(seconds))
         while kind in {"crashes", "completes", "writes"}:
             await trio.sleep(1.0)

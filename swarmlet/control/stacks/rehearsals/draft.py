@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control.access import verdict
-from swarmlet.control.stacks.rehearsals import data, members, room, specs
+from swarmlet.control.stacks.rehearsals import data, members, room, specs, unfinished
 from swarmlet.control.stacks.rehearsals.members import Original
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.naming import COPY_OF_LABEL, STACK_LABEL
@@ -77,6 +77,11 @@ def with_copy(
         plans=(*first, plan),
         run_first=tuple(rehearsal.in_production(step.service) for step in first_steps),
         serving={rehearsal.in_copy(n): _serving_rule(view, each) for n, each in originals.items()},
+        ending=tuple(
+            rehearsal.in_copy(name)
+            for name, each in originals.items()
+            if unfinished.runs_to_end(view, each)
+        ),
         commands=_verify_commands(rehearsal, originals),
         admins_only=tuple(
             rehearsal.in_copy(name)

@@ -137,12 +137,15 @@ def ended_jobs(view: StoreView, rehearsal: Rehearsal) -> Iterator[RehearsedJob]:
     found = []
     for job in stack_services(view, rehearsal.copy):
         tasks = [task for task in view.tasks_of_service(job.id) if task.status.state.ended]
-        if job.spec.is_job and tasks and not any(map(_is_at_work, view.active_tasks(job.id))):
+        must_end = job.spec.is_job or job.spec.name in rehearsal.ending
+        if must_end and tasks and not any(map(_is_at_work, view.active_tasks(job.id))):
             found.append((max(tasks, key=lambda task: task.status.at), job))
     for task, job in sorted(found, key=lambda pair: pair[0].status.at):
         took = task.status.at - task.running_at if task.running_at else 0
         name = rehearsal.in_production(job.spec.name)
-        yield RehearsedJob(name, max(took, 0), has_completed(view, job))
+        is_complete = task.status.state is TaskState.COMPLETE
+        is_done = has_completed(view, job) if job.spec.is_job else is_complete
+        yield RehearsedJob(name, max(took, 0), is_done)
 
 
 def _is_at_work(task: Task) -> bool:

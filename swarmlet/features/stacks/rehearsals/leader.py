@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.routes.secrets import require_unneeded
-from swarmlet.control.stacks.rehearsals import progress
+from swarmlet.control.stacks.rehearsals import progress, unfinished
 from swarmlet.control.stacks.rehearsals.specs import volume_marks
 from swarmlet.control.volumes.node_requests import reading_of
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
@@ -107,6 +107,10 @@ class RehearsalLeader(LeaderTask):
             case RehearsalPhase.DEPLOYING:
                 return await self._deploy(rehearsal)
             case RehearsalPhase.VERIFYING:
+                if failure := self._late_failure(rehearsal):
+                    return self._failed(rehearsal, failure)
+                if unfinished.awaited(self._view, rehearsal):
+                    return rehearsal  # a verify-command must see the data after the migration
                 return await self._while_wanted(rehearsal, self._verify)
             case _:
                 return rehearsal
@@ -121,6 +125,8 @@ class RehearsalLeader(LeaderTask):
             while self._open(rehearsal.id) == rehearsal:
                 if progress.reason_to_give_way(self._view, rehearsal, self._leader.now()):
                     break
+                if self._late_failure(rehearsal):
+                    break
                 await trio.sleep(_RETRY)
             nursery.cancel_scope.cancel()
 
@@ -132,6 +138,11 @@ class RehearsalLeader(LeaderTask):
                 await trio.sleep(_RETRY)
             nursery.cancel_scope.cancel()
         return after
+
+    def _late_failure(self, rehearsal: Rehearsal) -> PlanFailure | None:
+        if rehearsal.phase is not RehearsalPhase.VERIFYING:
+            return None
+        return unfinished.failure(self._view, rehearsal, self._leader.now())
 
     def _failed(self, rehearsal: Rehearsal, failure: PlanFailure) -> Rehearsal:
         return progress.decided(self._view, rehearsal, failure, self._leader.now())

@@ -12,7 +12,7 @@ from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routing import typed_route
 from swarmlet.control.access.ownership import StackObject
 from swarmlet.control.stacks.files import needed_files
-from swarmlet.control.stacks.rehearsals import draft, progress, rights
+from swarmlet.control.stacks.rehearsals import draft, progress, rights, unfinished
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, OutOfSequence
 from swarmlet.features.stacks import plans, wanted
 from swarmlet.features.stacks.handover import admit_plan
@@ -170,6 +170,8 @@ def _report(call: ApiCall, rehearsal: Rehearsal) -> RehearsalReport:
         )
     jobs = rehearsal.jobs if rehearsal.has_outcome else progress.ended_jobs(view, rehearsal)
     is_decided = rehearsal.phase is RehearsalPhase.DECIDED
+    is_verifying = rehearsal.phase is RehearsalPhase.VERIFYING
+    wait = unfinished.awaited(view, rehearsal) if is_verifying else None
     return RehearsalReport(
         id=rehearsal.id,
         copy=rehearsal.copy,
@@ -183,6 +185,7 @@ def _report(call: ApiCall, rehearsal: Rehearsal) -> RehearsalReport:
         run_first=rehearsal.run_first,
         started=tuple(rehearsal.in_production(s.service) for s in plan.taken) if plan else (),
         jobs=tuple(jobs),
+        waits_for=f"{rehearsal.in_production(wait.service)}: {wait.reason}" if wait else "",
         verified=rehearsal.verified,
         failure=failure,
         failed_task=rehearsal.failed_task,
