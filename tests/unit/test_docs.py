@@ -160,7 +160,8 @@ def test_the_stack_files_in_the_docs_are_valid(path, tmp_path, capsys, monkeypat
     for example in YAML.findall(path.read_text()):
         (tmp_path / "stack.yml").write_text(whole_stack(example))
         build = ["--build"] if "build:" in example else []
-        meaning = ["--as-compose"] if path.name.startswith("compose") else []
+        is_swarms = path.name == "stack-deploy.md" or path.match("reference/stack-files.md")
+        meaning = [] if is_swarms else ["--as-compose"]
         status = run(["stack", "validate", *build, *meaning, str(tmp_path / "stack.yml")])
         assert status == 0, example + capsys.readouterr().err
 
