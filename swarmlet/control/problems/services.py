@@ -47,14 +47,13 @@ from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import CRASH_LOOP, RESTART_CAUSES, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
-from swarmlet.model.stack_dialect import is_compose_project
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import volumes
-from swarmlet.state.stacks.deployments import advised_command, latest
-from swarmlet.state.stacks.standing import standing_of
+from swarmlet.state.stacks.deployments import advised_command
+from swarmlet.state.stacks.undoing import project_rollback
 from swarmlet.state.store import SlotKey, StoreView, task_batches
 
 #: A task may take this long to start without an error, for example to pull its image.
@@ -722,11 +721,8 @@ def _way_out_of_pause(view: StoreView, service: Service) -> str:
     if writers and writers[-1].returns_to:
         # A rollback of the service would bring back the version that was undone.
         return advised_command(view, stack, f"rollback --to {writers[-1].returns_to}")
-    # After a later deployment, a rollback of the project would undo that one too.
-    if writers and writers[-1] is latest(view, stack) and is_compose_project([service.spec]):
-        proven = standing_of(view, stack).proven_before(writers[-1].number)
-        if proven:
-            return advised_command(view, stack, f"rollback --to {proven}")
+    if command := project_rollback(view, service):
+        return command
     rollback = f"swarmlet service rollback {name}"
     earlier = fallback.with_working_predecessor(service).previous_spec
     holder = rollback_holder(view, service, earlier) if earlier else None

@@ -22,6 +22,7 @@ from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.https.routes import needs_first_network
+from swarmlet.state.stacks.undoing import project_rollback
 from swarmlet.state.store import StoreView
 
 #: The stored ``waiting`` text with which each step begins.
@@ -145,7 +146,8 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
         yield f"to skip all steps: swarmlet service promote --full {service.spec.name}"
     else:
         yield f"to go on now: swarmlet service promote {service.spec.name}"
-    yield f"to go back: swarmlet service rollback {service.spec.name}"
+    undo = project_rollback(view, service) or f"swarmlet service rollback {service.spec.name}"
+    yield f"to go back: {undo}"
 
 
 # --- a new spec ---------------------------------------------------------------------------------
