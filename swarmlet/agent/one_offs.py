@@ -5,7 +5,7 @@ What a crash of the daemon leaves is removed by :mod:`.networks.attachments`. A 
 lives as long as its record instead, also while the daemon is away.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,7 @@ from swarmlet.agent.tasks.executor import (
 from swarmlet.agent.tasks.mounts import TaskMounts
 from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.agent.tasks.store import TaskHandle
 from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.agent.volumes.one_offs import MountPlan, plan_mounts
 from swarmlet.agent.volumes.postgres_servers import require_only_server_for_one_off
@@ -83,6 +84,7 @@ class OneOffHost(NamedTuple):
     protected_volumes: Collection[str]
     open_files: DefaultOpenFiles
     task_slice: TaskSlice
+    tasks: Callable[[], Iterable[TaskHandle]]
 
 
 async def serve_one_off(
@@ -189,7 +191,7 @@ class _OneOff:
         await require_confined_volumes(engine, task)
         plan = await plan_mounts(engine, self._start, task.spec.container, config)
         await control.send(*plan.notes)
-        mounts = TaskMounts(engine, payloads.mount_folders)
+        mounts = TaskMounts(engine, payloads.mount_folders, host.tasks())
         requested = await self._as_requested(task, plan)
         requested, mounted = await mounts.before_create(requested, files, image)
         body = convert.create_body(requested, endpoints, mounted, api=str(engine.api or ""))

@@ -3,6 +3,7 @@
 Calls raise the errors of :mod:`swarmlet.engine.http`.
 """
 
+import base64
 import contextlib
 import json
 import math
@@ -35,6 +36,9 @@ from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Seconds
+
+#: The kind of a change to a container's files.
+_DELETED: Final = 2
 
 #: Timeout for creates, starts and removals, which wait for disks and for each other.
 CHANGE_TIMEOUT: Final = Seconds(120.0)
@@ -281,6 +285,23 @@ class Engine:
                 if len(archive) > 1 << 20:
                     break
         return archive
+
+    async def file_size(self, container: str, path: str) -> int | None:
+        """The size of a container's file; None if the engine does not find it."""
+        target = f"/containers/{container}/archive?path={quote(path)}"
+        try:
+            answer = await self.http.request("HEAD", target, seconds=READ_TIMEOUT)
+        except EngineError as exc:
+            if exc.status == 404:
+                return None
+            raise
+        status = answer.header(b"x-docker-container-path-stat")
+        return int(json.loads(base64.urlsafe_b64decode(status))["size"])
+
+    async def written(self, container: str) -> set[str]:
+        """The paths that a container has added or changed outside its mounts. It can be slow."""
+        changes = await self.http.call(EngineRequest("GET", f"/containers/{container}/changes"))
+        return {change["Path"] for change in changes or () if change["Kind"] != _DELETED}
 
     def archive(
         self, container: str, path: str

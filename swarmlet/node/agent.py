@@ -159,6 +159,7 @@ class Agent:
             protected_volumes=self.volume_ledger.protected,
             open_files=DefaultOpenFiles(engine),
             task_slice=TaskSlice(engine),
+            tasks=lambda: self._worker.handles,
         )
         self._started = trio.Event()
         self._worker = Worker(

@@ -95,12 +95,17 @@ def judge(wanted: bytes, placed: bytes | None, present: bytes | None) -> FileVer
     return FileVerdict.CONFLICT
 
 
-#: What SQLite appends to the name of a database, for the files with its latest writes.
-_JOURNALS: Final = ("-wal", "-shm", "-journal")
+#: What is appended to the name of a database, for a journal that holds commits until a checkpoint.
+COMMIT_JOURNALS: Final = ("-wal", ".wal")
+
+#: The same for a journal that undoes the half of a commit which a crash has left.
+ROLLBACK_JOURNAL: Final = "-journal"
+
+_JOURNALS: Final = (*COMMIT_JOURNALS, ROLLBACK_JOURNAL, "-shm")
 
 
 def partners_of(name: str) -> list[str]:
     """The names of the files that belong with this one if it is a database or its journal."""
-    database = name.rpartition("-")[0] if name.endswith(_JOURNALS) else name
+    database = next((name.removesuffix(end) for end in _JOURNALS if name.endswith(end)), name)
     files = (database, *(database + suffix for suffix in _JOURNALS))
     return [file for file in files if file and file != name]

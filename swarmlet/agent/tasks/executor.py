@@ -88,7 +88,7 @@ class TaskExecutor:
         self._handles = handles
         self._networks = networks
         self._payloads = payloads
-        self._mounts = TaskMounts(engine, payloads.mount_folders)
+        self._mounts = TaskMounts(engine, payloads.mount_folders, handles)
         self._templates = TemplateContextProvider(engine)
         self._persister = persister
         self._puller = puller

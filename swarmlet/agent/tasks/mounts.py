@@ -3,9 +3,10 @@
 import hashlib
 import os
 import posixpath
+import shlex
 import shutil
 import stat
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -14,8 +15,11 @@ from typing import Final, NamedTuple, TypeVar
 import trio
 from msgspec.structs import replace
 
+from swarmlet.agent.tasks import journals
+from swarmlet.agent.tasks.journals import FileUser
 from swarmlet.agent.tasks.mount_folders import MountFolders
 from swarmlet.agent.tasks.secrets import FileMount
+from swarmlet.agent.tasks.store import TaskHandle
 from swarmlet.agent.volumes import placing
 from swarmlet.agent.volumes.placing import FilePlacement, Owner
 from swarmlet.engine.client import Engine
@@ -24,7 +28,8 @@ from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.core.volumes import is_stopped, parse_volume
 from swarmlet.errors import NotFound, PreparationFailed
 from swarmlet.model import file_archives, users
-from swarmlet.model.file_archives import ArchiveEntry, EntryKind
+from swarmlet.model.file_archives import ArchiveEntry, EntryKind, EntryPath
+from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.paths import name_some
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.secret_files import ContainerFile, files_of, has_archives, mount_at
@@ -69,9 +74,13 @@ class TaskMounts:
     """Prepares the mounts of a task before its container is created and started.
 
     The methods take a task whose templates are filled in, and raise PreparationFailed.
+    ``tasks`` are those of the node, whose containers may use the same files.
     """
 
-    def __init__(self, engine: Engine, folders: MountFolders) -> None:
+    def __init__(
+        self, engine: Engine, folders: MountFolders, tasks: Iterable[TaskHandle] = ()
+    ) -> None:
+        self._tasks = tasks
         self._engine = engine
         self._folders = folders
         self._named_users: dict[tuple[str, str], Owner | None] = {}
@@ -111,14 +120,15 @@ class TaskMounts:
         container = task.spec.container
         if not needs_work(container):
             return []
-        image = (await self._engine.inspect(container_ref))["Image"]
-        user = await self._user(task, image)
+        details = await self._engine.inspect(container_ref)
+        user = await self._user(task, details["Image"])
         archives = await _read_archives(container, files)
         await self._unpack(task, archives, user)
+        starting = convert.parse_container(details)
         warnings = []
         for archive in archives:
             if archive.volume is not None:
-                warnings += await self._place(task, archive, archive.volume, user)
+                warnings += await self._place(task, starting, archive, archive.volume, user)
         for mount in filter(_subpath, container.mounts):
             await self._provide_subpath(task, mount, user)
         return warnings
@@ -152,7 +162,12 @@ class TaskMounts:
         return unpacked
 
     async def _place(
-        self, task: Assignment, archive: _Archive, mount: Mount, user: Owner | None
+        self,
+        task: Assignment,
+        starting: convert.Container,
+        archive: _Archive,
+        mount: Mount,
+        user: Owner | None,
     ) -> list[str]:
         file = archive.file
         failure = f"{file.kind} {file.name} cannot be placed into volume {mount.source}"
@@ -167,10 +182,47 @@ class TaskMounts:
             placer=task.service_name if task.job else f"{task.service_name}.{task.slot}",
             is_in_use=not all(map(is_stopped, containers)),
         )
+        users = [
+            FileUser(task.spec.container, starting),
+            *journals.other_users(self._tasks, starting),
+        ]
+        journaled = await self._journaled(mount.source, folder, placement, users)
+        placement = placement._replace(journaled=journaled)
         with _errors(failure):
             conflicts = await trio.to_thread.run_sync(placing.place, folder, placement)
-        paths = sorted(posixpath.join(file.path, *path) for path in conflicts)
-        return [_conflict_warning(task, mount, paths)] if paths else []
+        paths = {path: posixpath.join(file.path, *path) for path in conflicts}
+        plain = sorted(paths[path] for path in paths.keys() - journaled.keys())
+        warnings = [_conflict_warning(task, mount, plain)] if plain else []
+        for path in sorted(paths.keys() & journaled.keys()):
+            warnings.append(_journal_warning(task, paths[path], journaled[path]))
+        return warnings
+
+    async def _journaled(
+        self, volume: str, folder: Path, placement: FilePlacement, users: Sequence[FileUser]
+    ) -> dict[EntryPath, str]:
+        """The files that an archive would change under a container's journal, with that journal.
+
+        The container would apply the journal to the new file, and so destroy the database.
+        """
+        written = [
+            (user, mount)
+            for user in users
+            for mount in user.spec.mounts
+            if mount.source == volume and _subpath(mount) and not mount.read_only
+        ]
+        if not written:
+            return {}
+        subpaths = {_subpath(mount) for _, mount in written}
+        files = await trio.to_thread.run_sync(placing.differing_files, folder, placement, subpaths)
+        found: dict[EntryPath, str] = {}
+        for user, mount in written:
+            path = files.get(_subpath(mount))
+            if path is None or path in found:
+                continue
+            target = posixpath.normpath(mount.target)
+            if journal := await journals.journal_in_use(self._engine, user, target):
+                found[path] = journal
+        return found
 
     # --- subpaths -------------------------------------------------------------------------------
 
@@ -328,6 +380,17 @@ def _conflict_warning(task: Assignment, mount: Mount, paths: Sequence[str]) -> s
     return (
         f"your version of {name_some(paths)} is not applied, since a program has changed or "
         f"deleted the one in volume {mount.source}; to overwrite that: {way_out}, and restart"
+    )
+
+
+def _journal_warning(task: Assignment, path: str, journal: str) -> str:
+    """Its way out removes the containers first: a write to the file alone would destroy it too."""
+    service = task.service_name.removeprefix(f"{task.service_labels.get(STACK_LABEL)}_")
+    script = f"rm -f {shlex.quote(journal)} && cat > {shlex.quote(path)}"
+    return (
+        f"your version of {path} is not applied, since the cluster's has the journal {journal}, "
+        "which would destroy it; to discard the cluster's data: swarmlet compose down, then "
+        f"swarmlet compose run --rm -T {service} sh -c {shlex.quote(script)} < FILE, and up"
     )
 
 

@@ -6,7 +6,7 @@ out. :mod:`.monitor` observes the engine, :mod:`.store` holds the state of each 
 """
 
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -226,6 +226,10 @@ class Worker:
             for handle in (*self._handles, *self._handles.orphans.values())
             if (container := handle.observed.container) and container.running and not handle.halted
         )
+
+    @property
+    def handles(self) -> Iterable[TaskHandle]:
+        return self._handles
 
     def running(self) -> list[tuple[Assignment, Container]]:
         """The tasks that have a process, with their containers."""

@@ -15,7 +15,7 @@ import posixpath
 import stat
 import threading
 from collections import defaultdict
-from collections.abc import Generator, Sequence
+from collections.abc import Collection, Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -62,6 +62,28 @@ class FilePlacement(NamedTuple):
     placer: str
     #: Whether another container runs with the volume.
     is_in_use: bool
+    #: The files that must stay as they are, because they have a journal outside their folder.
+    journaled: Collection[EntryPath] = ()
+
+
+def differing_files(
+    volume: Path, placement: FilePlacement, subpaths: Collection[str]
+) -> dict[str, EntryPath]:
+    """Those subpaths that are files which an archive could replace or delete, with their paths."""
+    wanted = {entry.path: entry for entry in placement.entries}
+    found = {}
+    for subpath in subpaths:
+        with suppress(OSError):  # it is not there yet
+            top, path = _resolved(volume, placement.subpath), _resolved(volume, subpath)
+            if not path or path[: len(top)] != top:
+                continue
+            with opened_subpath(volume, "/".join(path[:-1])) as folder:
+                present = _present_content(folder, path[-1])
+            entry = wanted.get(path[len(top) :])
+            content = placed_files.content_of(entry.kind, entry.data) if entry else None
+            if present not in {None, FOLDER, content}:
+                found[subpath] = path[len(top) :]
+    return found
 
 
 def place(volume: Path, placement: FilePlacement) -> list[EntryPath]:
@@ -79,7 +101,7 @@ def place(volume: Path, placement: FilePlacement) -> list[EntryPath]:
         # In an update, a task that is not yet replaced may restart. It must not take the new files
         # from the services that run with them. A rollback differs: it changes the placer's archive.
         only_looks = is_repeated and placement.is_in_use
-        placing = _Placing(archive, placement.owner, only_looks=only_looks)
+        placing = _Placing(archive, placement, only_looks=only_looks)
         placing.place_top(top, path)
         latest = [*placers.items(), (placer, version)][-_MAX_PLACERS:]
         _write(top, _PLACERS, dict(latest))
@@ -301,9 +323,10 @@ class _Placing:
     With ``only_looks``, it changes no file's content.
     """
 
-    def __init__(self, archive: _Archive, owner: Owner | None, *, only_looks: bool) -> None:
+    def __init__(self, archive: _Archive, placement: FilePlacement, *, only_looks: bool) -> None:
         self._archive = archive
-        self._owner = owner
+        self._owner = placement.owner
+        self._journaled = placement.journaled
         self._only_looks = only_looks
         self.conflicts: list[EntryPath] = []
 
@@ -330,6 +353,7 @@ class _Placing:
         if not self._only_looks:
             self._own_folder(folder, record, entry)
             wanted = {_ITSELF, *(key_of(child.path[-1]) for child in children)}
+            wanted |= {key_of(p[-1]) for p in self._journaled if p and p[:-1] == entry.path}
             _remove_placed(folder, record, record.keys() - wanted)
         for child in children:
             self._place(folder, record, child.path[-1], child)
@@ -365,6 +389,7 @@ class _Placing:
                 return
             # An entry that looks untouched may hold data: in its journal, or in files below it.
             is_database = not is_folder and _has_changed_partner(folder, record, name)
+            is_database |= entry.path in self._journaled
             if is_database or not _make_way(folder, name, present, for_folder=is_folder):
                 verdict = FileVerdict.CONFLICT
         if verdict is FileVerdict.CONFLICT:

@@ -1,6 +1,7 @@
 """A service with Compose's meaning keeps its container and its host name as Compose would."""
 
 import pytest
+from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.features.problems import loose_journals
 from swarmlet.model import capabilities
@@ -403,3 +404,87 @@ def test_a_journal_in_the_container_is_named_by_up_status_and_drain(
     assert ("its journal /db/app.db-wal" in compose("up -d").err) is is_loose
     assert ("loose-journal" in shop.run("status").err) is is_loose
     assert ("mount that folder" in shop.run("node drain n1").err) is is_loose
+
+
+class TestAFileThatIsMountedAlone:
+    FILE = "./app.db:/db/app.db"
+
+    @pytest.fixture(autouse=True)
+    def database(self, shop):
+        (shop.folder / "app.db").write_text("first")
+
+    @staticmethod
+    def commit(shop, name="web", text="rows"):
+        folder = shop.engine.files.folder(running(shop, name)) / "db"
+        folder.mkdir(exist_ok=True)
+        (folder / "app.db-wal").write_text(text)
+
+    @staticmethod
+    def edit(shop):
+        (shop.folder / "app.db").write_text("second")
+
+    @staticmethod
+    def in_cluster(shop):
+        [file] = (shop.engine.root / "volumes").glob("*/_data/app.db")
+        return file.read_text()
+
+    def test_is_not_replaced_under_the_journal_in_its_container(self, shop, compose):
+        write(shop, volumes=[self.FILE])
+        compose("up -d")
+        first = running(shop)["Id"]
+        self.commit(shop)
+        self.edit(shop)
+        assert "your version of /db/app.db is not applied" in compose("up -d").err
+        assert (self.in_cluster(shop), running(shop)["Id"]) == ("first", first)
+        assert "compose run --rm -T web sh -c 'rm -f /db/app.db-wal" in compose("up -d").err
+
+    def test_is_not_rolled_back_under_it(self, shop, compose):
+        write(shop, volumes=[self.FILE])
+        compose("up -d")
+        self.edit(shop)
+        compose("up -d")
+        self.commit(shop)
+        compose("rollback")
+        assert self.in_cluster(shop) == "second"
+
+    def test_is_not_replaced_under_a_journal_in_another_volume(self, shop, compose):
+        write(shop, volumes=[self.FILE, "data:/db"])
+        compose("up -d")
+        (shop.engine.folder("shop_data") / "app.db-wal").write_text("rows")
+        self.edit(shop)
+        assert "is not applied" in compose("up -d --force-recreate").err
+        assert self.in_cluster(shop) == "first"
+
+    @pytest.mark.parametrize(("line", "text"), [("stop other", "rows"), ("ps", "")])
+    def test_is_not_replaced_under_the_journal_of_another_service(self, shop, compose, line, text):
+        write(shop, {"other": WEB | {"volumes": [self.FILE]}}, volumes=[self.FILE])
+        compose("up -d")
+        self.commit(shop, "other", text)
+        compose(line)
+        self.edit(shop)
+        compose("up -d web")
+        assert self.in_cluster(shop) == "first"
+
+    def test_is_not_replaced_while_the_engine_shows_no_files(self, shop, compose, monkeypatch):
+        async def shows_nothing(*_):
+            return None
+
+        async def written(*_):
+            return {"/db/app.db-wal"}
+
+        write(shop, volumes=[self.FILE])
+        compose("up -d")
+        monkeypatch.setattr(Engine, "file_size", shows_nothing)
+        monkeypatch.setattr(Engine, "written", written)
+        self.edit(shop)
+        compose("up -d")
+        assert self.in_cluster(shop) == "first"
+
+    @pytest.mark.parametrize(("text", "line"), [("", "up -d"), ("rows", "up -d --force-recreate")])
+    def test_is_replaced_if_no_commit_would_meet_it(self, shop, compose, text, line):
+        write(shop, volumes=[self.FILE])
+        compose("up -d")
+        self.commit(shop, text=text)
+        self.edit(shop)
+        assert "is not applied" not in compose(line).err
+        assert self.in_cluster(shop) == "second"

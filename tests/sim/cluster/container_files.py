@@ -45,6 +45,7 @@ def _stat(path: Path, root: Path) -> bytes:
     status = {"mode": _FOLDER if path.is_dir() else 0o644, "linkTarget": ""}
     if path.is_symlink():
         status = {"mode": _LINK, "linkTarget": f"/{path.resolve().relative_to(root)}"}
+    status["size"] = path.lstat().st_size
     return base64.b64encode(json.dumps(status).encode())
 
 
