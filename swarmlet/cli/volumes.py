@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.limited_access import require_allowed
+from swarmlet.cli.common.loose_journals import warn_of_journals_of_volumes
 from swarmlet.cli.common.options import (
     DETACH,
     FILE,
@@ -297,6 +298,7 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
 def move(app: App, /, volume: str, node: str, **options: Unpack[_MoveOptions]) -> None:
     """Move a volume and its tasks to NODE. Tasks stop only while the last changes are copied."""
     request = VolumeMoveRequest(node=node, source=options["source"], force=options["force"])
+    warn_of_journals_of_volumes(app, [volume])
     with then_wait_for_services(app, [volume], options["timeout"], detach=options["detach"]):
         _run_operation(app, volume, MOVE, request, options)
 
@@ -325,6 +327,7 @@ def backup(app: App, /, volume: str, **options: Unpack[_BackupOptions]) -> None:
         pause=options["pause"],
         new_repository=options["new_repository"],
     )
+    warn_of_journals_of_volumes(app, [volume])
     _run_operation(app, volume, BACK_UP, request, options)
 
 

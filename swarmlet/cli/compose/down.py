@@ -9,6 +9,7 @@ import click
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.limited_access import require_allowed
+from swarmlet.cli.common.loose_journals import warn_of_loose_journals
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import manager_lacks
 from swarmlet.cli.common.options import YES
@@ -64,6 +65,7 @@ def stop_in_order(app: App, project: ComposeProject, names: Iterable[str]) -> No
     depends_on = _needs_in_files(project, own) if project.outline else None
     lifecycle.stop_services(app, [chosen[name] for name in own], Waiting(), depends_on)
     report_stops(app, project, chosen)
+    warn_of_loose_journals(app, (each.spec for each in chosen.values()))
     _warn_of_failed_hooks(app, [each for each in chosen.values() if not each.stopped])
 
 
@@ -238,6 +240,7 @@ def _prepare(app: App, project: ComposeProject, choice: _Choice) -> Removal:
         app.note(f"{stack}: no service to remove")
     leaving = [details[name].spec for name in choice.leaving]
     warn_of_loosened_guards(app, leaving, [], when="after this removal, ")
+    warn_of_loose_journals(app, leaving)
     cleanup = Cleanup(is_whole=choice.is_whole, kept_configs=kept, volumes=tuple(choice.volumes))
     services = [details[name] for name in choice.leaving]
     return Removal(services, cleanup, _needs_in_files(project, choice.leaving))

@@ -12,6 +12,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import archives
+from swarmlet.cli.common.loose_journals import warn_of_journals_of_volumes
 from swarmlet.cli.common.options import FILE, TIMEOUT, YES
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.compose.project import ComposeProject
@@ -76,6 +77,7 @@ def fetch(app: App, path: str | None, to: str | None) -> None:
     for folder in chosen:
         if folder.volume in volumes_in_use(project.existing):
             app.warn(f"{folder.name} is in use, so a database's copy may be torn; stop it first")
+    warn_of_journals_of_volumes(app, [folder.volume for folder in chosen])
     if to is not None:
         _fetch_to(app, chosen[0], Path(to))
         return

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import polling
+from swarmlet.cli.common.loose_journals import warn_of_journals_on_node
 from swarmlet.cli.common.options import NODE, YES
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_duration_option
@@ -265,6 +266,7 @@ class RollingReboot:
         if turn.boot_id in {"", machine.system.boot_id}:
             turn = self._wait_for_budgets(node, machine, turn)
             self._state = drained
+            warn_of_journals_on_node(self._app, node.id)
             machine.report("draining", done=False)
             self._record(node, turn, "drain")
             wait_until_drained(self._app, plan.unique_name(node, self._nodes), self._limit)

@@ -11,6 +11,7 @@ import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context
+from swarmlet.cli.common.loose_journals import warn_of_journals_on_node
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.common.removal import note_removal
 from swarmlet.cli.errors import CliError, DidNotConverge, UsageError
@@ -126,6 +127,7 @@ def _take_out(app: App, reference: str, *, force: bool, yes: bool) -> None:
             if node:
                 _check_managers(app, node, nodes)
                 _show_stakes(app, node, nodes, force=force)
+                warn_of_journals_on_node(app, node.id)
             app.note(f"{machine.name}: {_FATE}")
             app.confirm(f"This removes swarmlet from {machine.name}.", assume_yes=yes)
             if node and node.is_ready:

@@ -10,7 +10,7 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context, polling, tasks
 from swarmlet.cli.common.labels import warn_of_ignored_labels
-from swarmlet.cli.common.loose_journals import warn_of_loose_journals
+from swarmlet.cli.common.loose_journals import warn_of_journals_on_node
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.risks import warn_of_lockouts
@@ -235,7 +235,7 @@ def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
     for line in reports.visitors(app, node_id).drain_warnings(name):
         app.warn(line)
     _warn_of_last_worker(app, name)
-    warn_of_loose_journals(app, node_id=node_id)
+    warn_of_journals_on_node(app, node_id)
     budgets = reports.drain_budgets(app, node_id)
     for line in budgets.warnings:
         app.warn(line)

@@ -33,7 +33,6 @@ from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.wanted_stacks import ServiceEffect, StackPlan, Treatment
-from swarmlet.model.kept_containers import keeps_containers, may_write_single_file
 from swarmlet.model.stack_plans import Goal, PlanKind
 
 REPLACE: Final = click.option(
@@ -279,9 +278,7 @@ def _conclude(
     print_results(app, settled, only_warnings=options.is_brief)
     time_left = options.timeout and max(0.0, options.timeout - (app.monotonic() - start))
     registry.wait_for_copies(app, time_left, stack=name)
-    specs = (service.spec for service in outcome.deployed)
-    if names := [s.name for s in specs if keeps_containers(s) and may_write_single_file(s)]:
-        warn_of_loose_journals(app, services=names)
+    warn_of_loose_journals(app, (service.spec for service in outcome.deployed))
     count = count_of(len(outcome.statuses), "service")
     has_changed = any(step.effect != ServiceEffect.KEEP or step.starts for step in plan.steps)
     if outcome.unsettled:

@@ -12,11 +12,13 @@ from typing import Final
 
 import trio
 
+from swarmlet.agent.core.placed_files import COMMIT_JOURNALS
+from swarmlet.agent.tasks.journals import sizes_in_container
 from swarmlet.agent.tasks.serving import is_in_container
 from swarmlet.api.handler import ApiCall
+from swarmlet.control.kept_containers import holder
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container
-from swarmlet.engine.core.volumes import is_stopped
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.model.api.anonymous_files import JournalQuery, LooseJournal
@@ -30,11 +32,10 @@ FIND: Final = NodeMethod[list[str], list[tuple[str, str, str]]](
     "loose-journals", list[str], list[tuple[str, str, str]]
 )
 
-#: What SQLite and DuckDB append to the name of a database, for the journal that outlasts a commit.
-_SUFFIXES: Final = ("-wal", ".wal")
-
-#: Seconds in which nodes must answer. This is only a warning, so none may hold up a command.
-_ASK_WITHIN: Final = 2.0
+#: Seconds in which nodes must answer. None may hold up ``status``, which asks about all services.
+#: A command that is about to leave a journal behind waits for a node that is only busy.
+_ASK_ABOUT_ALL_WITHIN: Final = 2.0
+_ASK_ABOUT_SOME_WITHIN: Final = 10.0
 
 
 class LooseJournalFinder(NodePart):
@@ -45,24 +46,29 @@ class LooseJournalFinder(NodePart):
     async def _find(self, wanted: list[str], _caller: str) -> list[tuple[str, str, str]]:
         found: list[tuple[str, str, str]] = []
         for listed in await self._engine.containers(labels=[convert.TASK_LABEL]):
-            if listed["Id"] not in wanted or is_stopped(listed):
+            if listed["Id"] not in wanted:
                 continue
             with suppress(NotFound):
                 container = convert.parse_container(await self._engine.inspect(listed["Id"]))
-                pairs = await trio.to_thread.run_sync(_journals, container, abandon_on_cancel=True)
-                found += ((container.id, path, journal) for path, journal in pairs)
+                files = _files_by_journal(container)
+                present = await self._present(container, files)
+                found += ((container.id, files[journal], journal) for journal in present)
         return found
 
+    async def _present(self, container: Container, paths: Collection[str]) -> Collection[str]:
+        if not container.running:
+            return await sizes_in_container(self._engine, container, paths)
+        # The engine could tell this too, but it would mount all volumes anew for each path.
+        return await trio.to_thread.run_sync(
+            lambda: [path for path in paths if has_file(container, path)], abandon_on_cancel=True
+        )
 
-def _journals(container: Container) -> list[tuple[str, str]]:
-    """Each mounted file whose journal lies in no mount, with that journal. Blocks."""
+
+def _files_by_journal(container: Container) -> dict[str, str]:
+    """The journals that a container's mounts could have outside all mounts, each with its file."""
     mounted = container.mount_paths
-    pairs = ((path, path + suffix) for path in sorted(mounted) for suffix in _SUFFIXES)
-    return [
-        (path, journal)
-        for path, journal in pairs
-        if not _is_mounted(journal, mounted) and has_file(container, journal)
-    ]
+    pairs = ((path + suffix, path) for path in sorted(mounted) for suffix in COMMIT_JOURNALS)
+    return {journal: path for journal, path in pairs if not _is_mounted(journal, mounted)}
 
 
 def _is_mounted(path: str, mounted: Collection[str]) -> bool:
@@ -86,8 +92,10 @@ async def list_loose_journals(call: ApiCall, query: JournalQuery) -> list[LooseJ
     for service in view.services():
         is_named = not services or service.spec.name in services
         if is_named and keeps_containers(service.spec) and may_write_single_file(service.spec):
-            running = (task for task in view.active_tasks(service.id) if task.container_id)
-            tasks |= {task.container_id: task for task in running}
+            # A stopped service has its journals too, and no program that would empty them in time.
+            slots = {task.slot_key for task in view.tasks_of_service(service.id)}
+            holders = (holder(service, view.tasks_in_slot(slot)) for slot in slots)
+            tasks |= {task.container_id: task for task in holders if task}
     found: list[LooseJournal] = []
 
     async def ask(node: Peer) -> None:
@@ -101,6 +109,6 @@ async def list_loose_journals(call: ApiCall, query: JournalQuery) -> list[LooseJ
 
     if node_ids := {task.node_id for task in tasks.values()}:
         live = await call.backend.nodes().directory.live_nodes()
-        with trio.move_on_after(_ASK_WITHIN):
+        with trio.move_on_after(_ASK_ABOUT_SOME_WITHIN if services else _ASK_ABOUT_ALL_WITHIN):
             await for_each_node([node for node in live if node.id in node_ids], ask)
     return sorted(found, key=lambda each: (each.service, each.path))

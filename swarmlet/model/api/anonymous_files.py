@@ -50,13 +50,14 @@ class LooseJournal(ApiBody, frozen=True):
     def danger(self) -> str:
         return (
             f"{self.service} mounts only the file {self.path}, so its journal {self.journal} with "
-            "the latest commits is in no copy or backup, and a move or an update may lose it"
+            "the latest commits is in no copy or backup, and is lost at a move, an update or a down"
         )
 
     @property
     def advice(self) -> str:
         return (
-            "keep the database in a folder of its own, and mount that folder in place of the file"
+            "stop the service, copy both files into a new folder with swarmlet compose cp, and "
+            "mount that folder in place of the file"
         )
 
 

@@ -438,6 +438,31 @@ class TestAFileThatIsMountedAlone:
         assert (self.in_cluster(shop), running(shop)["Id"]) == ("first", first)
         assert "compose run --rm -T web sh -c 'rm -f /db/app.db-wal" in compose("up -d").err
 
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "node drain n1",
+            "compose stop",
+            "compose down",
+            "compose fetch ./app.db --to copy.tar",
+            "volume backup VOLUME",
+            "volume move VOLUME n1",
+        ],
+    )
+    def test_has_its_journal_named_while_its_service_is_stopped(self, shop, compose, line):
+        write(shop, volumes=[self.FILE])
+        compose("up -d")
+        compose("stop")
+        assert "loose-journal" not in shop.run("status").err
+        compose("start")
+        self.commit(shop)
+        running(shop)["Mounts"].append({"Name": "", "Destination": "/db/app.db", "RW": True})
+        compose("stop")
+        assert "loose-journal" in shop.run("status").err
+        [volume] = shop.engine.volumes
+        warned = shop.cluster.run(*line.replace("VOLUME", volume).split()).err
+        assert "its journal /db/app.db-wal" in warned
+
     def test_is_not_rolled_back_under_it(self, shop, compose):
         write(shop, volumes=[self.FILE])
         compose("up -d")
