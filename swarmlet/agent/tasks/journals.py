@@ -83,7 +83,7 @@ async def sizes_in_container(
         if await engine.file_size(container.id, "/") is not None:
             sizes = {path: await engine.file_size(container.id, path) for path in paths}
             return {path: size for path, size in sizes.items() if size is not None}
-    # An engine shows no file while the source of a mount is missing, as secrets are after a boot.
+    # An engine shows no file while the source of a mount is missing, as after a task's end.
     with suppress(NotFound):
         return dict.fromkeys(sorted({*paths} & await engine.written(container.id)), _NOT_EMPTY)
     return {}

@@ -125,6 +125,8 @@ class TaskMounts:
         archives = await _read_archives(container, files)
         await self._unpack(task, archives, user)
         starting = convert.parse_container(details)
+        if starting.started_at and has_archives(container) and not self._has_subpaths:
+            await self._bind_present_subpaths(task)
         warnings = []
         for archive in archives:
             if archive.volume is not None:
@@ -244,6 +246,13 @@ class TaskMounts:
             await trio.to_thread.run_sync(placing.make_subpath, folder, subpath, owner)
             if not self._has_subpaths:
                 await self._work_in_folder(task, partial(_bind_subpath, mount, folder))
+
+    async def _bind_present_subpaths(self, task: Assignment) -> None:
+        """Bind what a container had at its last start, or the engine shows none of its journals."""
+        for mount in filter(_subpath, task.spec.container.mounts):
+            with suppress(OSError):  # the start makes what is missing, or says why it cannot
+                if folder := await self._folder_of(mount):
+                    await self._work_in_folder(task, partial(_bind_subpath, mount, folder))
 
     # --- the container's user -------------------------------------------------------------------
 
