@@ -56,8 +56,8 @@ class LooseJournal(ApiBody, frozen=True):
     @property
     def advice(self) -> str:
         return (
-            "stop the service, copy both files into a new folder with swarmlet compose cp, and "
-            "mount that folder in place of the file"
+            "while it runs and nothing writes, copy both files into a new folder with swarmlet "
+            "compose cp, and mount that folder in place of the file"
         )
 
 
